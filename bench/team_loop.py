@@ -15,7 +15,7 @@ from torch import nn
 
 from fog_learning.job.sections import JobFile
 from fog_learning.research.environments.opening import open_environment
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 
 
 def train(job: JobFile) -> tuple[int, float]:
@@ -26,7 +26,7 @@ def train(job: JobFile) -> tuple[int, float]:
 
     Return the number of updates, and the mean return of the last round's evaluation episodes.
     """
-    plan = team_plan(job)
+    plan = team_settings_of(job)
     batch_size = job.train.batch_size
     rounds = job.train.rounds
     environment = open_environment(plan.environment, plan.agents)

@@ -88,7 +88,7 @@ def _evaluate_again(job: JobFile, run: LocalRun, rng: Random) -> dict[str, float
     from fog_common.privacy.ledger import MemoryLedgerStore
     from fog_common.runtime.checkpoints.task_log import MemoryLog
     from fog_learning.core.evaluation_sums import federated_metrics
-    from fog_learning.core.op import FINAL_PARAM
+    from fog_learning.core.op import FINAL_EVALUATION_PARAM
     from fog_learning.privacy.guard import PrivacyGuard
     from fog_learning.privacy.secrets import NodeSecrets
 
@@ -98,6 +98,6 @@ def _evaluate_again(job: JobFile, run: LocalRun, rng: Random) -> dict[str, float
             job, run.backend, NODES, NodeSecrets(job.name, rng.randbytes), lambda name: MemoryLog(), MemoryLedgerStore()
         )
         metrics_by_slot[slot] = guard.run(
-            "evaluate_local", "", {"weights": run.weights}, {"slot": slot, FINAL_PARAM: 1}
+            "evaluate_local", "", {"weights": run.weights}, {"slot": slot, FINAL_EVALUATION_PARAM: 1}
         )[1]
     return federated_metrics(metrics_by_slot)

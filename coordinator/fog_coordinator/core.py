@@ -385,7 +385,7 @@ class Core:
         """
         self.ensure_started(now)
         entry = self.job_table.get(job)
-        if entry is None or not entry.job.under_way:
+        if entry is None or not entry.job.is_in_progress:
             return False
         self._trace.add(now, "result", job=job, text=reason)
         finished_job = entry.job
@@ -512,7 +512,7 @@ class Core:
     def cancel(self, now: float, job: Job, keep_model: bool = False) -> None:
         """Cancel a job. With `keep_model`, a training job that is under way first delivers its current model."""
         self._trace.add(now, "cancel", job=job.id, text="keep" if keep_model else "")
-        if keep_model and job.under_way and not job.serves:
+        if keep_model and job.is_in_progress and not job.serves:
             job.cancel_by = job.cancel_by or now + self.rules.cancel_s
             self._stop(now, job, CANCELLED_BY_USER)
             self._fleet_state.write_job(job)

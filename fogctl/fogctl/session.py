@@ -86,7 +86,7 @@ class Session:
             self.config, broker=self.broker, fleet=self.fleet, user=self.user, password_file=self.password_file
         )
 
-    def allow_methods(self) -> None:
+    def allow_plugin_methods(self) -> None:
         """Let this process load the plug-in learning methods that the settings name.
 
         Raises ConfigError if the settings or one of the methods is invalid.

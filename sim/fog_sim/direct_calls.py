@@ -40,7 +40,7 @@ from fog_common.runtime.machine import (
     RollBack,
     RoundRecord,
     RunOp,
-    RunOpOnMessage,
+    RunOpWithArgument,
     Send,
     SetTimer,
     Started,
@@ -147,7 +147,7 @@ class DirectTasks:
             if op_spec.log:
                 inputs["log"] = self.logs[task]
             # An op on a message takes and returns a plain object, which is not stored as a ref.
-            argument = run.argument if isinstance(run, RunOpOnMessage) else None
+            argument = run.argument if isinstance(run, RunOpWithArgument) else None
             has_argument = argument is not None
             if has_argument:
                 inputs["argument"] = argument

@@ -18,7 +18,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.config import load
 from fog_common.energy.hardware import LTE, BoardName, Radio, RadioName, resolve_radio
 from fog_common.errors import ConfigError
@@ -344,4 +344,4 @@ def fleet(name: str) -> Fleet:
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
 
 
-keep_old_names(__name__)  # deprecated names of this module can still be imported
+alias_deprecated_names(__name__)  # deprecated names of this module can still be imported

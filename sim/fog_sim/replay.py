@@ -82,7 +82,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
                 **ops.numbers,
                 "slot": slot,
                 "round": local_round,
-                "steps": settings.nominal_steps,
+                "steps": settings.initial_local_steps,
                 "prox_mu": settings.prox_mu,
             }
             last_local_round, state = states.get(slot, (0, None))

@@ -84,7 +84,7 @@ def shape_for(job: JobFile, nodes: int) -> list[NodeSpec]:
     A job without a topology gets a flat fleet. If the topology lists `parents`, those determine all nodes, and
     ConfigError is raised if they name only cloud-1.
     """
-    topology = job.given_topology  # empty for `topology: auto`
+    topology = job.specified_topology  # empty for `topology: auto`
     if topology.parents:
         return _from_parents(topology.parents, _leaf_tier(job))
     if topology.layers:

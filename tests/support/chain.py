@@ -22,7 +22,7 @@ from fog_common.runtime.machine import (
     Machine,
     OpCompleted,
     Peer,
-    RunOpOnMessage,
+    RunOpWithArgument,
     Send,
     SetTimer,
     Started,
@@ -113,7 +113,7 @@ class ManualChain:
         while pending_events:
             for command in self.machines[task].step(pending_events.pop(0), self.now):
                 match command:
-                    case RunOpOnMessage():
+                    case RunOpWithArgument():
                         pending_events.append(self._run(task, command))
                     case Send():
                         self.pending_messages.append((task, command))
@@ -159,7 +159,7 @@ class ManualChain:
             self.deliver_all(dropped_types)
         self.now = end
 
-    def _run(self, task: str, run: RunOpOnMessage) -> OpCompleted:
+    def _run(self, task: str, run: RunOpWithArgument) -> OpCompleted:
         sessions = {name: self._sessions[ref] for name, ref in run.refs.items()}
         inputs = {"argument": run.argument, "files": self._files} | sessions
         outputs = self._backend.run(run.op, task, inputs, run.numbers)[0]

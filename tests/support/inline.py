@@ -37,7 +37,7 @@ from fog_common.runtime.machine import (
     RollBack,
     RoundRecord,
     RunOp,
-    RunOpOnMessage,
+    RunOpWithArgument,
     SaveCheckpoint,
     Send,
     SetTimer,
@@ -272,7 +272,7 @@ class InlineRun:
         inputs = {key: value for key, ref in run.refs.items() if (value := self._value(name, ref)) is not None}
         if self.method.op(run.op).rows:
             inputs["may_move"] = self.may_move
-        if isinstance(run, RunOpOnMessage):
+        if isinstance(run, RunOpWithArgument):
             inputs["argument"] = run.argument
         try:
             outputs, metrics = self.backend.run(run.op, name, inputs, run.numbers)

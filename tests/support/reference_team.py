@@ -25,7 +25,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.research.marl.ops.mixing import initial_mixer_weights
 from fog_learning.research.marl.ops.replay import sample_batch_ids
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
@@ -138,7 +138,7 @@ class ReferenceTeam:
 
     def __init__(self, run: TeamRun, textbook: bool) -> None:
         self.run = run
-        self.plan = team_plan(run.job)
+        self.plan = team_settings_of(run.job)
         self.textbook = textbook
         dtype = run.backend.dtype
         self.agents = [f"agent-{slot}" for slot in range(self.plan.slots)]

@@ -4,6 +4,6 @@ It imports neither numpy nor torch. Read `core.py` first, which makes the decisi
 the I/O.
 """
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

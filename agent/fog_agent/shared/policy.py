@@ -281,7 +281,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         """
         if desired.deployment is None or self.rows == RowPolicies():
             return None
-        local_terms = self.to_terms(may_see_samples=True)
+        local_terms = self.to_sharing_terms(may_see_samples=True)
         sharing_nodes = {
             peer.task: SharingNode(peer.node, peer.site, local_terms if peer.node == node else RowTerms())
             for peer in desired.placement.tasks
@@ -323,7 +323,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         site_by_node = dict(_node_sites(desired))
 
         def sharing_node(name: str) -> SharingNode:
-            terms = local_policy.to_terms(may_see_samples=True) if name == node else RowTerms()
+            terms = local_policy.to_sharing_terms(may_see_samples=True) if name == node else RowTerms()
             return SharingNode(name, site_by_node.get(name, ""), terms)
 
         data_nodes = dict.fromkeys(peer.node for peer in desired.placement.tasks if peer.slot >= 0)

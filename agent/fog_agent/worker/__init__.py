@@ -3,6 +3,6 @@
 Read `core.py` first: it is the state machine that makes the decisions. `threads.py` does the I/O for it on a real node.
 """
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

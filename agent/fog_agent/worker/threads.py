@@ -73,7 +73,7 @@ from fog_agent.worker.personalised_model import store_personalised_model, write_
 from fog_agent.worker.request_errors import HttpError
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, LinkStats, OnEvent, Received, SubscriptionDenied
 from fog_common.bus.mqtt import MqttBus
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.disclosure import problem_of, problem_with_type_name
 from fog_common.energy.model import EnergyBreakdown
 from fog_common.errors import FogError, OpError, TooLarge
@@ -133,7 +133,7 @@ def measure_speed_gauges(
 
 
 log = logging.getLogger(__name__)
-keep_old_names(__name__)  # renamed or moved names can still be imported from here
+alias_deprecated_names(__name__)  # renamed or moved names can still be imported from here
 
 RSS_READ_INTERVAL_S: Final = 1.0
 """The minimum seconds between two reads of the resident memory.

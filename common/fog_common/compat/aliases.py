@@ -775,7 +775,7 @@ BECAME_PACKAGES: Final[dict[str, str]] = {
 }
 """Maps a former module whose name now belongs to a package to the module that has its names.
 
-The package must call `deprecation.keep_old_names`.
+The package must call `deprecation.alias_deprecated_names`.
 """
 
 NAMES: Final[dict[str, str | Kept | Gone]] = {
@@ -1036,7 +1036,7 @@ NAMES: Final[dict[str, str | Kept | Gone]] = {
 }
 """Maps an old class, function or constant to where it is now, if it was renamed or MODULES would not find it.
 
-If the old module still exists, it must call `deprecation.keep_old_names`.
+If the old module still exists, it must call `deprecation.alias_deprecated_names`.
 """
 
 

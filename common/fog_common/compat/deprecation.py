@@ -52,7 +52,7 @@ def install() -> None:
         sys.meta_path.append(_Finder())
 
 
-def keep_old_names(module: str) -> None:
+def alias_deprecated_names(module: str) -> None:
     """Let a module that still exists resolve the names that were moved out of it or renamed.
 
     Type checkers do not see these names, so they report each use.

@@ -13,7 +13,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.energy.hardware import Board, BoardName, Radio, RadioName, resolve_board, resolve_radio
 
 NonNegative = Annotated[float, Meta(ge=0)]
@@ -134,4 +134,4 @@ def carbon_g(joules: float, gco2_per_kwh: float | None) -> float | None:
 
 
 # Lets the names that this module had in earlier releases still be imported.
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

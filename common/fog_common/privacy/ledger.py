@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote
 import msgspec
 from msgspec import Meta, Struct
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import FogError, Refused
 from fog_common.privacy.accountant import Charge, compute_epsilon
 from fog_common.privacy.budget import DEFAULT_DELTA, PrivacyBudget
@@ -195,4 +195,4 @@ def _drop_torn_line(content: bytes) -> bytes:
     return content if b"}" in last else before + newline
 
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

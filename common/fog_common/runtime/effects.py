@@ -58,7 +58,7 @@ class Compute(Struct, frozen=True):
     into: dict[str, Handle]
     """The handles that receive outputs, by the output's name."""
     argument: Any = None
-    """A message that the op takes as a further input (see `RunOpOnMessage`)."""
+    """A message that the op takes as a further input (see `RunOpWithArgument`)."""
     concurrent: bool = field(default=False, name="aside")
     """Whether the op may run in parallel with ordinary ops."""
 

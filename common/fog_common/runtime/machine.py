@@ -7,7 +7,7 @@ receives events and returns commands:
         def step(self, event: Event, now: float) -> list[Command]: ...
 
 A machine never touches sockets, clocks, threads or logs, so the same machine runs live and in the simulator. It does
-not see tensors either, except through `RunOpOnMessage`. It holds refs to them, and asks the host to run ops (named
+not see tensors either, except through `RunOpWithArgument`. It holds refs to them, and asks the host to run ops (named
 tensor computations) on those refs. `now` is job time in seconds, which is stored in each checkpoint and continues from
 there after a restore. All randomness is a function of (seed, slot, training step), where a slot is a numbered share of
 the training data.
@@ -51,7 +51,7 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct, field
 
 from fog_common.compat.backports import Self
-from fog_common.compat.deprecation import keep_old_members, keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names, keep_old_members
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond, ServedVersions, ShuttingDown
 from fog_common.telemetry.metrics import RefusalReason
 from fog_common.wire.control.peers import Peer as Peer  # noqa: PLC0414 - re-exported for machines
@@ -171,7 +171,7 @@ class OpCompleted(Struct, frozen=True, tag="Ran"):
     seconds: NonNegativeFloat = 0.0
     """How long the op kept this node busy."""
     result: Any = None
-    """The output `result` of a `RunOpOnMessage`."""
+    """The output `result` of a `RunOpWithArgument`."""
 
 
 class OpFailed(Struct, frozen=True, tag="Failed"):
@@ -289,7 +289,7 @@ class Send(Struct, frozen=True, tag="Send"):
     """
 
 
-class FrequentMessage(Struct, frozen=True, gc=False):
+class PerRequestMessage(Struct, frozen=True, gc=False):
     """Base class of messages that are sent for every inference request.
 
     Their acknowledgements are delayed a little, so that several messages can share one (ADR 33).
@@ -351,7 +351,7 @@ class RunOp(Struct, frozen=True, tag="Run"):
     into: dict[ShortStr, Handle] = {}
 
 
-class RunOpOnMessage(RunOp, frozen=True, tag="RunOn"):
+class RunOpWithArgument(RunOp, frozen=True, tag="RunOn"):
     """Run an op that takes a message as its input `argument` (ADR 32).
 
     Its output `result` comes back in `OpCompleted`. This command must not follow a `SaveCheckpoint` in the same list.
@@ -583,4 +583,4 @@ keep_old_members(
     },
     keywords={"most": "max_requests"},
 )
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

@@ -22,7 +22,7 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.byte_counters import DISK_WRITTEN_COUNTER
 from fog_common.wire.control.link_report import LinkReport
 
@@ -670,4 +670,4 @@ def series_names() -> list[str]:
 
 
 # Lets users still import the names that were renamed or moved out of this module.
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

@@ -46,7 +46,7 @@ class BytesByPlane(Struct, frozen=True):
         return self.up + self.down + self.d2d + self.cast
 
     @property
-    def with_control(self) -> int:
+    def payload_and_control_bytes(self) -> int:
         """Bytes of all planes, control included."""
         return self.payload + self.ctl
 

@@ -147,7 +147,7 @@ def stop(core: Core, now: float, job: Job) -> JobStateReply:
     """Ask the job to end early and deliver the model that it has."""
     if job.state in ENDED_STATES and not job.stop_reason:
         raise Refused(f"{job.id} is {job.state} already; nothing to stop")
-    if job.state not in ENDED_STATES and not (job.under_way or job.serves):
+    if job.state not in ENDED_STATES and not (job.is_in_progress or job.serves):
         raise Refused(
             f"{job.id} is {job.state.replace('_', ' ')} and has no model yet; `fogctl job cancel {job.id}` ends it"
         )

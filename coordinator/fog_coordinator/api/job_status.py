@@ -73,12 +73,12 @@ from fog_coordinator.state.problem_texts import merge_similar_problems
 from fog_coordinator.telemetry.missing_updates import missing_update_lines
 from fog_learning.core.class_counts import (
     are_counts_consistent,
-    canonical_class_counts,
     class_totals,
     confusion_matrix,
+    confusion_matrix_or_class_totals,
     extract_counts,
 )
-from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.evaluation_sums import is_number_in_range
 from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND
 from fog_learning.core.source_contributions import GAIN_PREFIX, metrics_by_slot, without_breakdowns
 from fog_learning.features.differential_privacy import few_nodes_warning
@@ -90,7 +90,7 @@ def class_metrics(job: Job) -> ClassMetrics | UnsetType:
     """Return the per-class metrics, or UNSET unless the job has ended with plausible class counts."""
     counts = extract_counts(job.metrics)
     round_number = job.metrics.get(CLASS_COUNTS_ROUND, 0.0)
-    if not is_plausible(round_number, 1, job.rounds) or not are_counts_consistent(counts):
+    if not is_number_in_range(round_number, 1, job.rounds) or not are_counts_consistent(counts):
         return UNSET
     totals = class_totals(counts)
     if not totals:
@@ -107,7 +107,7 @@ def class_metrics(job: Job) -> ClassMetrics | UnsetType:
         )
         for label, class_total in totals.items()
     )
-    cells = confusion_matrix(canonical_class_counts(counts))
+    cells = confusion_matrix(confusion_matrix_or_class_totals(counts))
     matrix: tuple[tuple[int, ...], ...] = ()
     if cells:
         matrix = tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals)

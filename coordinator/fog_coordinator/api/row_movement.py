@@ -23,8 +23,8 @@ from fog_coordinator.planning import planner
 from fog_coordinator.planning.training_cost import compute_s
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node_table import NodeTable
-from fog_learning.core.costs.demands import TRAINING_STEP_COST, UPDATE_FLOPS, Phase, value_bytes
-from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.costs.demands import ELEMENTWISE_FLOPS_PER_PARAMETER, TRAINING_STEP_COST, Phase, value_bytes
+from fog_learning.core.evaluation_sums import is_number_in_range
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile
@@ -60,7 +60,9 @@ def row_node_profiles(job: Job, file: JobFile, node_table: NodeTable) -> tuple[R
     profiles = []
     # The FLOPs of one training step: the forward and backward pass of a batch, plus the optimiser's work for each
     # parameter. A Phase is an amount of work, and its first argument, the kind of task that does it, is not needed.
-    training_step = Phase("", TRAINING_STEP_COST * spec.flops * batch_size + UPDATE_FLOPS * spec.parameters)
+    training_step = Phase(
+        "", TRAINING_STEP_COST * spec.flops * batch_size + ELEMENTWISE_FLOPS_PER_PARAMETER * spec.parameters
+    )
     bytes_per_value = known_value_bytes(file.data.name) or value_bytes(file)
     data_assignments = (assignment for assignment in job.assignments if assignment.slot >= 0)
     for assignment in sorted(data_assignments, key=lambda assignment: assignment.slot):
@@ -94,7 +96,7 @@ def row_movement_report(job: Job, records: Sequence[RoundRecord]) -> RowMovement
     flows = Counter[tuple[str, str]]()
     for record in reporting_records:
         for (sender, receiver), rows in flows_by_pair(record.numbers).items():
-            if sender in nodes and receiver in nodes and is_plausible(rows, 0.0):
+            if sender in nodes and receiver in nodes and is_number_in_range(rows, 0.0):
                 flows[nodes[sender], nodes[receiver]] += int(rows)
     # Skip the first round with a plan, because some trainers may not have received the plan yet.
     planned_records = [
@@ -121,4 +123,4 @@ def _sum_costs(records: Sequence[RoundRecord], prefix: str) -> RowCosts:
 
 def _sum_metric(records: Sequence[RoundRecord], name: str) -> float:
     values = (record.numbers.get(name, 0.0) for record in records)
-    return sum(value for value in values if is_plausible(value, 0.0))
+    return sum(value for value in values if is_number_in_range(value, 0.0))

@@ -15,7 +15,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.text import format_list
 from fog_coordinator.preflight.privacy import aggregation_clusters, group_size
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.evaluation_sums import is_number_in_range
 from fog_learning.core.method import evaluation_metrics_of
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC
@@ -46,7 +46,9 @@ def _clipping_problems(entry: JobEntry, bound: float) -> list[str]:
     reported_counts = (
         closed_round.record.numbers.get(CLIPPED_COUNT_METRIC, 0.0) for closed_round in entry.history.rounds.values()
     )
-    counts = [count for count in reported_counts if is_plausible(count, 1.0)]  # at least 1, and not absurdly large
+    counts = [
+        count for count in reported_counts if is_number_in_range(count, 1.0)
+    ]  # at least 1, and not absurdly large
     if not counts:
         return []
     return [

@@ -35,7 +35,7 @@ from fog_coordinator.state.jobs.history import RoundHistory, count_slot_occurren
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_learning.core.class_counts import MAX_METRIC_VALUE
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_plausible
+from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_number_in_range
 from fog_learning.protocols.rounds.adapted_metrics import adapted_metric_name
 from fog_learning.protocols.rounds.result_origin import decode_peer_parts, decode_single_peer
 
@@ -65,14 +65,14 @@ def data_slots(entry: JobEntry) -> tuple[SlotInfo, ...]:
         evaluation = None
         if evaluated_round is not None:
             evaluation = history.rounds[evaluated_round].record.numbers.get(f"{PER_SLOT_PREFIX}{slot}")
-        if not is_plausible(evaluation, min_value, max_value):
+        if not is_number_in_range(evaluation, min_value, max_value):
             evaluated_round = evaluation = None
         counts = assignment.class_counts if sum(assignment.class_counts) == assignment.examples else ()
         classes = {class_names.get(label, str(label))[:64]: count for label, count in enumerate(counts) if count}
         adapted = []
         for step_count in steps:
             name = adapted_metric_name(step_count, slot)
-            if is_plausible(last_metrics.get(name), 0.0, max_value):
+            if is_number_in_range(last_metrics.get(name), 0.0, max_value):
                 adapted.append(AdaptedEvaluation(step_count, last_metrics[name]))
         slots.append(
             SlotInfo(

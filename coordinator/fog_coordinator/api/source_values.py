@@ -13,7 +13,7 @@ from fog_common.wire.control.slots import Slots
 from fog_coordinator.api.primary_metrics import primary_metrics_of
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_learning.core.class_counts import MAX_METRIC_VALUE
-from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.evaluation_sums import is_number_in_range
 from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
 
 
@@ -56,8 +56,8 @@ def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:
                 name=names.get(slot, f"source-{slot}"),
                 node=assignment.node,
                 round=measured_round,
-                adds=added_value if is_plausible(added_value, -max_value, max_value) else None,
-                share=share if is_plausible(share, 0.0, 1.0) else None,
+                adds=added_value if is_number_in_range(added_value, -max_value, max_value) else None,
+                share=share if is_number_in_range(share, 0.0, 1.0) else None,
                 bytes_ratio=min(1.0, transferred_bytes / total_bytes) if total_bytes else None,
                 serves=tuple(sorted(tasks_by_node[assignment.node] - {assignment.task})),
                 present=Slots.in_bits(slot, present_slots) if present_slots else None,

@@ -29,8 +29,8 @@ from fog_coordinator.placement.eligible import (
     absence_refusal,
     needs_of_task,
     occupied_nodes,
+    permission_refusal,
     refusals,
-    rights_refusal,
 )
 from fog_coordinator.preflight.consistency import late_worker_problem
 from fog_coordinator.preflight.readiness import WaitReason, preflight, wait_reason_of
@@ -326,7 +326,7 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
     if wait_reason == "unheard":
         return NOT_SEEN_YET.text
     # Checking for a task with data ("slot") and no role finds a node that is excluded or lacks a valid certificate.
-    if job.sealed and node is not None and (refusal := rights_refusal(node, "", "slot", job)) is not None:
+    if job.sealed and node is not None and (refusal := permission_refusal(node, "", "slot", job)) is not None:
         return refusal.text
     if wait_reason == "start" or worker is None:
         return "its worker is not started yet"

@@ -203,7 +203,7 @@ class DesiredStateTracker:
                 node.reserved_bytes[job.id] = job.serving_bytes(name)
         self._dirty_nodes |= nodes | self._paused_job_nodes.pop(job.id, set())
         self.on_job_written(job)
-        if job.under_way and job.paused_at is not None:
+        if job.is_in_progress and job.paused_at is not None:
             self._paused_job_nodes[job.id] = job.nodes_with_files()
             self._dirty_nodes |= self._paused_job_nodes[job.id]
         if nodes:

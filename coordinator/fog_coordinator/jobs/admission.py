@@ -34,8 +34,8 @@ from fog_coordinator.placement.eligible import (
     memory_refusal,
     memory_shortage,
     occupied_nodes,
+    permission_refusal,
     refusals,
-    rights_refusal,
     slot_task_needs,
 )
 from fog_coordinator.placement.model_groups import group_for_slot, grouping_problem
@@ -222,7 +222,7 @@ def place_tasks(
         return WAITING, f"contributions: {reason}"
     tasks = free_tasks(file, method)
     memory_needs = memory_needs_by_role(file, method)
-    named_root = tree.named_root(file.given_topology, nodes_by_name)
+    named_root = tree.named_root(file.specified_topology, nodes_by_name)
     head_roles = [role for role in method.roles if role.bound == "tree"]
     if problem := _root_refusal(job, file, method, nodes_by_name, busy_nodes, named_root):
         return WAITING, problem
@@ -238,7 +238,8 @@ def place_tasks(
         for name in (named_root, *job.roster)
         if name in nodes_by_name
         and not any(
-            rights_refusal(nodes_by_name[name], role, "free", job) or capability_refusal(nodes_by_name[name], role, job)
+            permission_refusal(nodes_by_name[name], role, "free", job)
+            or capability_refusal(nodes_by_name[name], role, job)
             for role in free_roles
         )
     ]
@@ -248,7 +249,8 @@ def place_tasks(
         refusal_lines = merge_problems(
             (node.node, refusal.text)
             for node in node_table
-            if (refusal := rights_refusal(node, role, "free", job) or capability_refusal(node, role, job)) is not None
+            if (refusal := permission_refusal(node, role, "free", job) or capability_refusal(node, role, job))
+            is not None
         )
         return WAITING, "; ".join([f"no node is online that could run {role}", *refusal_lines])
     choice = by_cost.choose_placement(
@@ -425,10 +427,12 @@ def _plan_tree(
         max_heads = max_tasks_that_fit(nodes_by_name[name], other_task_bytes.get(name, ()), task.memory_bytes)
         if max_heads is not None:
             max_heads_by_node[name] = max_heads
-    tree_plan = tree.plan_tree(file.given_topology, job.roster, nodes_by_name, eligible_names, root, max_heads_by_node)
+    tree_plan = tree.plan_tree(
+        file.specified_topology, job.roster, nodes_by_name, eligible_names, root, max_heads_by_node
+    )
     if busy := [head.node for head in tree_plan.heads if head.node in busy_nodes]:
         return QUEUED, _describe_busy(busy, busy_nodes), tree_plan
-    if file.given_topology.parents:
+    if file.specified_topology.parents:
         refused = {
             head.node: refusals_by_node.get(head.node) or refusals(nodes_by_name.get(head.node), task, job, busy_nodes)
             for head in tree_plan.heads

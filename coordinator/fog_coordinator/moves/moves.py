@@ -30,9 +30,9 @@ from fog_coordinator.placement.eligible import (
     eligible_nodes,
     is_available,
     needs_of_task,
+    permission_refusal,
     record_refusal,
     refusals,
-    rights_refusal,
     worker_refusal,
 )
 from fog_coordinator.placement.node_selection import best_node
@@ -96,7 +96,7 @@ def move_tasks(
             log_lines += _recover(now, job, assignment, node_table, rules, busy)
         elif node is not None and (
             node.leaving
-            or rights_refusal(node, assignment.role, assignment.binding, job)
+            or permission_refusal(node, assignment.role, assignment.binding, job)
             or _check_preferred_node(job, assignment, node_table, busy)
         ):
             log_lines += _drain(job, assignment, node_table, busy)
@@ -267,7 +267,7 @@ def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mappin
     refusal = None
     if node is not None and not node.leaving:
         # Whether the node is excluded, or lacks a certificate or a permission that this kind of task needs.
-        refusal = rights_refusal(node, assignment.role, assignment.binding, job)
+        refusal = permission_refusal(node, assignment.role, assignment.binding, job)
     if refusal is not None:
         reason = f"{assignment.node} {refusal.text}"
     elif assignment.preferred_node:

@@ -55,7 +55,7 @@ def _compute_requirement(job: Job) -> DiskRequirement:
         update_bytes = 0  # compressed updates are not counted
     trainers = max(1, len(job.roster))
     updates_per_round = trainers if job_file.participation is None else job_file.participation.sample_size(trainers)
-    needs_all_updates = not job_file.averaging.is_streaming
+    needs_all_updates = not job_file.averaging.sums_updates_on_arrival
     return DiskRequirement(checkpoint_bytes(job_file, model_spec), update_bytes * updates_per_round, needs_all_updates)
 
 

@@ -193,7 +193,7 @@ def eligible_nodes(nodes: Iterable[Node], task: TaskNeeds, job: Job, busy_nodes:
 def _run_checks(node: Node, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, str]) -> Iterator[Refusal | None]:
     if node.node in busy_nodes:
         yield Refusal("busy", f"busy with {busy_nodes[node.node]}")
-    yield rights_refusal(node, task.role, task.binding, job)
+    yield permission_refusal(node, task.role, task.binding, job)
     yield capability_refusal(node, task.role, job)
     # A job that serves a model for inference (`serves`) is exempt from the monthly limit.
     if node.link is not None and node.link.month_used_up and not job.serves:
@@ -205,7 +205,7 @@ def _run_checks(node: Node, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, 
     yield worker_refusal(node, job)
 
 
-def rights_refusal(node: Node, role: str, binding: TaskBinding, job: Job) -> Refusal | None:
+def permission_refusal(node: Node, role: str, binding: TaskBinding, job: Job) -> Refusal | None:
     """Refuse a node that operators have excluded, or that lacks a certificate or a right that this task needs."""
     if node.exclusion_reason:
         return Refusal("record", node.exclusion_reason)

@@ -36,7 +36,7 @@ def row_terms(job: Job, node_table: NodeTable) -> dict[str, RowTerms]:
             terms = job.row_terms.get(name, RowTerms())
         else:
             may_see_samples = not node.missing_rights(["see_samples"])
-            terms = node.profile.rows.for_dataset(job.shared_dataset).to_terms(may_see_samples)
+            terms = node.profile.rows.for_dataset(job.shared_dataset).to_sharing_terms(may_see_samples)
         if terms != RowTerms():
             terms_by_node[name] = terms
     return terms_by_node

@@ -352,7 +352,7 @@ def add_tree_assignments(
 
 
 def configured_topology(job: Job) -> Topology:
-    """Return the job's `topology` section, or an empty one if it has none. See `JobFile.given_topology`."""
+    """Return the job's `topology` section, or an empty one if it has none. See `JobFile.specified_topology`."""
     section = job.spec.get("topology")
     return convert(section, Topology) if isinstance(section, dict) else Topology()
 

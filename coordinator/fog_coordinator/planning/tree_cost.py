@@ -24,7 +24,7 @@ from fog_common.ids import CLOUD_SITE
 from fog_common.wire.facts import Link, LinkMatrix
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.training_cost import compute_s, transfer_s
-from fog_learning.core.costs.demands import UPDATE_FLOPS, Phase
+from fog_learning.core.costs.demands import ELEMENTWISE_FLOPS_PER_PARAMETER, Phase
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.node_profile import DEFAULT_LINK, UNKNOWN_NODE_FACTS, NodeProfile
 from fog_learning.job.objectives import Cost
@@ -217,8 +217,8 @@ def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = 
     work = RoundWork(
         model_bytes=(training.bytes + averaging.bytes) / 2,
         training=training,
-        # `UPDATE_FLOPS` is the cost per parameter of one pass over the weights.
-        averaging=Phase("head", flops=UPDATE_FLOPS * spec.parameters, ops=1),
+        # `ELEMENTWISE_FLOPS_PER_PARAMETER` is the cost per parameter of one pass over the weights.
+        averaging=Phase("head", flops=ELEMENTWISE_FLOPS_PER_PARAMETER * spec.parameters, ops=1),
         evaluating=Phase("root", flops=evaluation_flops, ops=0, rates=True),  # `rates` marks an evaluation
     )
     return work, True

@@ -209,7 +209,7 @@ def learner_blocks(job: Job, file: JobFile, node_table: NodeTable) -> tuple[Bloc
     slowest = max(reports, key=lambda name: reports[name].costs.round_s)
     node = node_table.get(slowest)
     # The round is assumed to have federated averaging's default number of local steps.
-    examples_per_round = file.train.batch_size * StarSettings().nominal_steps
+    examples_per_round = file.train.batch_size * StarSettings().initial_local_steps
     # A node's `facts` are its announced and measured hardware figures.
     flops_per_s = NodeProfile(slowest, node.facts if node is not None else None).flops
     # A block's FLOPs are those of one example's forward pass, and a training step costs TRAINING_STEP_COST of those.

@@ -433,7 +433,7 @@ class Adoption:
         fleet_state.reindex_job(now, job)
         fleet_state.write_job(job)
         fleet_state.schedule_reconcile(now, job)
-        if stop_reason and job.under_way:  # it has begun and not ended
+        if stop_reason and job.is_in_progress:  # it has begun and not ended
             fleet_state.stop_job(now, job, stop_reason)
             if job.state == PAUSED:
                 resume(now, job, fleet_state, "resumed to deliver its model")
@@ -469,7 +469,7 @@ def _pause(now: float, job: Job, pause: PauseRecord, fleet_state: FleetState) ->
 
     Its view is not raised, so that any later table of a node still counts.
     """
-    if job.under_way:
+    if job.is_in_progress:
         job.started_at = now - pause.age_s
         job.paused_s = 0.0
     job.max_incarnations |= {

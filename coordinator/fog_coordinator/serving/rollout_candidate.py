@@ -100,8 +100,8 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
 
     Class and feature names are compared only if both versions know them.
     """
-    if (old.any_image and not new.any_image) or (old.text and not new.text) or (old.sound and not new.sound):
-        if old.any_image:
+    if (old.accepted_image and not new.accepted_image) or (old.text and not new.text) or (old.sound and not new.sound):
+        if old.accepted_image:
             yield "it takes no image files"
         elif old.sound:
             yield "it takes no WAV files"

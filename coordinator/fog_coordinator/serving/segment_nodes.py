@@ -29,8 +29,8 @@ from fog_coordinator.placement.eligible import (
     describe_constraints,
     is_available,
     meets_constraints,
+    permission_refusal,
     refusals,
-    rights_refusal,
 )
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
@@ -160,13 +160,13 @@ class HelperPool:
 
         The question is about raw inputs if `inputs` is true, and about activations otherwise.
         """
-        if (refusal := rights_refusal(node, self._role, "free", self._job)) is not None:
+        if (refusal := permission_refusal(node, self._role, "free", self._job)) is not None:
             return refusal.text
         if not meets_constraints(self._constraints, node):
             return f"not {describe_constraints(self._constraints)} (placement)"
         # `profile.rows` is a node's policy on sharing data with other nodes. `may_see_samples` is the operator's
-        # permission, which `rights_refusal` has checked above if the role needs it.
-        receiver = SharingNode(node.node, node.profile.site, node.profile.rows.to_terms(may_see_samples=True))
+        # permission, which `permission_refusal` has checked above if the role needs it.
+        receiver = SharingNode(node.node, node.profile.site, node.profile.rows.to_sharing_terms(may_see_samples=True))
         return request_refusal(SharingNode(entry.node, entry.profile.site), entry.profile.rows, receiver, inputs)
 
     def shortage_reason(self, entry: Node) -> str:

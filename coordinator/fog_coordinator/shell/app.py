@@ -26,7 +26,7 @@ from fog_common.bus.tls import check_plain_text, tls_context
 from fog_common.cli import error_exit, json_envelope, standard_streams
 from fog_common.cli.extras import require_extra
 from fog_common.cli.help_text import ProgramGroup
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.compat.version import version
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import validate_id
@@ -390,7 +390,7 @@ def _run(arguments: list[str]) -> int:
     return code if isinstance(code, int) else 0
 
 
-keep_old_names(__name__)  # resolves this module's deprecated names
+alias_deprecated_names(__name__)  # resolves this module's deprecated names
 
 if __name__ == "__main__":
     main()

@@ -207,7 +207,7 @@ def _phase_fractions(job: Job, start: float, end: float) -> tuple[float, float]:
 
 def _total_bytes(traffic: BytesByPlane) -> float:
     """Return the bytes of all kinds of traffic, including control messages."""
-    return float(min(traffic.with_control, MAX_SAFE_INTEGER))
+    return float(min(traffic.payload_and_control_bytes, MAX_SAFE_INTEGER))
 
 
 def _is_same_worker(old: EnergyReading, new: EnergyReading) -> bool:

@@ -121,7 +121,7 @@ def demo(
     folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
     try:
         # Permit the plug-in learning methods that the user's settings name.
-        session.allow_methods()
+        session.allow_plugin_methods()
         default_job = DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE
         spec = read_job_spec(job or default_job, name=name, overrides=sets, seed=seed)
         spec = without_labels(spec)  # the demo's nodes have no labels by which a job could select them

@@ -48,7 +48,7 @@ def plan(
     """
     from foglearn import submission
 
-    session.allow_methods()
+    session.allow_plugin_methods()
     spec = read_job_spec(file, name=name, overrides=sets)
     with session.client() as client:
         reply = submission.plan(client, spec)

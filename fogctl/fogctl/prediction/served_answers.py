@@ -195,7 +195,7 @@ def _with_row_names(samples: PredictionInputs) -> PredictionInputs:
 def _load_media(path: Path, load_options: LoadOptions, signature: Signature) -> PredictionInputs | None:
     """Load images, recordings or texts for a model that takes them, or return None if `path` holds numeric data.
 
-    `signature.sound`, `any_image` and `text` describe the media that the model takes, and are empty for other kinds.
+    `signature.sound`, `accepted_image` and `text` describe the media that the model takes, and are empty for other kinds.
     Raises ConfigError for media of the wrong kind.
     """
     suffix = path.suffix.lower()
@@ -203,7 +203,7 @@ def _load_media(path: Path, load_options: LoadOptions, signature: Signature) -> 
         expected_input = f"{signature.media_noun}s" if signature.takes_media else f"numbers; {HOW_TO_DECLARE}"
         raise ConfigError(f"{path} is a recording, but the model takes {expected_input}")
     if not signature.sound:
-        return load_media_samples(path, load_options, signature.any_image, signature.text or None)
+        return load_media_samples(path, load_options, signature.accepted_image, signature.text or None)
     if suffix in IMAGE_SUFFIXES:
         raise ConfigError(f"{path} is an image, but the model takes WAV files")
     return load_sound_samples(path, signature.sound)

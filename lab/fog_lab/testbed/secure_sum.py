@@ -25,7 +25,7 @@ from fog_common.runtime.machine import (
     OpCompleted,
     OpFailed,
     Ref,
-    RunOpOnMessage,
+    RunOpWithArgument,
     Send,
 )
 from fog_learning.core.array_backend import run_numpy_op
@@ -130,13 +130,13 @@ class SecureSum:
             commands = self.members[task].handle(event) or []
         other_commands: list[Command] = []
         for command in commands:
-            if isinstance(command, RunOpOnMessage):
+            if isinstance(command, RunOpWithArgument):
                 other_commands += self.deliver(task, self._compute(task, command))
             else:
                 other_commands.append(command)
         return other_commands
 
-    def _compute(self, task: str, run: RunOpOnMessage) -> OpCompleted | OpFailed:
+    def _compute(self, task: str, run: RunOpWithArgument) -> OpCompleted | OpFailed:
         """Run the op that a command asks for, and return the event that reports its result.
 
         `run.numbers` are the op's parameters, and `run.argument` is the message that it works on. Outputs named in

@@ -122,14 +122,14 @@ class PlainServerChannel:
 
         Args:
             template: The server's weights, which the update must match.
-            into: The round's sum if the rule adds updates up as they arrive (`is_streaming`), and otherwise a place for
+            into: The round's sum if the rule adds updates up as they arrive (`sums_updates_on_arrival`), and otherwise a place for
                 the client's model.
             base: The model from which a compressed update was made. Only the tcs codec (time-correlated sparsification)
                 needs it.
         """
         model, _ = update
         check_op = accept_update_op(aggregation, update, template, into, tag)
-        return check_op, None if aggregation.is_streaming else model
+        return check_op, None if aggregation.sums_updates_on_arrival else model
 
     def merge_op(
         self,
@@ -486,7 +486,7 @@ def decode_update_op(
     if base is not None:
         refs |= base.decoder_inputs
     params: OpParams = {"allowed": ",".join(map(str, allowed))}
-    if aggregation.is_streaming:
+    if aggregation.sums_updates_on_arrival:
         params = {**params, "n": weight, "vote": int(vote)}
         return RunOp("accumulate_coded", {**refs, "sum": into}, tag, params, {"sum": into}), None
     return RunOp("expand_update", refs, tag, params, {"weights": into}), into
@@ -504,7 +504,7 @@ def merge_decoded_op(
 
     `running_sum` holds changes, not models.
     """
-    if not aggregation.is_streaming:
+    if not aggregation.sums_updates_on_arrival:
         return merge_updates_op(aggregation, models, template, running_sum, tag)
     refs = {"weights": template}
     if running_sum is not None:

@@ -36,7 +36,7 @@ from typing import Final
 
 from msgspec import UNSET
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_learning.core.costs.codec_sizes import TCS_LOCAL_SHARE, payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.op_table import ops_named
@@ -103,4 +103,4 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
     return float(payload_bytes(up, shapes, value_bytes(job))), float(payload_bytes(down, shapes, value_bytes(job)))
 
 
-keep_old_names(__name__)  # names that were renamed or moved out of this module still resolve
+alias_deprecated_names(__name__)  # names that were renamed or moved out of this module still resolve

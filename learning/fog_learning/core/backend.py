@@ -8,7 +8,7 @@ an op, references to its inputs, and scalar params. The runtime passes the value
 
 A slot is one node's numbered part of the training data. Values are opaque outside the backend. An op leaves its inputs
 unchanged, unless the docstring of its function says `in place`. A backend runs one op at a time, except for those that
-are requested with `RunOpOnMessage.concurrent`. This module does not import torch.
+are requested with `RunOpWithArgument.concurrent`. This module does not import torch.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ COUNT_PREFIX: Final = "count/"
 MAX_MATRIX_CLASSES: Final = 30
 MAX_CLASSES: Final = 300
 """With these two limits, either form has at most 900 values, of the 1000 that a message can hold."""
-MAX_METRICS_PER_CALL: Final = 64
+MAX_METRICS_PER_RESULT: Final = 64
 """The most metrics that one training or evaluation may return, besides the class counts."""
 MAX_METRIC_VALUE: Final = 1e30
 """The largest magnitude that a metric may have."""
@@ -117,7 +117,7 @@ def class_totals(counts: Mapping[str, float]) -> dict[int, ClassTotals]:
     }
 
 
-def canonical_class_counts(counts: Mapping[str, float]) -> dict[str, float]:
+def confusion_matrix_or_class_totals(counts: Mapping[str, float]) -> dict[str, float]:
     """Return the class counts in one form: the confusion matrix if all are in it, and otherwise the totals."""
     if not any(map(_TOTAL_PATTERN.fullmatch, counts)):
         return {name: value for name, value in counts.items() if _CELL_PATTERN.fullmatch(name) and value}

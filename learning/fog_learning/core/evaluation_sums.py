@@ -34,13 +34,13 @@ from fog_learning.core.anomaly_scores import (
 from fog_learning.core.class_counts import (
     COUNT_PREFIX,
     MAX_METRIC_VALUE,
-    MAX_METRICS_PER_CALL,
+    MAX_METRICS_PER_RESULT,
     METRIC_NAME_PATTERN,
     RESERVED,
     TRAIN_PREFIX,
     are_counts_consistent,
-    canonical_class_counts,
     class_totals,
+    confusion_matrix_or_class_totals,
     extract_counts,
     with_count_prefix,
 )
@@ -66,7 +66,9 @@ def regression_partial_result(errors: Sequence[float], targets: Sequence[float],
     return {f"{name}{k}": value for name, values in columns for k, value in enumerate(values)}
 
 
-def is_plausible(value: float | None, minimum: float = -MAX_METRIC_VALUE, maximum: float = MAX_METRIC_VALUE) -> bool:
+def is_number_in_range(
+    value: float | None, minimum: float = -MAX_METRIC_VALUE, maximum: float = MAX_METRIC_VALUE
+) -> bool:
     """Whether a number from another node is present and in range, so that it may enter a mean."""
     return value is not None and minimum <= value <= maximum
 
@@ -74,7 +76,7 @@ def is_plausible(value: float | None, minimum: float = -MAX_METRIC_VALUE, maximu
 def weighted_mean(pairs: Iterable[tuple[float, float | None]]) -> float:
     """Return the weighted mean of the (weight, value) pairs that have a plausible value, or 0 if none has."""
     valid_pairs = [
-        (weight, value) for weight, value in pairs if value is not None and is_plausible(value) and weight > 0
+        (weight, value) for weight, value in pairs if value is not None and is_number_in_range(value) and weight > 0
     ]
     if not valid_pairs:
         return 0.0
@@ -85,9 +87,9 @@ def _is_valid_partial_result(partial_result: Metrics) -> bool:
     """Whether another node's partial result is well formed. A hostile node may send anything."""
     if is_noisy(partial_result):
         return is_valid_noisy_result(partial_result)
-    if not is_plausible(partial_result.get("accuracy", 0.0), 0.0, 1.0):
+    if not is_number_in_range(partial_result.get("accuracy", 0.0), 0.0, 1.0):
         return False
-    if not is_plausible(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES):
+    if not is_number_in_range(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES):
         return False
     if not is_histogram_consistent(partial_result, partial_result[EXAMPLES]):
         return False
@@ -110,7 +112,9 @@ def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | Unset
         name: value for name, value in partial_result.items() if name in scalar_names or name.startswith(prefixes)
     }
     # The default count lets a result without `examples` pass.
-    if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(map(is_plausible, known_values.values())):
+    if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(
+        map(is_number_in_range, known_values.values())
+    ):
         return known_values
     return {}
 
@@ -120,7 +124,9 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
     if is_noisy(partial_result):
         return partial_result if is_valid_noisy_result(partial_result) else {}
     class_counts = {name: value for name, value in extract_counts(partial_result).items() if "/" in name}
-    if not is_plausible(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES) or not are_counts_consistent(class_counts):
+    if not is_number_in_range(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES) or not are_counts_consistent(
+        class_counts
+    ):
         return {}
     if job_metrics.has_learner:
         scalar_metrics = {
@@ -128,7 +134,9 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
             for name, value in partial_result.items()
             if _is_metric_name(name.removeprefix(COUNT_PREFIX)) and name != f"{COUNT_PREFIX}loss"
         }
-        is_valid = len(scalar_metrics) <= MAX_METRICS_PER_CALL and all(map(is_plausible, scalar_metrics.values()))
+        is_valid = len(scalar_metrics) <= MAX_METRICS_PER_RESULT and all(
+            map(is_number_in_range, scalar_metrics.values())
+        )
     else:  # a loss that is NaN is passed on, so that the user sees it
         scalar_metrics = {name: partial_result[name] for name in ("accuracy", "loss") if name in partial_result}
         is_valid = _is_valid_partial_result(partial_result)
@@ -137,7 +145,7 @@ def _sanitise_partial_result(partial_result: Metrics, job_metrics: JobMetrics) -
             is_valid = label_count == partial_result[EXAMPLES]
     if not is_valid:
         return {}
-    prefixed_counts = with_count_prefix(canonical_class_counts(class_counts))
+    prefixed_counts = with_count_prefix(confusion_matrix_or_class_totals(class_counts))
     return {**scalar_metrics, **prefixed_counts, EXAMPLES: partial_result[EXAMPLES]}
 
 
@@ -162,7 +170,7 @@ def _pool_by_name(partial_results: Iterable[Metrics]) -> Metrics:
         if name == EXAMPLES or name.startswith(COUNT_PREFIX):
             total[name] = math.fsum(value for _, value in pairs)
         else:
-            total[name] = weighted_mean(pairs) if any(is_plausible(value) for _, value in pairs) else math.nan
+            total[name] = weighted_mean(pairs) if any(is_number_in_range(value) for _, value in pairs) else math.nan
     return total
 
 
@@ -177,7 +185,7 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     most_common_names, _ = Counter(map(_sorted_names, valid_results)).most_common(1)[0]
     valid_results = [result for result in valid_results if _sorted_names(result) == most_common_names]
     # Results with an implausible value, such as NaN, are used only if there are no others.
-    plausible_results = [result for result in valid_results if all(map(is_plausible, result.values()))]
+    plausible_results = [result for result in valid_results if all(map(is_number_in_range, result.values()))]
     valid_results = plausible_results or valid_results
     total_examples = math.fsum(result[EXAMPLES] for result in valid_results)
     total = {
@@ -217,7 +225,7 @@ def pool_into_subtotals(
         names = (
             COUNT_PREFIX if "/" in name.removeprefix(COUNT_PREFIX) else name
             for name, value in partial_result.items()
-            if is_plausible(value)
+            if is_number_in_range(value)
         )
         groups[frozenset(names)].append(partial_result)
     return [_sanitise_partial_result(_pool_by_name(group), job_metrics) for group in groups.values()]

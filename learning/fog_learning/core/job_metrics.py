@@ -17,7 +17,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from fog_common.runtime.machine import Metrics
 from fog_learning.core.class_counts import (
     COUNT_PREFIX,
-    MAX_METRICS_PER_CALL,
+    MAX_METRICS_PER_RESULT,
     RESERVED,
     ClassTotals,
     class_totals,
@@ -97,7 +97,9 @@ class JobMetrics(Struct, frozen=True):
             if name in values and name not in configured_values
         )
         metrics = {name: value for name, value in configured_values.items() if value is not None}
-        max_other_metrics = MAX_METRICS_PER_CALL + 2  # as many as one evaluation may return, plus the two derived ones
+        max_other_metrics = (
+            MAX_METRICS_PER_RESULT + 2
+        )  # as many as one evaluation may return, plus the two derived ones
         metrics |= {name: values[name] for name in islice(dict.fromkeys(other_names), max_other_metrics)}
         return metrics | {
             name: value for name, value in evaluation.items() if "/" in name and not name.startswith(COUNT_PREFIX)

@@ -20,7 +20,7 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD
@@ -482,4 +482,4 @@ class Method(Struct, frozen=True):
         raise OpError(f"method {self.name} names no op {name!r}, only {', '.join(op.name for op in self.ops)}")
 
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

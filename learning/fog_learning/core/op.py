@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.data.consent import Statistic
 
 Arguments = Mapping[str, float | int | str]
@@ -27,7 +27,7 @@ Engine = Literal["plain", "torch", "onnx", "exports"]
 
 CONSUME_PARAM: Final = "consume"
 """The param that says that the task no longer needs the input `weights`, so the op may empty it to free memory."""
-FINAL_PARAM: Final = "final"
+FINAL_EVALUATION_PARAM: Final = "final"
 """The param that marks the evaluation of the job's result on a node's rows. Differential privacy reserves a part of the
 budget for it.
 """
@@ -161,4 +161,4 @@ class Op(Struct, frozen=True, kw_only=True):
     """Whether it gets the node's keys and secret randomness as the input `secrets`."""
 
 
-keep_old_names(__name__)  # renamed or moved names can still be imported from here
+alias_deprecated_names(__name__)  # renamed or moved names can still be imported from here

@@ -12,11 +12,11 @@ from math import isfinite
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import keep_old_members, keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names, keep_old_members
 from fog_common.runtime.machine import CloseRound, Command, Finish, Metrics, Ref, ReportMetric, RoundRecord
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.anomaly_scores import with_threshold
-from fog_learning.core.class_counts import canonical_class_counts, extract_counts, with_count_prefix
+from fog_learning.core.class_counts import confusion_matrix_or_class_totals, extract_counts, with_count_prefix
 from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND, JobMetrics
 from fog_learning.core.source_contributions import without_breakdowns
 from fog_learning.job.sections import Evaluation
@@ -148,7 +148,7 @@ class RoundLog(Struct):
         metrics = with_threshold(metrics, self.evaluation.false_alarm_share)
         if self.metrics is not UNSET:
             # Read the counts from the metrics, in one form: a confusion matrix, or else per-class totals.
-            class_counts = canonical_class_counts(extract_counts(metrics))
+            class_counts = confusion_matrix_or_class_totals(extract_counts(metrics))
             is_newest_with_counts = self.classes is UNSET or round_number >= self.classes[0]
             if class_counts and round_number in self.unrated and is_newest_with_counts:
                 self.classes = (round_number, class_counts)
@@ -273,4 +273,4 @@ keep_old_members(
     },
     keywords={"number": "round_number", "numbers": "metrics"},
 )
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

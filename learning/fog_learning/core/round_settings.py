@@ -69,6 +69,6 @@ class StarSettings(OptimizerSettings, frozen=True, forbid_unknown_fields=True, k
     """
 
     @property
-    def nominal_steps(self) -> int:
+    def initial_local_steps(self) -> int:
         """The value of `local_steps` or, with `auto`, the steps of the first round."""
         return INITIAL_AUTO_STEPS if self.local_steps == "auto" else self.local_steps

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Literal
 from fog_common.wire.data.inputs import ColumnKind, InputColumn, Scale
 from fog_common.wire.data.media import ImageInput, TextInput
 from fog_common.wire.data.windows import Windowing
+from fog_learning.data.errors import AmbiguousDataError as AmbiguousDataError  # noqa: PLC0414
 from fog_learning.data.errors import DataError as DataError  # noqa: PLC0414
 from fog_learning.data.errors import NoData as NoData  # noqa: PLC0414
-from fog_learning.data.errors import Unclear as Unclear  # noqa: PLC0414
 from fog_learning.data.random_streams import stream
 from fog_learning.job.images import ImageSection
 from fog_learning.job.table_format import TableFormat

@@ -16,11 +16,11 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.disclosure import RUN_CHECK_HINT, problem_of
 from fog_common.wire.data.contents import DatasetContents
 from fog_learning.data import LoadOptions
-from fog_learning.data.base import DataError, Unclear
+from fog_learning.data.base import AmbiguousDataError, DataError
 from fog_learning.data.images.folders import load_image_folders
 from fog_learning.data.images.rows import DEFAULT_SIZE, LARGE_IMAGE_PIXELS
 from fog_learning.data.loading import innermost_folder, load_dataset
@@ -46,7 +46,7 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
             options = with_default_image_size(name, path, LoadOptions(read_mode="lazy"))
         dataset = load_dataset(name, {name: path}, {}, options)
     except DataError as error:
-        is_ambiguous = isinstance(error, Unclear)
+        is_ambiguous = isinstance(error, AmbiguousDataError)
         problem = problem_of(error).unsealed if headers_only else str(error)
         if problem != str(error):  # details were withheld, so say how to see them on the node
             problem += f"; {RUN_CHECK_HINT}"
@@ -104,7 +104,7 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
     return (*files.notes, *table.notes, summary)
 
 
-keep_old_names(__name__)  # names that were renamed or moved out of this module can still be imported
+alias_deprecated_names(__name__)  # names that were renamed or moved out of this module can still be imported
 
 if __name__ == "__main__":
     os.nice(10)  # the node may be busy with a job

@@ -35,7 +35,7 @@ class NoData(DataError):
     """This node has no such data set."""
 
 
-class Unclear(DataError):
+class AmbiguousDataError(DataError):
     """The files can be read in several ways, and the job must say which one is meant."""
 
 

@@ -16,7 +16,7 @@ from math import isnan
 from typing import TYPE_CHECKING, Any, Final
 
 from fog_learning.data.arrays import check_fits_float32, float32_problem
-from fog_learning.data.base import DataError, Unclear
+from fog_learning.data.base import AmbiguousDataError, DataError
 
 if TYPE_CHECKING:
     import numpy as np
@@ -72,7 +72,7 @@ def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str
     """Return the ordered class names and the number of classes. The names are empty if the labels are class indices.
 
     Raises:
-        Unclear: The `DataError` for ambiguous data. The labels are numbers but not all integers, so the job may have
+        AmbiguousDataError: The `DataError` for ambiguous data. The labels are numbers but not all integers, so the job may have
             been meant as a regression.
     """
     names = set(label_names)
@@ -84,7 +84,7 @@ def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str
         return tuple(map(str, values)), len(values)
     if all(_parse_float(name) is not None for name in names):
         non_integer_label = next(name for name in sorted(names) if not _INTEGER_PATTERN.fullmatch(name))
-        raise Unclear(
+        raise AmbiguousDataError(
             f"{location}: labels such as {non_integer_label[:40]!r} are measurements, not classes; set `loss: "
             "mse` to learn numbers, or name classes by words",
             "the labels are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
@@ -106,7 +106,7 @@ def class_labels_from_array(location: object, y: Array) -> Labels:
     if y.ndim == 2 and y.dtype.kind in "biuf":
         is_one_hot = y.shape[1] > 0 and ((y != 0).sum(1) == 1).all() and (y.max(1, initial=0) == 1).all()
         if not is_one_hot:
-            raise Unclear(
+            raise AmbiguousDataError(
                 f"{location} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: "
                 "one class per row, or set `loss: mse` to learn numbers",
                 "the labels are not one class per row; correct them, or set `loss: mse` to learn numbers",

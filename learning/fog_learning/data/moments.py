@@ -13,7 +13,7 @@ import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.data.inputs import ExampleSummary, Moments, NodeColumn
 from fog_learning.data.base import Dataset
 from fog_learning.data.lazy import iter_row_blocks
@@ -115,4 +115,4 @@ def _channel_moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
 
 
 # Lets users still import the names that were renamed or moved out of this module.
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

@@ -95,7 +95,7 @@ def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] |
     )
 
 
-def refuse_column_keys(location: object, options: LoadOptions) -> None:
+def refuse_column_options(location: object, options: LoadOptions) -> None:
     """Raise `DataError` if the job names columns. Loaders of formats without named columns call this."""
     for key in ("label", "features", "ignore", "id"):
         if getattr(options, key):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.errors import ConfigError
-from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature
+from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature
 from fog_learning.job.aggregation import EXTRA_UPDATES_NEEDED
 from fog_learning.job.ineffective_keys import refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
@@ -64,7 +64,7 @@ ROBUST_RULE: Final = Feature(
     "Robust rules",
     when=lambda job: job.averaging.rule != "mean",
     name="robust_rule",
-    error_template=BLAME_SETTING,  # the error begins with the conflicting key, not with `aggregation`
+    error_template=ERROR_AT_CONFLICTING_KEY,  # the error begins with the conflicting key, not with `aggregation`
     rules=(
         Conflict(
             "stragglers.late: accept", "$rule compares updates of one round; set late: drop, or aggregation: mean"

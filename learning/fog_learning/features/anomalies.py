@@ -14,7 +14,7 @@ from msgspec import UNSET
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of
-from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature, conflict_unless_default
+from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
 from fog_learning.features.personalisation import has_personalised_blocks
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import model_sections
@@ -42,7 +42,7 @@ FEATURE: Final = Feature(
     "loss: reconstruction",
     "Anomaly detection",
     name="anomalies",
-    error_template=f"{BLAME_SETTING}; {DOCS_HINT}",  # gives "KEY: REASON; see ..."
+    error_template=f"{ERROR_AT_CONFLICTING_KEY}; {DOCS_HINT}",  # gives "KEY: REASON; see ..."
     rules=(
         Conflict(
             "method.name",

@@ -15,7 +15,13 @@ from fog_common.errors import ConfigError
 from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.features.compression import check_compression
-from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature, conflict_unless_default, run_validation_step
+from fog_learning.features.feature import (
+    ERROR_AT_CONFLICTING_KEY,
+    Conflict,
+    Feature,
+    conflict_unless_default,
+    run_validation_step,
+)
 from fog_learning.features.participation import uses_importance_sampling
 from fog_learning.features.strategy import check_server_step
 from fog_learning.job.sections import JobFile
@@ -55,19 +61,19 @@ def _overshoot_warnings(job: JobFile) -> dict[str, str]:
 
 
 # A Feature has the key that turns it on, its title in the reference, and the rules that such a job must obey. With
-# BLAME_SETTING, an error reads "KEY: REASON" for the key that conflicts.
+# ERROR_AT_CONFLICTING_KEY, an error reads "KEY: REASON" for the key that conflicts.
 FEATURE: Final = Feature(
     "rounds",
     "Asynchronous rounds",
     name="asynchrony",
-    error_template=BLAME_SETTING,
+    error_template=ERROR_AT_CONFLICTING_KEY,
     warnings=_overshoot_warnings,
     rules=(Conflict("compression", _NO_COMMON_ROUND_REASON, find_violations=_synchronous_codec_errors),),
 )
 WITHOUT_CLUSTERS: Final = Feature(
     "rounds",
     "Asynchronous rounds without clusters",
-    error_template=BLAME_SETTING,
+    error_template=ERROR_AT_CONFLICTING_KEY,
     rules=(
         *(
             conflict_unless_default(
@@ -105,7 +111,7 @@ def check_buffer(job: JobFile, plan: OptimizerSettings) -> None:
     check_server_step(job, plan)
     buffer_size = job.rounds.buffer
     aggregation = job.averaging
-    nodes = job.stated_slots  # the nodes with data, or 0 if the job file leaves their number open
+    nodes = job.stated_data_node_count  # the nodes with data, or 0 if the job file leaves their number open
     # A `strategy` is the user's own rule for making the next model, whose step size is unknown.
     if buffer_size == 1 and job.rounds.server_lr * plan.server_lr >= 1 and job.strategy is UNSET:
         raise ConfigError(

@@ -156,7 +156,7 @@ def check_unread_keys(job: JobFile) -> None:
 
 def check_limits(job: JobFile) -> None:
     _check_keep_every(job.evaluation, job.train.rounds)
-    slots = job.stated_slots  # 0 if the job takes all matching nodes
+    slots = job.stated_data_node_count  # 0 if the job takes all matching nodes
     limit = job.data.train_limit
     # With `data.views`, each node sees its own view of all examples, so they are not divided.
     if not (job.data.local or job.data.views) and limit is not None and slots > limit:
@@ -271,7 +271,7 @@ def with_node_count(job: JobFile) -> JobFile:
     method, plan = plan_of(job)
     slots = method.slots(job, plan)
     nodes = job.nodes
-    if slots is None or job.stated_slots == slots:
+    if slots is None or job.stated_data_node_count == slots:
         return job
     if nodes.count is not None:
         raise ConfigError(

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from fog_learning.features.basics import is_neither_fedavg_nor_fog
-from fog_learning.features.feature import BLAME_FEATURE, Conflict, Feature
+from fog_learning.features.feature import ERROR_AT_FEATURE_KEY, Conflict, Feature
 
 _TRAINED_ONCE_REASON: Final = (
     "rows that arrive or move are trained on only once, so their rounds cannot be repeated; remove the key"
@@ -19,7 +19,7 @@ _TRAINED_ONCE_REASON: Final = (
 FEATURE: Final = Feature(
     "checkpoint.every_s",
     "Fewer checkpoints",
-    error_template=BLAME_FEATURE,  # an error names `checkpoint.every_s`, not the conflicting key
+    error_template=ERROR_AT_FEATURE_KEY,  # an error names `checkpoint.every_s`, not the conflicting key
     rules=(
         Conflict(
             "method.name",

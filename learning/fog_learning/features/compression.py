@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.features.aggregation import ROBUST_RULE
-from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature, has_setting, run_validation_step
+from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, has_setting, run_validation_step
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
@@ -55,7 +55,7 @@ AUTO_CODEC: Final = Feature(
     "compression.up: auto",
     "Automatic codec",
     when=lambda job: job.compression and "auto" in (job.compression.up, job.compression.down),
-    error_template=BLAME_SETTING,  # an error begins with the key of the conflicting setting
+    error_template=ERROR_AT_CONFLICTING_KEY,  # an error begins with the key of the conflicting setting
     rules=(
         _check_auto,
         Conflict(
@@ -133,7 +133,7 @@ FEATURE: Final = Feature(
     "compression",
     "Compression",
     name="compression",
-    error_template=BLAME_SETTING,
+    error_template=ERROR_AT_CONFLICTING_KEY,
     ineffective_keys=_ineffective_keys,
     rules=(
         Conflict(
@@ -153,7 +153,7 @@ FEATURE: Final = Feature(
 SIGN_CODEC: Final = Feature(
     "compression.up: sign",
     FEATURE.title,
-    error_template=BLAME_SETTING,
+    error_template=ERROR_AT_CONFLICTING_KEY,
     rules=(
         Conflict(
             "aggregation",

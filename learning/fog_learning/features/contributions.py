@@ -55,7 +55,7 @@ def contribution_metric(job: JobFile) -> PrimaryMetric:
 
 
 def _too_many_nodes_errors(job: JobFile) -> dict[str, str]:
-    node_count = job.stated_slots  # 0 if the job file leaves it open
+    node_count = job.stated_data_node_count  # 0 if the job file leaves it open
     reason = too_many_nodes_reason(job, node_count)
     return {"nodes": reason} if reason else {}
 

@@ -171,7 +171,7 @@ PER_NODE: Final = Feature(
     "privacy.dp.unit: node",
     "Differential privacy per node",
     error_group="privacy",
-    warnings=lambda job: few_nodes_warning(job, job.stated_slots),
+    warnings=lambda job: few_nodes_warning(job, job.stated_data_node_count),
     rules=(
         Conflict(
             "method.name",

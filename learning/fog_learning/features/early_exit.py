@@ -11,13 +11,13 @@ from __future__ import annotations
 from typing import Final
 
 from fog_learning.core.registry import method_of
-from fog_learning.features.feature import BLAME_FEATURE, Conflict, Feature
+from fog_learning.features.feature import ERROR_AT_FEATURE_KEY, Conflict, Feature
 from fog_learning.features.personalisation import has_personalised_blocks
 
 FEATURE: Final = Feature(
     "model.exits",
     "Early exit",
-    error_template=BLAME_FEATURE,  # errors name `model.exits` as the key at fault
+    error_template=ERROR_AT_FEATURE_KEY,  # errors name `model.exits` as the key at fault
     rules=(
         Conflict(
             "method.name",

@@ -24,9 +24,9 @@ It may return the job with keys filled in, which later checks then get.
 """
 
 DEFAULT_JOB: Final = JobFile(name="default", method={})
-BLAME_SETTING: Final = "{key}: {reason}"
+ERROR_AT_CONFLICTING_KEY: Final = "{key}: {reason}"
 """An error template that blames the key with which the feature conflicts."""
-BLAME_FEATURE: Final = "{feature}: {reason}"
+ERROR_AT_FEATURE_KEY: Final = "{feature}: {reason}"
 """An error template that blames the feature's key."""
 
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import METHODS, plan_of
-from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature, conflict_unless_default
+from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
 from fog_learning.job.sections import JobFile, Train
 
 _BUILT_IN_LOOP_REASON: Final = "belongs to the built-in training loop, and this job's Learner has its own"
@@ -85,7 +85,7 @@ FEATURE: Final = Feature(
     "learner",
     "Learner",
     name="learner",
-    error_template=BLAME_SETTING,  # an error begins with the conflicting key
+    error_template=ERROR_AT_CONFLICTING_KEY,  # an error begins with the conflicting key
     resolve_paths=_with_project,
     rules=(
         _check_code_and_method,

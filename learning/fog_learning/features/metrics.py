@@ -25,7 +25,7 @@ from fog_learning.core.evaluation_sums import EXAMPLES, evaluation_metrics
 from fog_learning.core.job_metrics import PER_CLASS_METRIC, JobMetrics, configured_metrics, recorded_name
 from fog_learning.core.metric_formula import formula_variables
 from fog_learning.core.registry import method_of
-from fog_learning.features.feature import BLAME_FEATURE, Conflict, Feature
+from fog_learning.features.feature import ERROR_AT_FEATURE_KEY, Conflict, Feature
 from fog_learning.job.learner import Metric
 from fog_learning.job.sections import JobFile
 
@@ -105,7 +105,7 @@ def _check_evaluation_metrics(job: JobFile) -> None:
 FEATURE: Final = Feature(
     "evaluation.metrics",
     "Classification metrics",
-    error_template=BLAME_FEATURE,  # errors start with "evaluation.metrics:"
+    error_template=ERROR_AT_FEATURE_KEY,  # errors start with "evaluation.metrics:"
     rules=(
         Conflict(
             "learner", "a Learner's job names its metrics under learner.metrics, such as `metrics: {macro_f1: max}`"

@@ -13,7 +13,7 @@ from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of
-from fog_learning.features.feature import BLAME_SETTING, Conflict, Feature
+from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
 
@@ -75,7 +75,7 @@ FEATURE: Final = Feature(
             "aggregation",
             "importance scales updates, which $rule compares; choose another rule, or aggregation: mean",
             # Only the plain mean is streaming. The other rules compare the updates with each other.
-            lambda job: uses_importance_sampling(job) and not job.averaging.is_streaming,
+            lambda job: uses_importance_sampling(job) and not job.averaging.sums_updates_on_arrival,
         ),
         _check_enough_for_rule,
     ),
@@ -91,7 +91,7 @@ def _check_supports_link_grants(job: JobFile) -> None:
 LINK_GRANTS: Final = Feature(
     "participation.grants",
     FEATURE.title,
-    error_template=BLAME_SETTING,  # an error begins with the key of the other, conflicting setting
+    error_template=ERROR_AT_CONFLICTING_KEY,  # an error begins with the key of the other, conflicting setting
     rules=(
         _check_supports_link_grants,
         Conflict(

@@ -13,7 +13,7 @@ from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of, plan_of
-from fog_learning.features.feature import BLAME_FEATURE, Conflict, Feature
+from fog_learning.features.feature import ERROR_AT_FEATURE_KEY, Conflict, Feature
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
 
@@ -25,7 +25,7 @@ def has_personalised_blocks(job: JobFile) -> bool:
 
 
 def _check_held_out(job: JobFile) -> None:
-    node_count = job.stated_slots  # 0 if the job file leaves it open
+    node_count = job.stated_data_node_count  # 0 if the job file leaves it open
     if 0 < node_count <= job.held_out:
         raise ConfigError(f"adaptation.held_out: {job.held_out} of {node_count} nodes leave none that trains; lower it")
     if job.held_out and job.data.may_move_rows:
@@ -41,7 +41,7 @@ _NEEDS_FEDERATED_REASON: Final = (
 ADAPTATION: Final = Feature(
     "adaptation",
     "Adaptation",
-    error_template=BLAME_FEATURE,  # an error begins with the key `adaptation`
+    error_template=ERROR_AT_FEATURE_KEY,  # an error begins with the key `adaptation`
     rules=(
         Conflict("evaluation.where: central", _NEEDS_FEDERATED_REASON),
         Conflict("evaluation.where: none", _NEEDS_FEDERATED_REASON),

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
-from fog_learning.features.feature import BLAME_FEATURE, Conflict, Feature
+from fog_learning.features.feature import ERROR_AT_FEATURE_KEY, Conflict, Feature
 from fog_learning.job.sections import JobFile
 
 
@@ -32,7 +32,7 @@ def _check_source(job: JobFile) -> None:
 FEATURE: Final = Feature(
     "data.public",
     "Public examples",
-    error_template=BLAME_FEATURE,  # error messages begin with the key "data.public"
+    error_template=ERROR_AT_FEATURE_KEY,  # error messages begin with the key "data.public"
     rules=(
         Conflict("data.views", "with data.views each node would see these rows in its own way; remove one of the two"),
         _check_source,

@@ -2,7 +2,7 @@
 aggregation tree, learns only the sum of the nodes' masked updates.
 
 Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
-test that detects it. `job.stated_slots` is the number of nodes with data, or 0 if the job file leaves it open.
+test that detects it. `job.stated_data_node_count` is the number of nodes with data, or 0 if the job file leaves it open.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ def too_few_nodes_reason(job: JobFile, nodes: int) -> str | None:
 
 
 def _too_few_nodes_errors(job: JobFile) -> dict[str, str]:
-    reason = too_few_nodes_reason(job, job.stated_slots or 10**9)  # if the number is open, assume plenty
+    reason = too_few_nodes_reason(job, job.stated_data_node_count or 10**9)  # if the number is open, assume plenty
     if not reason:
         return {}
-    key = "nodes" if 0 < job.stated_slots < MIN_GROUP_SIZE else "participation"
+    key = "nodes" if 0 < job.stated_data_node_count < MIN_GROUP_SIZE else "participation"
     return {key: reason}
 
 
@@ -39,7 +39,7 @@ def _is_star(job: JobFile) -> bool:
     They do if the method has no aggregation tree, or the job gives the tree no intermediate layers. Otherwise cluster
     heads unmask the sums, so any aggregation rule and any compression can be used between them and the server.
     """
-    return "topology" not in method_of(job).sections or job.given_topology.layers == []
+    return "topology" not in method_of(job).sections or job.specified_topology.layers == []
 
 
 # In the reasons, $method and $rule stand for the job's method and aggregation rule. `fog` is the method that averages

@@ -3,7 +3,7 @@
 The job file can name a Strategy, which is the user's own code, in the section `strategy`, or a built-in optimiser in
 `method.server_optimizer`. A `Feature` holds the rules for a job that has one of these keys. A `Conflict` is a rule
 that forbids another setting, with the reason that the user is shown. The error starts with the feature's key
-(BLAME_FEATURE) or with the forbidden one (BLAME_SETTING).
+(ERROR_AT_FEATURE_KEY) or with the forbidden one (ERROR_AT_CONFLICTING_KEY).
 """
 
 from __future__ import annotations
@@ -17,7 +17,13 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import METHODS, method_of
 from fog_learning.core.round_settings import OptimizerSettings
-from fog_learning.features.feature import BLAME_FEATURE, BLAME_SETTING, Conflict, Feature, run_validation_step
+from fog_learning.features.feature import (
+    ERROR_AT_CONFLICTING_KEY,
+    ERROR_AT_FEATURE_KEY,
+    Conflict,
+    Feature,
+    run_validation_step,
+)
 from fog_learning.features.learner import project_folder
 from fog_learning.job.ineffective_keys import refuse_ineffective_keys
 from fog_learning.job.sections import JobFile
@@ -61,9 +67,9 @@ def _codec_conflicts(subject: str) -> tuple[Conflict, ...]:
         Conflict(
             "compression.up: sign",
             "compression.up: sign moves each weight by compression.step; remove one of the two",
-            error_template=BLAME_FEATURE,
+            error_template=ERROR_AT_FEATURE_KEY,
         ),
-        Conflict("compression.down: union", union_reason, error_template=BLAME_SETTING),
+        Conflict("compression.down: union", union_reason, error_template=ERROR_AT_CONFLICTING_KEY),
     )
 
 
@@ -71,7 +77,7 @@ FEATURE: Final = Feature(
     "strategy",
     "Own strategy",
     name="strategy",
-    error_template=BLAME_SETTING,
+    error_template=ERROR_AT_CONFLICTING_KEY,
     resolve_paths=_with_project,
     rules=(
         _check_code_and_method,

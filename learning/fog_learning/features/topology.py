@@ -14,7 +14,7 @@ from fog_learning.job.sections import JobFile
 
 def check_explicit_topology(job: JobFile) -> None:
     """Raise ConfigError if `layers` and `parents` are both given, or if `parents` has a cycle."""
-    topology = job.given_topology  # empty for `auto`
+    topology = job.specified_topology  # empty for `auto`
     if topology.parents and topology.layers is not None:
         raise ConfigError(
             "topology: `parents` names every inner node, while `layers` chooses them automatically; give one of the two"

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of
 from fog_learning.data.known import known_shape
-from fog_learning.features.feature import BLAME_SETTING, Feature, conflict_unless_default
+from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Feature, conflict_unless_default
 from fog_learning.job.ineffective_keys import refuse_ineffective_keys
 from fog_learning.job.sections import FixedScale, JobFile, Nodes, NodeSelector
 from fog_learning.job.views import describe_shape_mismatch
@@ -91,7 +91,7 @@ def _check_sources(job: JobFile) -> None:
 
 def _check_views(job: JobFile) -> None:
     data = job.data
-    slots = job.stated_slots  # the number of nodes with data that the job file asks for
+    slots = job.stated_data_node_count  # the number of nodes with data that the job file asks for
     method = method_of(job)
     if slots != len(data.views):
         raise ConfigError(
@@ -125,7 +125,7 @@ def _check_views(job: JobFile) -> None:
 FEATURE: Final = Feature(
     "data.views",
     "Views",
-    error_template=BLAME_SETTING,  # an error begins with the conflicting key, not with data.views
+    error_template=ERROR_AT_CONFLICTING_KEY,  # an error begins with the conflicting key, not with data.views
     rules=(
         _check_sources,
         conflict_unless_default("data.partition", "with data.views every node has all examples; remove the section"),

@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 
 Rule = Literal["mean", "clipped", "median", "trimmed_mean", "krum", "multi_krum", "each"]
 
@@ -47,7 +47,7 @@ class Aggregation(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     @property
-    def is_streaming(self) -> bool:
+    def sums_updates_on_arrival(self) -> bool:
         """Whether updates are added up as they arrive. Otherwise all are kept until the round closes."""
         return self.rule == "mean"
 
@@ -73,4 +73,4 @@ def byzantine_tolerance(rule: str, byzantine: int, updates: int) -> int | None:
     return f if updates >= 2 * f + EXTRA_UPDATES_NEEDED[rule] else None
 
 
-keep_old_names(__name__)  # renamed or moved names can still be imported from here
+alias_deprecated_names(__name__)  # renamed or moved names can still be imported from here

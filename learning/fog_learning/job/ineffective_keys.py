@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import ConfigError
 
 
@@ -61,4 +61,4 @@ def ineffective_key_warnings(ineffective_keys: Iterable[IneffectiveKeys], raw_jo
     return warnings
 
 
-keep_old_names(__name__)  # names that were renamed or moved out of this module can still be imported
+alias_deprecated_names(__name__)  # names that were renamed or moved out of this module can still be imported

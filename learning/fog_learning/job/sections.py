@@ -756,7 +756,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     @property
-    def given_topology(self) -> Topology:
+    def specified_topology(self) -> Topology:
         """The part of the aggregation tree that the job specifies, which is nothing for `auto`."""
         return Topology() if self.topology == "auto" else self.topology
 
@@ -768,13 +768,13 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         return self.contributions or None
 
     @property
-    def root_averaging(self) -> Aggregation:
+    def root_aggregation(self) -> Aggregation:
         """The root's aggregation rule, which is usually `averaging`.
 
         A streaming rule adds up updates as they arrive, but contributions need the single updates. It is then replaced
         by "each", which also gives the mean, but keeps them.
         """
-        if self.contributions and self.averaging.is_streaming:
+        if self.contributions and self.averaging.sums_updates_on_arrival:
             return replace(self.averaging, rule="each")
         return self.averaging
 
@@ -798,7 +798,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         return 0 if self.adaptation is None else self.adaptation.held_out
 
     @property
-    def stated_slots(self) -> int:
+    def stated_data_node_count(self) -> int:
         """The number of slots that the job file states, which is its number of nodes with data, or 0 if the job takes
         all matching nodes.
         """
@@ -807,7 +807,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def training_slots(self) -> int:
         """The stated slots without those that are held out."""
-        return max(0, self.stated_slots - self.held_out)
+        return max(0, self.stated_data_node_count - self.held_out)
 
     @property
     def evaluates_privately(self) -> bool:

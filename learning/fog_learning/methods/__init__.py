@@ -4,6 +4,6 @@ In a folder, `method.py` declares the method to the rest of the system, `ops` ho
 method uses, and the other modules hold the state machines that its nodes run. Read `fedavg/method.py` first.
 """
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

@@ -26,7 +26,7 @@ from fog_common.runtime.machine import Metrics
 from fog_common.wire.security.privacy import EPSILON_SPENT
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.core.noisy_accuracy import noisy_partial_result
-from fog_learning.core.op import FINAL_PARAM
+from fog_learning.core.op import FINAL_EVALUATION_PARAM
 from fog_learning.core.registry import method_of
 from fog_learning.job.privacy import DifferentialPrivacy
 from fog_learning.job.sections import JobFile
@@ -214,12 +214,12 @@ class PrivacyGuard:
 
         The same inputs get the saved result.
         """
-        # FINAL_PARAM marks the evaluation of the job's finished model.
-        purpose: Purpose = "final_evaluation" if FINAL_PARAM in params else "evaluation"
+        # FINAL_EVALUATION_PARAM marks the evaluation of the job's finished model.
+        purpose: Purpose = "final_evaluation" if FINAL_EVALUATION_PARAM in params else "evaluation"
         if (planned := self._planned_evaluations.get(purpose)) is None:
             return {"examples": 0.0}
         log = self._open_log(f"{task}-dp-evaluation")
-        digest = self._input_digest(inputs, {**params, FINAL_PARAM: purpose})
+        digest = self._input_digest(inputs, {**params, FINAL_EVALUATION_PARAM: purpose})
         records = [
             msgspec.msgpack.decode(content, type=_SavedEvaluation)
             for content in map(log.read, log.entry_numbers())

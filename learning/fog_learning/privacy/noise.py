@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 
 Array = np.ndarray[Any, Any]
 BLOCK_VALUES = 1 << 16
@@ -74,4 +74,4 @@ class SecretStream:
         return values[:count]
 
 
-keep_old_names(__name__)  # names that were renamed or moved out of this module can still be imported from it
+alias_deprecated_names(__name__)  # names that were renamed or moved out of this module can still be imported from it

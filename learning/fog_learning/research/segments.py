@@ -339,7 +339,7 @@ def require_finite_loss(loss: float, backend: TensorBackend) -> float:
     return loss
 
 
-def suffix_numbers(inputs: Mapping[str, Any], prefix: str) -> list[int]:
+def numbers_after_prefix(inputs: Mapping[str, Any], prefix: str) -> list[int]:
     """Return the numbers that follow `prefix` in the names, in ascending order: "rows2" gives 2."""
     return sorted(
         int(name.removeprefix(prefix))

@@ -237,10 +237,10 @@ def accept_update_op(
 ) -> RunOp:
     """Return the op that checks an update (weights, examples), and adds it to `total` if the rule keeps a sum.
 
-    Such a rule `is_streaming`. The others need all updates at once, when the round closes.
+    Such a rule `sums_updates_on_arrival`. The others need all updates at once, when the round closes.
     """
     update_ref, n = update
-    if aggregation.is_streaming:
+    if aggregation.sums_updates_on_arrival:
         return RunOp(
             "accumulate",
             {"sum": total, "add": update_ref, "like": reference_weights},
@@ -266,7 +266,7 @@ def merge_updates_op(
         updates: Each (weights, examples), in an order that does not depend on their arrival.
         total: Their running sum, if the aggregation rule keeps one.
     """
-    if aggregation.is_streaming:
+    if aggregation.sums_updates_on_arrival:
         return RunOp("mean", {} if total is None else {"sum": total}, tag, into=dict(into))
     params: dict[str, float | int | str] = {
         "rule": aggregation.rule,

@@ -160,7 +160,7 @@ class SupervisedLearner(Learner):
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         backend = self._backend
         slot = self.context.slot
-        steps = steps_of_round(backend, slot, round.number, self._plan.nominal_steps)
+        steps = steps_of_round(backend, slot, round.number, self._plan.initial_local_steps)
         if round.trial:  # the preflight's dry run
             round.fraction = len(steps[:DRY_RUN_STEPS]) / len(steps)  # how much of a full round is run
             steps = steps[:DRY_RUN_STEPS]

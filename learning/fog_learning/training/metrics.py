@@ -17,12 +17,12 @@ from fog_learning.core.class_counts import (
     MAX_CLASSES,
     MAX_MATRIX_CLASSES,
     MAX_METRIC_VALUE,
-    MAX_METRICS_PER_CALL,
+    MAX_METRICS_PER_RESULT,
     METRIC_NAME_PATTERN,
     RESERVED,
     TRAIN_PREFIX,
     are_counts_consistent,
-    canonical_class_counts,
+    confusion_matrix_or_class_totals,
     is_class_count,
     with_count_prefix,
 )
@@ -146,16 +146,16 @@ def to_op_metrics(metrics: object, training: bool) -> dict[str, float]:
             raise ValueError(f"two metrics that would both be shown as {key!r}; rename one")
         may_be_undefined = not isinstance(value, Count) and not (training and key == "loss")
         op_metrics[key] = math.nan if may_be_undefined and _is_undefined(value) else _as_number(name, value)
-        if len(op_metrics) > MAX_METRICS_PER_CALL:
+        if len(op_metrics) > MAX_METRICS_PER_RESULT:
             raise ValueError(
-                f"more than {MAX_METRICS_PER_CALL} metrics; return fewer (those of class_counts are not counted)"
+                f"more than {MAX_METRICS_PER_RESULT} metrics; return fewer (those of class_counts are not counted)"
             )
     if not are_counts_consistent(class_metrics):
         raise ValueError(
             "class counts that no labels and predictions could produce; "
             "return those of class_counts as they are, or their sums"
         )
-    return op_metrics | with_count_prefix(canonical_class_counts(class_metrics))
+    return op_metrics | with_count_prefix(confusion_matrix_or_class_totals(class_metrics))
 
 
 def _is_undefined(value: Any) -> bool:

@@ -36,9 +36,9 @@ def check_startable(job: JobFile) -> None:
     """Raise a ConfigError, which begins with the key at fault, if the coordinator or the nodes would refuse the job."""
     method, plan = plan_of(job)
     check_placement(job, method)
-    # `topology.layers` groups the nodes into clusters. `stated_slots` is the number of nodes with data that the job
+    # `topology.layers` groups the nodes into clusters. `stated_data_node_count` is the number of nodes with data that the job
     # file asks for, or 0 if it takes all that match.
-    if job.given_topology.layers and job.stated_slots == 1:
+    if job.specified_topology.layers and job.stated_data_node_count == 1:
         raise ConfigError(
             "topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key"
         )
@@ -94,7 +94,7 @@ def check_placement(job: JobFile, method: Method) -> None:
 
 def _check_sources(job: JobFile, method: Method) -> None:
     """In vertical federated learning, each node (a source) needs its own features (a view) of the same examples."""
-    if not (job.data.views or job.data.local) and job.stated_slots > 1:
+    if not (job.data.views or job.data.local) and job.stated_data_node_count > 1:
         raise ConfigError(
             f"data: the sources of method {method.name} need the same examples, "
             "and a partition gives each others; set data.views"
@@ -113,7 +113,7 @@ def _check_data(job: JobFile) -> None:
         )
     available_examples = min(filter(None, (train_rows, data.train_limit)), default=0)
     if partition.kind == "shards" and available_examples > 0:
-        shards = job.stated_slots * partition.shards_per_node
+        shards = job.stated_data_node_count * partition.shards_per_node
         if available_examples < shards:
             raise ConfigError(
                 "data.partition.shards_per_node: "
@@ -151,11 +151,11 @@ def _check_data(job: JobFile) -> None:
         partition.labels_per_node is not UNSET
         and train_rows
         and data.train_limit is None
-        and 0 < job.stated_slots * partition.labels_per_node < classes
+        and 0 < job.stated_data_node_count * partition.labels_per_node < classes
     ):
         raise ConfigError(
             "data.partition.labels_per_node: "
-            f"{job.stated_slots} nodes would not have all {classes} classes of {data.name}; raise it"
+            f"{job.stated_data_node_count} nodes would not have all {classes} classes of {data.name}; raise it"
         )
     if (
         isinstance(data.scale, FixedScale)

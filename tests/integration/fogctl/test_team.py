@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fog_learning.research.marl.ops.playing import episode_seeds
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 from fog_learning.validation.job_reader import job_from
 from support.cli import data_of, run
 from support.few import tiered_cases
@@ -83,7 +83,7 @@ def test_a_replay_of_the_evaluated_episode_gives_the_jobs_return(
     code, output, error = run(capsys, "sim", "team.yaml", "--out", ".", "--json", *ALLOW)
     assert code == 0, output + error
     seed, animation_options = (
-        episode_seeds(team_plan(job), job.seed, 3)[-1],
+        episode_seeds(team_settings_of(job), job.seed, 3)[-1],
         ("--out", "team.svg") * (environment is UAV),
     )
     again = data_of(

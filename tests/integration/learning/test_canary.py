@@ -356,14 +356,18 @@ REVIEWED = {
     *("_OPEN_QUOTE_MESSAGE", "limit", "unit", "suffix", "suffix[1:]"),
     *("', '.join(LABEL_COLUMNS)", "', '.join(_BUILT_IN_LOADERS)"),
     "'the label' if options.id == label else 'in data.features'",
-    *("error.name", "error.strerror or type(error).__name__", "format_column_names((each.name for each in texts))"),
+    *("error.name", "error.strerror or type(error).__name__", "format_column_names((text.name for text in texts))"),
     *("title", "problem.public"),
 }
 
 
 def public_texts(tree: ast.AST) -> list[ast.expr]:
     """The expressions that a module declares as public."""
-    places = {"public": 0, "Wrong": 2, **dict.fromkeys(("Problem", "DataError", "NoData", "Unclear", "Empty"), 1)}
+    places = {
+        "public": 0,
+        "Wrong": 2,
+        **dict.fromkeys(("Problem", "DataError", "NoData", "AmbiguousDataError", "Empty"), 1),
+    }
     found = []
     for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
         names = [getattr(node, "id", getattr(node, "attr", "")) for node in ast.walk(call.func)]

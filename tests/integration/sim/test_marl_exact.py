@@ -13,7 +13,7 @@ import torch
 
 from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.marl.ops.playing import episode_seeds
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local
@@ -124,7 +124,7 @@ def test_agents_that_share_end_with_the_mean_network_of_one_process(mix: str):
 @pytest.mark.parametrize(("mix", "more"), tiered_cases([("qmix", {}), *ALONE], 2, 3))
 def test_the_logs_hold_what_the_environment_gives_for_the_recorded_actions(mix: str, more: dict[str, str]):
     run = team_run(mix, "float32") if mix == "qmix" else team_run(mix, updates=3, batch_size=20, **more)
-    plan = team_plan(run.job)
+    plan = team_settings_of(run.job)
     environment = open_environment(plan.environment, plan.agents, plan.is_joint)
     for number in (1, 5):
         entries = {task: each[number - 1] for task, each in run.entries.items()}

@@ -21,7 +21,7 @@ from fog_learning.research.environments.settings import UavSettings
 from fog_learning.research.environments.uav import UavField
 from fog_learning.research.marl.ops.playing import episode_seeds
 from fog_learning.research.marl.ops.replay import sample_batch_ids
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.direct_calls import DirectTasks
@@ -110,14 +110,14 @@ def test_successive_trials_alternate_between_the_layouts():
             UavField(UavSettings(**FIELD | {"layout": layout}), 2),
             [run.entries[f"agent-{slot}"][number - 1] for slot in range(2)],
         )
-        field.reset(episode_seeds(team_plan(run.job), 3, number)[:4])
+        field.reset(episode_seeds(team_settings_of(run.job), 3, number)[:4])
         rewards = [field.step(actions).team for actions in np.stack([entry["actions"] for entry in entries], 2)]
         assert np.array_equal(entries[0]["rewards"], rewards) and np.any(rewards)
 
 
 def test_without_meta_each_round_has_the_next_layout_and_one_replay_holds_all():
     pooled = job(4, meta=None, layouts=3)
-    assert [team_plan(pooled).environment_for_round(number) for number in (1, 2, 3, 4)] == [
+    assert [team_settings_of(pooled).environment_for_round(number) for number in (1, 2, 3, 4)] == [
         UavSettings(**FIELD | {"layout": at}) for at in (7, 8, 9, 7)
     ]
     assert [record.numbers["replay"] for record in run_local(pooled).history] == [0, 12, 24, 36]

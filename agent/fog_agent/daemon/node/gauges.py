@@ -105,8 +105,8 @@ class NodeSampler:
             ]
         current_totals = [
             state.counters.get("cpu_seconds", 0.0),
-            float(state.sent.with_control),  # the payload and the control messages
-            float(state.received.with_control),
+            float(state.sent.payload_and_control_bytes),  # the payload and the control messages
+            float(state.received.payload_and_control_bytes),
             state.counters.get(DISK_WRITTEN_COUNTER, 0.0),
         ]
         self._live_worker_totals[state.job] = (state.incarnation, current_totals)

@@ -35,7 +35,7 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
         "features": signature.features,  # the names of the input's columns
         "columns": signature.columns,  # their types, unless all are plain numbers
         "windows": signature.windows,  # how a client cuts a time series into samples
-        "image": signature.any_image,  # this and the next two are set if the node itself decodes such inputs
+        "image": signature.accepted_image,  # this and the next two are set if the node itself decodes such inputs
         "sound": signature.sound,
         "text": signature.text,
     }

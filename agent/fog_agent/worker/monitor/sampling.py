@@ -20,7 +20,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import CapturedRow
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, is_media
@@ -182,4 +182,4 @@ def to_model_inputs(stored: InferTensors, signature: Signature) -> InferTensors:
     )
 
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

@@ -132,5 +132,5 @@ class RowConsentGate:
         address = table.address_of(node)
         terms = table.placement.terms.get(node, RowTerms())
         if node == self._node:
-            terms = self._policy.to_terms(terms.sees)
+            terms = self._policy.to_sharing_terms(terms.sees)
         return SharingNode(node, "" if address is None else address.site, terms)

@@ -21,7 +21,7 @@ from msgspec.structs import astuple
 from fog_common.errors import FogError
 from fog_common.runtime.checkpoints.record import MethodCodec
 from fog_common.runtime.effects import HOST_ADDRESSEE, HostMessage, Replica
-from fog_common.runtime.machine import Blob, Broadcast, CatchUpMessage, FrequentMessage, InlineTensorMessage, Send
+from fog_common.runtime.machine import Blob, Broadcast, CatchUpMessage, InlineTensorMessage, PerRequestMessage, Send
 from fog_common.runtime.personalised_models import CollectionMessage
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.telemetry.metrics import ACK_SUM_COUNTER, ack_counter
@@ -211,7 +211,7 @@ class HostOutbox:
             inline_bytes = sum(len(field) for field in astuple(message) if type(field) is bytes)
         if not is_result:
             self.ideal_bytes += size + inline_bytes
-        if not isinstance(message, FrequentMessage):  # its delayed acknowledgement says nothing about the link
+        if not isinstance(message, PerRequestMessage):  # its delayed acknowledgement says nothing about the link
             self.ack_timer.record_sent(now, key, size)
         blob_metas = tuple(BlobMeta(blob.digest, blob.size) for blob in blobs.values())
         # The traffic statistics count a full model for a task that has joined or fallen behind as "joiners".

@@ -37,7 +37,7 @@ from fog_common.runtime.machine import (
     ReportMetric,
     RollBack,
     RunOp,
-    RunOpOnMessage,
+    RunOpWithArgument,
     SaveCheckpoint,
     Send,
     SetTimer,
@@ -118,7 +118,7 @@ class CheckpointBarrier:
                         command.numbers,  # the op's scalar parameters
                         command.into,  # the handles that receive its outputs
                     )
-                    if isinstance(command, RunOpOnMessage):
+                    if isinstance(command, RunOpWithArgument):
                         compute = msgspec.structs.replace(
                             compute, argument=command.argument, concurrent=command.concurrent
                         )
@@ -181,9 +181,9 @@ class CheckpointBarrier:
         for command in commands_to_store:
             if isinstance(command, RollBack) and command.label >= label:
                 break  # performing it after a restore would only lead back to this checkpoint
-            if isinstance(command, RunOpOnMessage):
+            if isinstance(command, RunOpWithArgument):
                 raise OpError(
-                    f"the RunOpOnMessage of {command.op} follows checkpoint {label}, which cannot keep it; "
+                    f"the RunOpWithArgument of {command.op} follows checkpoint {label}, which cannot keep it; "
                     "return it from a later step"
                 )
             if not isinstance(command, RunOp):

@@ -45,7 +45,7 @@ from fog_common.runtime.effects import HOST_ADDRESSEE, Fetch, Missing, Replica, 
 from fog_common.runtime.host.barrier import CheckpointBarrier
 from fog_common.runtime.host.placement_changes import PlacementHandler
 from fog_common.runtime.host.state import HostState
-from fog_common.runtime.machine import Blob, Delivered, FrequentMessage, RowMessage
+from fog_common.runtime.machine import Blob, Delivered, PerRequestMessage, RowMessage
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.runtime.replicas.deltas import NO_BASE, apply_delta
 from fog_common.transfer.blobs import BlobPurpose
@@ -163,8 +163,8 @@ class InboundRouter:
         if host_state.consent_gate.refusal_reason(host_state.table, message, envelope.node, host_state.me.node):
             host_state.refuse(envelope, "no_consent")
             return
-        # A FrequentMessage is sent for every inference request, so several of them share one acknowledgement.
-        host_state.endpoint.accept(envelope, ack_at_once=not isinstance(message, FrequentMessage))
+        # A PerRequestMessage is sent for every inference request, so several of them share one acknowledgement.
+        host_state.endpoint.accept(envelope, ack_at_once=not isinstance(message, PerRequestMessage))
         # Keep the blobs for a while, so that they need not cross the network again if the message is repeated.
         if content.blobs and role and not isinstance(message, RowMessage):
             host_state.recent_blobs.add(content.sender, content.blobs, host_state.endpoint.link_is_slow)

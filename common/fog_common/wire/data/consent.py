@@ -49,7 +49,7 @@ class RowPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     and `null` adds no restriction.
     """
 
-    def to_terms(self, may_see_samples: bool) -> RowTerms:
+    def to_sharing_terms(self, may_see_samples: bool) -> RowTerms:
         """Combine this policy with the node's right to see the samples of other nodes."""
         return RowTerms(self.rows_to, self.rows_from, may_see_samples)
 

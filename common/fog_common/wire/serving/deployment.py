@@ -194,7 +194,7 @@ class Signature(Struct, frozen=True):
         return self.image is not UNSET or self.declared_image is not UNSET or self.sound is not UNSET
 
     @property
-    def any_image(self) -> ImageInput | None:
+    def accepted_image(self) -> ImageInput | None:
         return self.declared_image or self.image or None
 
     @property

@@ -21,7 +21,7 @@ from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import Finite, NonNegativeInt
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.problem_texts import truncate_text
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_plausible
+from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_number_in_range
 from fog_learning.core.source_contributions import (
     ADDED_VALUE_PREFIX,
     GAIN_PREFIX,
@@ -151,7 +151,7 @@ class RoundHistory:
     def _count_gains(self, metrics: dict[str, float], sign: int) -> None:
         """Add a round's gains to the totals if `sign` is 1, or take them out again if it is -1."""
         for slot, gain in metrics_by_slot(metrics, GAIN_PREFIX).items():
-            if is_plausible(gain):  # a node may report NaN or an absurdly large value
+            if is_number_in_range(gain):  # a node may report NaN or an absurdly large value
                 total, rounds, pooled_rounds = self.gains.get(slot, (0.0, 0, 0))
                 if f"{POOLED_PREFIX}{slot}" in metrics:
                     pooled_rounds += sign

@@ -533,7 +533,7 @@ class Job(Struct, dict=True):
         return self.paused_s + (0.0 if self.paused_at is None else max(0.0, now - self.paused_at))
 
     @property
-    def under_way(self) -> bool:
+    def is_in_progress(self) -> bool:
         """Whether the job has begun and not ended, so that it may have a model. It may be paused."""
         return self.started_at is not None and self.state not in ENDED_STATES
 

@@ -28,7 +28,7 @@ class SentMeter(Struct):
     """The bytes that one worker has sent. `ideal_bytes` is the payload of its tensors, each counted once."""
 
     sent: BytesByPlane = BytesByPlane()
-    """The bytes by plane (kind of traffic). Its `payload` leaves out control messages, and `with_control` has them."""
+    """The bytes by plane (kind of traffic). Its `payload` leaves out control messages, and `payload_and_control_bytes` has them."""
     ideal_bytes: NonNegativeInt = field(default=0, name="ideal")
 
 
@@ -53,7 +53,7 @@ class TrafficMeters:
         if name not in self._meters:
             self._meter_names[node] = [*self._merge_oldest_meters(node), name]
         meter = self._meters.setdefault(name, SentMeter())
-        if worker.sent.with_control >= meter.sent.with_control:
+        if worker.sent.payload_and_control_bytes >= meter.sent.payload_and_control_bytes:
             self._add(node, worker.sent.payload - meter.sent.payload)
             meter.sent = worker.sent
         meter.ideal_bytes = max(meter.ideal_bytes, worker.ideal_bytes)

@@ -48,9 +48,9 @@ from fog_common.wire.serving.monitoring import LabelCounts
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_FLEET_ITEMS, Finite, NonNegativeFloat, NonNegativeInt, ShortStr, Text
 from fog_coordinator.state.serving.rollout_gates import (
+    are_shadow_counts_plausible,
     failed_gates,
     format_accuracies,
-    is_plausible,
     label_gate_results,
     sum_label_counts,
     sum_shadow_counts,
@@ -457,7 +457,7 @@ class Rollout(Struct):
     def _shadow_counts_of(self, report: NodeReport, age_s: float) -> ShadowCounts:
         """Return a canary's counts, or zeros if they are outdated, or impossible in a rollout that is `age_s` old."""
         state = self._current_state(report)
-        if report.available and state is not None and is_plausible(state.shadow, age_s):
+        if report.available and state is not None and are_shadow_counts_plausible(state.shadow, age_s):
             return state.shadow
         return ShadowCounts()
 

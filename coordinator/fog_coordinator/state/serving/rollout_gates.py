@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.api.rollouts import GateResult, LabelGate, RolloutPolicy
 from fog_common.wire.serving.deployment import ShadowCounts
 from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, LabelCounts
@@ -30,7 +30,7 @@ _ROUNDING: Final = 1e-12
 """The tolerance that keeps a floating-point error from failing a value that is exactly at its limit."""
 
 
-def is_plausible(counts: ShadowCounts, age_s: float) -> bool:
+def are_shadow_counts_plausible(counts: ShadowCounts, age_s: float) -> bool:
     """Whether a worker can have counted this in a rollout of this age."""
     max_age_s = age_s + 1.0  # one second of slack
     return (
@@ -146,4 +146,4 @@ def _percent(ratio: float) -> str:
     return f"{ratio * 100:.4g}%"
 
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

@@ -64,7 +64,7 @@ class SharedRowsOracle(StarOracle):
 
         def sharing_node(node: str) -> SharingNode:
             """Return the node with the restrictions of its policy, and with no site (local network)."""
-            return SharingNode(node, "", policies.get(node, RowPolicies()).to_terms(may_see_samples=True))
+            return SharingNode(node, "", policies.get(node, RowPolicies()).to_sharing_terms(may_see_samples=True))
 
         def may_move(owner: str, receiver: str) -> bool:
             job_allows_sharing = True

@@ -28,7 +28,7 @@ from fog_lab.campaigns.oracles.base import Verdict
 from fog_learning.core.arrays import Array
 from fog_learning.core.backend import OpResult, open_backend
 from fog_learning.job.sections import JobFile
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 from fog_sim.local import LocalRun, run_local
 
 
@@ -47,7 +47,7 @@ class MarlTeamOracle:
     def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
         self._backend = open_backend("torch", job, slots, roster_size, device="cpu", threads=1)
         self._job = job
-        self._plan = team_plan(job)
+        self._plan = team_settings_of(job)
         """The method's settings. `updates` is the number of optimiser steps in a round. With `share`, the agents'
         networks are averaged, and that one network is the job's result.
         """

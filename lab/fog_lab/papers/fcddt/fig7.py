@@ -16,7 +16,7 @@ from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, Plo
 from fog_lab.papers.fcddt.training import (
     COMMON_ASSUMPTIONS,
     SIMULATION_NOTES,
-    ByteTable,
+    TrafficTable,
     TrainingSetup,
     bytes_per_step,
     count_training_rows,
@@ -55,7 +55,7 @@ def run(
     )
     points = []
     # A table of the measured and the predicted traffic per training step, with a row for each batch size.
-    byte_table = ByteTable("batch")
+    byte_table = TrafficTable("batch")
     row_count = count_training_rows(base_setup.data, settings)
     setups = {batch: msgspec.structs.replace(base_setup, batch=batch) for batch in batch_sizes}
     runs = settings.run_per_seed(

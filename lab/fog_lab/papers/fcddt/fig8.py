@@ -26,7 +26,7 @@ from fog_lab.papers.base import (
 from fog_lab.papers.fcddt.training import (
     COMMON_ASSUMPTIONS,
     SIMULATION_NOTES,
-    ByteTable,
+    TrafficTable,
     TrainingSetup,
     bytes_per_step,
     count_training_rows,
@@ -78,7 +78,7 @@ def run(
     )
     accuracy: dict[tuple[int, float], float] = {}
     # Compares the measured bytes per step with a formula. The arguments are the headings of its first columns.
-    byte_table = ByteTable("batch", "straggler rate")
+    byte_table = TrafficTable("batch", "straggler rate")
     row_count = count_training_rows(base.data, settings)
     setups = {
         (batch, rate): msgspec.structs.replace(base, batch=max(1, batch // base.nodes), straggler_rate=rate)

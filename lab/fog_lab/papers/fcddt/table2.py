@@ -15,8 +15,8 @@ from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, Plo
 from fog_lab.papers.fcddt.training import (
     COMMON_ASSUMPTIONS,
     SIMULATION_NOTES,
-    ByteTable,
     Column,
+    TrafficTable,
     TrainingSetup,
     bytes_per_step,
     count_training_rows,
@@ -30,7 +30,7 @@ PAPER: Final[dict[str, dict[Column, float]]] = {
 MODELS: Final[dict[str, dict[str, Any]]] = {"MLP": {"name": "mlp", "hidden": [64]}, "CNN": {"name": "cnn"}}
 STEPS: Final = 300
 QUICK_STEPS: Final = 150
-EVALUATIONS: Final = 6
+CURVE_POINTS: Final = 6
 """The number of points on an accuracy curve."""
 COLUMNS: Final[tuple[Column, ...]] = ("CC", "FL", "FCDDT")
 """The training methods, each of which is a column of the table."""
@@ -48,7 +48,8 @@ def run(
     row_count = count_training_rows(data, settings)
     outcome = ExperimentOutcome(assumptions=list(COMMON_ASSUMPTIONS), simulated=list(SIMULATION_NOTES))
     setups = {
-        name: TrainingSetup(data=data, model=MODELS[name], steps=step_count, evaluations=EVALUATIONS) for name in models
+        name: TrainingSetup(data=data, model=MODELS[name], steps=step_count, evaluations=CURVE_POINTS)
+        for name in models
     }
     first_setup = next(iter(setups.values()))
     outcome.setting = {
@@ -61,7 +62,7 @@ def run(
         "cut": "after the first block",
         "seeds": list(seeds),
     }
-    byte_table = ByteTable("model", "method")  # the bytes sent per step, with a row for each model and method
+    byte_table = TrafficTable("model", "method")  # the bytes sent per step, with a row for each model and method
     for name, setup in setups.items():
         compare_methods(outcome, settings, name, setup, PAPER.get(name, {}), seeds, row_count, byte_table)
     outcome.tables.append(byte_table.table())
@@ -77,7 +78,7 @@ def compare_methods(
     paper: dict[Column, float],
     seeds: range,
     row_count: int,
-    byte_table: ByteTable,
+    byte_table: TrafficTable,
 ) -> None:
     """Train one model with all three methods, and add results, a plot and findings to the outcome.
 

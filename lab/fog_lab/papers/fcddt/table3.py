@@ -10,12 +10,12 @@ from __future__ import annotations
 from typing import Final
 
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, find_dataset
-from fog_lab.papers.fcddt.table2 import COLUMNS, EVALUATIONS, compare_methods
+from fog_lab.papers.fcddt.table2 import COLUMNS, CURVE_POINTS, compare_methods
 from fog_lab.papers.fcddt.training import (
     COMMON_ASSUMPTIONS,
     SIMULATION_NOTES,
-    ByteTable,
     Column,
+    TrafficTable,
     TrainingSetup,
     count_training_rows,
 )
@@ -35,7 +35,7 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
     image_count = count_training_rows(dataset_name, settings)
     seeds = settings.seed_range(full=3)
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
-    # EVALUATIONS is the number of points on an accuracy curve.
+    # CURVE_POINTS is the number of points on an accuracy curve.
     lenet = TrainingSetup(
         data=dataset_name,
         model={"name": "lenet5"},
@@ -43,7 +43,7 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
         batch=50,
         lr=0.05,
         momentum=0.9,
-        evaluations=EVALUATIONS,
+        evaluations=CURVE_POINTS,
     )
     outcome = ExperimentOutcome(assumptions=list(COMMON_ASSUMPTIONS), simulated=list(SIMULATION_NOTES))
     outcome.setting = {
@@ -66,7 +66,7 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
             f"{image_count:,} training images, the paper has 50,000: accuracies are lower for all columns."
         )
     # This collects the bytes sent per training step, with a row for each model and method.
-    byte_table = ByteTable("model", "method")
+    byte_table = TrafficTable("model", "method")
     # Train with all three methods, which adds their results to `outcome` and `byte_table`.
     compare_methods(outcome, settings, "LeNet5", lenet, PAPER["LeNet5"], seeds, image_count, byte_table)
     if not has_gpu():
@@ -85,7 +85,7 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
             momentum=0.9,
             cut=2,  # the nodes run the first two blocks of layers
             device="cuda",
-            evaluations=EVALUATIONS,
+            evaluations=CURVE_POINTS,
         )
         compare_methods(outcome, settings, "VGG16", vgg, PAPER["VGG16"], seeds, image_count, byte_table)
     outcome.tables.append(byte_table.table())

@@ -206,7 +206,7 @@ def mean_curve(curves: Sequence[Sequence[tuple[float, float]]]) -> list[tuple[fl
     return [(points[0][0], fmean(value for _, value in points)) for points in zip(*curves, strict=True)]
 
 
-class ByteTable:
+class TrafficTable:
     """Collects the bytes of an experiment's runs, to report them as a table and a verdict."""
 
     def __init__(self, *columns: str) -> None:

@@ -135,7 +135,10 @@ def shapley_by_retraining(rounds: int, seed: int) -> list[float]:
             total: dict[str, Any] = {}
             for slot in sorted(slots):
                 update, metrics = backend.run(
-                    "train", "", model, {"round": round_number, "slot": slot, "steps": StarSettings().nominal_steps}
+                    "train",
+                    "",
+                    model,
+                    {"round": round_number, "slot": slot, "steps": StarSettings().initial_local_steps},
                 )
                 inputs = {**total, "add": update["weights"]}
                 total, _ = backend.run("accumulate", "", inputs, {"n": metrics["examples"]})

@@ -25,7 +25,7 @@ from fog_learning.research.environments.episodes import play_episodes
 from fog_learning.research.environments.greedy import greedy_policy
 from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.settings import UavSettings
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.local import run_local
@@ -199,7 +199,7 @@ class UavTeam(Struct, frozen=True, kw_only=True):
 
     def setting(self, seeds: Sequence[int]) -> dict[str, Any]:
         """Return the parameters to list in the report."""
-        method_settings = to_builtins(team_plan(job_from(self.spec(TEAM_REWARD, 0))))
+        method_settings = to_builtins(team_settings_of(job_from(self.spec(TEAM_REWARD, 0))))
         # `rated_episodes` is the number of evaluation episodes in a round.
         keys = ("episodes", "rated_episodes", "discount", "target_every", "replay", "explore")
         return asdict(self) | {key: method_settings[key] for key in keys} | {"seeds": list(seeds)}

@@ -27,7 +27,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.buffers import is_large
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_learning.data.known import DATASETS
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.pretrained import pretrained_of
@@ -68,7 +68,7 @@ SERVING_WORKER_BYTES: Final = 110_000_000
 """Memory of a worker with ONNX Runtime and an HTTP server instead of torch, without a model."""
 TRANSFORMERS_BYTES: Final = 300_000_000
 """What a pretrained model adds besides its weights: the library, one example's activations, and the cache of images."""
-UPDATE_FLOPS: Final = 8.0
+ELEMENTWISE_FLOPS_PER_PARAMETER: Final = 8.0
 """The FLOPs per parameter of an operation that touches the weights once, such as an optimiser step or a mean.
 
 This is more than its arithmetic, because memory bandwidth limits its speed.
@@ -213,4 +213,4 @@ def activation_count(spec: ModelSpec, first: int = 0, last: int | None = None) -
     return sum(prod(facts.output_shape) for facts in spec.facts()[first:last])
 
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

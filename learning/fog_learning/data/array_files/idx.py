@@ -21,7 +21,7 @@ from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.errors import UNREADABLE_MESSAGE
 from fog_learning.data.labels import labels_from_array
 from fog_learning.data.tables.reader.text import open_maybe_gzip
-from fog_learning.data.train_test import LabelledRows, assemble_dataset, list_visible, refuse_column_keys
+from fog_learning.data.train_test import LabelledRows, assemble_dataset, list_visible, refuse_column_options
 
 Array = np.ndarray[Any, Any]
 
@@ -82,7 +82,7 @@ def load_idx(name: str, path: Path, options: LoadOptions) -> Dataset | None:
     files = _find_file_sets(path) if path.is_dir() else {}
     if not files:
         return None
-    refuse_column_keys(path, options)  # raises if the job names columns, which idx files do not have
+    refuse_column_options(path, options)  # raises if the job names columns, which idx files do not have
     if len(files) > 1 and name.lower() not in files:
         file_names = ", ".join(sorted(file_set["train", "images"].name for file_set in files.values()))
         raise DataError(

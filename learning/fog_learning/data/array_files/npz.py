@@ -20,7 +20,7 @@ from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN, id_texts, parse_ids
 from fog_learning.data.labels import labels_from_array
 from fog_learning.data.lazy import LARGE_BYTES, LazyRows, lazy_rows
-from fog_learning.data.train_test import LabelledRows, assemble_dataset, find_train_test_files, refuse_column_keys
+from fog_learning.data.train_test import LabelledRows, assemble_dataset, find_train_test_files, refuse_column_options
 
 Array = np.ndarray[Any, Any]
 
@@ -42,7 +42,7 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
     if files is None:
         return None
     # An npz file has no columns to select, but `label` and `id` are allowed, because here they name arrays.
-    refuse_column_keys(path, replace(options, label=None, id=None))
+    refuse_column_options(path, replace(options, label=None, id=None))
     train_file, test_file = files
     train = _read_part(train_file, "train", options)
     if train is None:

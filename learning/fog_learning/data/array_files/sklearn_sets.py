@@ -20,7 +20,7 @@ from fog_common.wire.data.inputs import Scale
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.known import DATASETS
 from fog_learning.data.labels import labels_from_array
-from fog_learning.data.train_test import LabelledRows, assemble_dataset, refuse_column_keys
+from fog_learning.data.train_test import LabelledRows, assemble_dataset, refuse_column_options
 
 Array = np.ndarray[Any, Any]
 
@@ -36,7 +36,7 @@ def load_digits(options: LoadOptions = LoadOptions()) -> Dataset:
     Raises:
         DataError: scikit-learn is not installed, or `options` choose columns by name.
     """
-    refuse_column_keys(ORIGIN, options)
+    refuse_column_options(ORIGIN, options)
     table = _load_table("digits", ("digits.csv.gz",), b",")
     x = table[:, :-1].astype(np.uint8).reshape(-1, 1, 8, 8)
     y = labels_from_array(ORIGIN, table[:, -1].astype(np.int64), options.regression)
@@ -53,7 +53,7 @@ def load_diabetes(options: LoadOptions) -> Dataset:
     Raises:
         DataError: scikit-learn is not installed, or `options` choose columns by name.
     """
-    refuse_column_keys(ORIGIN, options)
+    refuse_column_options(ORIGIN, options)
     table = _load_table("diabetes", ("diabetes_data_raw.csv.gz", "diabetes_target.csv.gz"), None, scaled=False)
     x = table[:, :-1].astype(np.float32)
     # If the job needs no labels, the targets are read as numbers too, so that they need not be valid classes.

@@ -1,5 +1,5 @@
 """Data sets of image files. Read `folders.py` first; training and serving both decode through `pixels.py`."""
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

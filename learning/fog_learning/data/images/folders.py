@@ -20,7 +20,7 @@ from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.images.rows import ImageRowReader, format_file_count
 from fog_learning.data.labels import Labels, labels_as_targets, normalise_label
-from fog_learning.data.train_test import LabelledRows, assemble_dataset, list_visible, refuse_column_keys
+from fog_learning.data.train_test import LabelledRows, assemble_dataset, list_visible, refuse_column_options
 
 IMAGE_SUFFIXES: Final = (
     ".png",
@@ -62,7 +62,7 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     all_files = [file for part in files_by_part for file in part]
     if not all_files:
         return None
-    refuse_column_keys(path, options)  # images have no columns, so settings such as `data.label` are errors
+    refuse_column_options(path, options)  # images have no columns, so settings such as `data.label` are errors
     reader = ImageRowReader(path, all_files, options)
     parts = []
     row_by_file = {file: row for row, file in enumerate(all_files) if row not in reader.broken_rows}

@@ -19,7 +19,7 @@ import numpy as np
 
 from fog_common.wire.data.media import ImageInput
 from fog_learning.data.arrays import check_fits_in_memory, fits_float32, memory_bytes
-from fog_learning.data.base import DataError, LoadOptions, Unclear
+from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.images.augment import augment_image
 from fog_learning.data.images.pixels import (
     GREY_MODES,
@@ -146,7 +146,7 @@ class ImageRowReader:
         """Choose the size and channels of the rows from the job's settings, the model's shape or the files' sizes.
 
         Raises:
-            Unclear: The images are too large to be used as they are, so the job must set a size.
+            AmbiguousDataError: The images are too large to be used as they are, so the job must set a size.
         """
         settings = self._options.image
         shape = self._options.input_shape
@@ -169,7 +169,7 @@ class ImageRowReader:
             if self._options.read_mode != "headers" and (
                 prod(size) > MAX_PIXELS or len(self._files) * channels * prod(size) > memory_bytes()
             ):
-                raise Unclear(advice, "the images are large; set data.image.size to what the model needs")
+                raise AmbiguousDataError(advice, "the images are large; set data.image.size to what the model needs")
             self._notes.append(advice)
         return ImageInput(size or min(sizes), 1 if channels == 1 else 3, settings.fit or "crop")
 

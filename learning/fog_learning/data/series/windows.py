@@ -26,7 +26,7 @@ from fog_common.disclosure import public
 from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.arrays import smallest_float_dtype
-from fog_learning.data.base import DataError, Dataset, LoadOptions, Unclear
+from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
 from fog_learning.data.labels import Labels, encode_labels, natural_sort_key, normalise_label
 from fog_learning.data.series.holdout import split_by_time
 from fog_learning.data.series.timeline import DOCS_HINT, Series, build_series, format_time
@@ -342,13 +342,13 @@ def _read_series_columns(
 def _check_kinds(
     table: Table, columns_by_name: dict[str, Column], features: tuple[str, ...], windowing: Windowing
 ) -> None:
-    """Raise a DataError if a feature or the time has the wrong kind. It is `Unclear` if the job file can settle it."""
+    """Raise a DataError if a feature or the time has the wrong kind. It is `AmbiguousDataError` if the job file can settle it."""
     for name in features:
         kind = columns_by_name[name].kind
         if kind in ("word", "time") and not columns_by_name[name].missing.all():
             key = "group" if kind == "word" else "time"
             hint = "" if getattr(windowing, key) else f"name the column in data.windows.{key}, or "
-            raise Unclear(
+            raise AmbiguousDataError(
                 f"{table.locate_row(0)}, column {name}: windows hold numbers and booleans, not {kind}s; "
                 f"{hint}leave it out with data.ignore",
                 f"column {name} holds {kind}s, but windows hold numbers and booleans; "

@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.data.base import DataError, LoadOptions, Unclear
+from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.contents import with_default_image_size
 from fog_learning.data.loading import innermost_folder, load_dataset
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
@@ -112,7 +112,7 @@ def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
         dataset = load_dataset(
             name, {name: str(path)}, {}, with_default_image_size(name, str(path), LoadOptions(label or None))
         )
-    except Unclear:  # the files are ambiguous, so try the labels as regression targets instead of classes
+    except AmbiguousDataError:  # the files are ambiguous, so try the labels as regression targets instead of classes
         dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(label or None, regression=True))
     x = np.concatenate([dataset.train_x, dataset.test_x])
     y = np.concatenate([dataset.train_y, dataset.test_y])

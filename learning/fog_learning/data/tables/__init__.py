@@ -1,5 +1,5 @@
 """Data sets from CSV, Parquet, JSON Lines and spreadsheets. Read `dataset.py` first; `reader/` parses the files."""
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.disclosure import public
-from fog_learning.data.base import DataError, LoadOptions, Unclear
+from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN
 from fog_learning.data.labels import natural_sort_key
 
@@ -58,7 +58,7 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
 
     Raises:
         DataError: A column is missing.
-        Unclear: The label column cannot be inferred, so the job must name it.
+        AmbiguousDataError: The label column cannot be inferred, so the job must name it.
     """
     if not any(header):
         raise DataError(
@@ -165,20 +165,20 @@ def find_label_column(file: Path, columns: list[str], requested_label: str | Non
         return requested_label
     candidates = [column for column in columns if column.lower() in LABEL_COLUMNS]
     if not candidates:
-        raise Unclear(
+        raise AmbiguousDataError(
             f"{file} has no label column; set data.label in the job file, "
             f"or name one of its columns {', '.join(LABEL_COLUMNS)} (found: {format_column_names(columns)})",
             "the table has no label column; set data.label in the job file, "
             f"or name one of its columns {', '.join(LABEL_COLUMNS)}",
         )
     if len(candidates) > 1:
-        raise Unclear(
+        raise AmbiguousDataError(
             f"{file}: the label may be {' or '.join(candidates)}; "
             "set data.label, and data.ignore for what must not be a feature",
             "several columns may be the label; set data.label, and data.ignore for what must not be a feature",
         )
     if candidates[0].lower() == "y" and len(columns) > 2 and "x" in map(str.lower, columns):
-        raise Unclear(
+        raise AmbiguousDataError(
             f"{file}: {candidates[0]} may be the label, or a coordinate beside x; set data.label (columns: "
             f"{format_column_names(columns)})",
             "column y may be the label, or a coordinate beside x; set data.label",

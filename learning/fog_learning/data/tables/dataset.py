@@ -25,7 +25,7 @@ from msgspec.structs import replace as replace_in_struct
 from fog_common.disclosure import Problem, problem_of
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
 from fog_learning.data.arrays import FLOAT32_MAX, fits_float32, float32_problem, smallest_float_dtype
-from fog_learning.data.base import DataError, Dataset, LoadOptions, Unclear
+from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.labels import Labels, normalise_label
 from fog_learning.data.tables.column_roles import (
@@ -46,7 +46,7 @@ Array = np.ndarray[Any, Any]
 
 
 def check_no_missing(table: Table, position: int, name: str) -> None:
-    """Raise `Unclear` with the line of the column's first missing value, if it has one.
+    """Raise `AmbiguousDataError` with the line of the column's first missing value, if it has one.
 
     That is a DataError for files that can be read in several ways, among which the job must choose.
     """
@@ -57,7 +57,7 @@ def check_no_missing(table: Table, position: int, name: str) -> None:
             if table.columns[position].kind == "time"
             else "drop, mean or a number"
         )
-        raise Unclear(
+        raise AmbiguousDataError(
             f"{table.locate_row(int(missing.argmax()))}, column {name}: the value is missing; "
             f"correct or remove the row, set data.missing to {remedies}, or leave the column out with data.ignore",
             f"in column {name}, a value is missing; correct or remove the row, set data.missing, "
@@ -325,7 +325,7 @@ def feature_matrix(table: Table, features: dict[str, int], dtype: str = "") -> A
     """
     for name, position in features.items():
         if (kind := table.columns[position].kind) in ("word", "time"):
-            raise Unclear(
+            raise AmbiguousDataError(
                 f"{table.locate_row(0)}, column {name}: it holds {kind}s, not numbers; "
                 "leave the column out with data.ignore",
                 f"column {name} holds {kind}s, not numbers; leave it out with data.ignore",

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.runtime.machine import Machine, OpParams, Peer
 from fog_learning.core.costs.demands import Requirements
 from fog_learning.core.op import Arguments
@@ -45,7 +45,7 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     @property
     def personalised_steps(self) -> int:
         """`own_steps`, or else the shared model's `local_steps` (with `auto`, those of the first round)."""
-        return self.own_steps or self.nominal_steps
+        return self.own_steps or self.initial_local_steps
 
 
 def _total_steps(params: Arguments) -> float:
@@ -81,13 +81,13 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     """Yield the keys of the job file that would have no effect, so that the user can be warned."""
     yield from plan.idle_optimizer_keys()  # those that the chosen server optimiser does not read
     if plan.personalised_steps == 1:  # momentum has no effect only if both models take a single step per round
-        yield from ineffective_keys_of_one_step(job, plan.nominal_steps)
+        yield from ineffective_keys_of_one_step(job, plan.initial_local_steps)
 
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
     """Estimate the resources that the job needs with `slots` nodes that hold data, counting both models."""
     return star_requirements(
-        job, plan, spec, slots, test_examples, passes=1 + plan.personalised_steps / plan.nominal_steps, keeps=True
+        job, plan, spec, slots, test_examples, passes=1 + plan.personalised_steps / plan.initial_local_steps, keeps=True
     )
 
 
@@ -114,4 +114,4 @@ SYNCHRONOUS = replace(
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, EVALUATE_OP)
 
 
-keep_old_names(__name__)  # renamed or moved names can still be imported from here
+alias_deprecated_names(__name__)  # renamed or moved names can still be imported from here

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role
@@ -58,8 +58,8 @@ SYNCHRONOUS = Method(
         sharing.ROLE,
         evaluator.role("server"),
     ),
-    # CODED_MESSAGES are for compression. With `first_weights`, the server gets the initial weights from a trainer.
-    messages=(*star.MESSAGES, *star.CODED_MESSAGES, *sharing.MESSAGES, *first_weights.MESSAGES),
+    # COMPRESSION_MESSAGES are for compression. With `first_weights`, the server gets the initial weights from a trainer.
+    messages=(*star.MESSAGES, *star.COMPRESSION_MESSAGES, *sharing.MESSAGES, *first_weights.MESSAGES),
     ops=(*star.OPS, *compression.OPS, *sharing.OPS),
     root="server",  # the role whose checkpoints make a round final
     build=build,
@@ -92,4 +92,4 @@ UNMASKED = with_asynchronous_variant(SYNCHRONOUS)  # without secure aggregation,
 METHOD = replace(UNMASKED, variant=lambda job: SECURE if job.privacy.secure else UNMASKED.variant(job))
 
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

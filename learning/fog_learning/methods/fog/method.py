@@ -115,10 +115,10 @@ from fog_learning.strategies.commands import ServerStrategy
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
     """Build the state machine for one task of the job.
 
-    `plan.nominal_steps` is the number of local steps in a round, or in the first round if that is chosen automatically.
+    `plan.initial_local_steps` is the number of local steps in a round, or in the first round if that is chosen automatically.
     """
     if peer.role == "planner" and plan.movement_settings is not None:
-        return plan.movement_settings.build_planner(plan.nominal_steps)
+        return plan.movement_settings.build_planner(plan.initial_local_steps)
     if peer.role == sharing.ROLE.name:
         return RowKeeper()
     if peer.role == EVALUATOR:
@@ -135,7 +135,7 @@ def _build_trainer(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer
     row_queue = None
     if plan.movement_settings is not None:
         cluster_rounds = job.train.rounds * plan.period_of_layer(1)
-        row_queue = plan.movement_settings.build_row_queue(peer.slot, plan.nominal_steps, cluster_rounds)
+        row_queue = plan.movement_settings.build_row_queue(peer.slot, plan.initial_local_steps, cluster_rounds)
     return LeafTrainer(
         plan=plan,
         block_schedule=block_schedule,
@@ -173,7 +173,7 @@ def _build_aggregator(job: JobFile, plan: Plan, block_schedule: BlockSchedule, p
 def _build_root(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: Peer) -> Machine:
     head = _build_head(job, plan, peer)
     if job.contributions:  # to compute each node's share of a round's gain, the root must keep the single updates
-        head.intake.aggregation = job.root_averaging
+        head.intake.aggregation = job.root_aggregation
         head.mode_chooser.mode = "vertical"
     if job.participation is not None or job.topology == "auto":
         # A lineage is a tuple that tells newer calls from older ones. This root may repeat a round, with more
@@ -187,7 +187,7 @@ def _build_root(job: JobFile, plan: Plan, block_schedule: BlockSchedule, peer: P
         head=head,
         sampler=ClientSampler.from_job(job),
         remote_evaluation=RemoteEvaluation.from_job(job, peer),
-        compressed=CompressedServerChannel.from_job(job, plan.nominal_steps) or UNSET,
+        compressed=CompressedServerChannel.from_job(job, plan.initial_local_steps) or UNSET,
         senders=UNSET if job.compression is None else SenderTable(plan.uncompressed_layers),
         first_weights=first_weights.FirstWeightsRequest.from_job(job),
         strategy=ServerStrategy.for_job(job, plan),
@@ -271,7 +271,7 @@ def check(job: JobFile, plan: Plan) -> None:
             "data.arrive: this needs method.movement, which decides where the examples are processed; "
             "set it to none, theorem3 or optimal"
         )
-    if plan.clusters < 1.0 and job.given_topology.layers == []:
+    if plan.clusters < 1.0 and job.specified_topology.layers == []:
         raise ConfigError(
             "method.clusters: a star (topology.layers: []) has no clusters to choose from; remove one of the two"
         )
@@ -298,7 +298,7 @@ def check(job: JobFile, plan: Plan) -> None:
             ("schedule",),
             "with method.period a node counts the rounds of its cluster, not those of the job",
         )
-    layers = job.given_topology.layers
+    layers = job.specified_topology.layers
     if isinstance(plan.period, list) and layers is not None and len(plan.period) > len(layers):
         raise ConfigError(
             f"method.period names {len(plan.period)} layers of inner nodes, topology.layers {len(layers)}; "
@@ -329,7 +329,7 @@ def check(job: JobFile, plan: Plan) -> None:
 
 def _check_secure(job: JobFile, plan: Plan) -> None:
     """Raise ConfigError for keys of fog that do not go with secure aggregation."""
-    lowest_cluster_size = job.given_topology.layers[0].size if job.given_topology.layers else None
+    lowest_cluster_size = job.specified_topology.layers[0].size if job.specified_topology.layers else None
     for is_set, key, reason in (
         (
             plan.mode == "d2d",
@@ -404,7 +404,7 @@ def _check_compression(job: JobFile, plan: Plan) -> None:
 def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
     """Yield the keys that have no effect in this job, each with the reason."""
     yield from plan.idle_optimizer_keys()
-    is_star = job.given_topology.layers == []
+    is_star = job.specified_topology.layers == []
     if is_star:
         is_key_set = {
             "period": plan.has_subrounds,
@@ -432,7 +432,7 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
         )
     if plan.movement_settings is not None:
         yield from plan.movement_settings.ineffective_keys()
-    yield from ineffective_keys_of_one_step(job, plan.nominal_steps)
+    yield from ineffective_keys_of_one_step(job, plan.initial_local_steps)
 
 
 def _ineffective_cluster_keys(plan: Plan, all_compressed: bool) -> Iterator[IneffectiveKeys]:

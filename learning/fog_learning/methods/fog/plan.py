@@ -80,7 +80,7 @@ class Plan(OptimizerSettings, frozen=True, forbid_unknown_fields=True, omit_defa
     """
 
     @property
-    def nominal_steps(self) -> int:
+    def initial_local_steps(self) -> int:
         """The value of `local_steps` or, with `auto`, the number of steps in the first round."""
         return INITIAL_AUTO_STEPS if self.local_steps == "auto" else self.local_steps
 

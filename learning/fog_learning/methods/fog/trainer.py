@@ -36,7 +36,7 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.core.op import FINAL_PARAM
+from fog_learning.core.op import FINAL_EVALUATION_PARAM
 from fog_learning.methods.fog.plan import BlockSchedule, Plan
 from fog_learning.protocols.offload.movement.messages import FlowPlan, RowPortions, RowsUsed, RowTransfer
 from fog_learning.protocols.offload.movement.row_queue import RowQueue
@@ -291,7 +291,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         if self.learner_state:
             state_inputs = self.learner_state.inputs_before(call.root_round, call.round_number)
         # "only" asks for the evaluation of the job's final model, which no training follows.
-        final_params = {FINAL_PARAM: 1} if call.evaluate == "only" else {}
+        final_params = {FINAL_EVALUATION_PARAM: 1} if call.evaluate == "only" else {}
         evaluation_op = RunOp(
             "evaluate_local",
             refs | state_inputs,
@@ -326,7 +326,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         params: dict[str, float | int | str] = {
             "round": call.round_number,
             "slot": self.slot,
-            **step_params(call.steps, self.plan.nominal_steps),  # the call's optimiser steps, or else the job's
+            **step_params(call.steps, self.plan.initial_local_steps),  # the call's optimiser steps, or else the job's
             "prox_mu": self.plan.prox_mu,
             "without": self.block_schedule.excluded_blocks(call.root_round),  # left out of the update
             **gain_params(gain),

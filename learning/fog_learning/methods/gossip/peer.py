@@ -39,7 +39,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.op import FINAL_PARAM
+from fog_learning.core.op import FINAL_EVALUATION_PARAM
 from fog_learning.methods.gossip.messages import (
     ContactReport,
     DeadLink,
@@ -238,7 +238,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 if self.learner_state and self.learner_state.latest is not None:
                     inputs["own"] = self.learner_state.latest
                 is_job_result = request_id[1] == 0  # the id is (observer instance, round), with round 0 for the result
-                final_params = {FINAL_PARAM: 1} if is_job_result else {}
+                final_params = {FINAL_EVALUATION_PARAM: 1} if is_job_result else {}
                 return [
                     RunOp(
                         "evaluate_local",

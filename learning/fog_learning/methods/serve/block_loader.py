@@ -15,12 +15,12 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from fog_common.runtime.machine import OpCompleted, OpFailed, OpParams, Ref, RunOpOnMessage
+from fog_common.runtime.machine import OpCompleted, OpFailed, OpParams, Ref, RunOpWithArgument
 from fog_common.wire.serving.deployment import Release
 from fog_common.wire.serving.split import SegmentChain
 from fog_learning.core.op import WEIGHT_PASS_FLOPS
 from fog_learning.methods.serve.plan import Plan
-from fog_learning.methods.serve.versions import is_same_session
+from fog_learning.methods.serve.versions import gives_same_inference_sessions
 from fog_learning.serving.inference.split_settings import block_flops
 
 TIMING_SAMPLES: Final = 3
@@ -107,7 +107,7 @@ class BlockLoader(Struct):
         unchanged_versions = {
             version
             for version, release in releases.items()
-            if version in self.releases and is_same_session(release, self.releases[version])
+            if version in self.releases and gives_same_inference_sessions(release, self.releases[version])
         }
         self.releases = dict(releases)
         self.desired_spans = list(dict.fromkeys(desired_spans))
@@ -124,7 +124,7 @@ class BlockLoader(Struct):
         self.attempt = attempt
         self._drop_unneeded(unchanged_versions)
 
-    def retime_if_due(self, plan: Plan, every_s: float, now: float) -> list[RunOpOnMessage]:
+    def retime_if_due(self, plan: Plan, every_s: float, now: float) -> list[RunOpWithArgument]:
         """Time each version's reference block again if `every_s` seconds have passed. An `every_s` of 0 means never."""
         is_due = every_s > 0 and now - self.timed_at >= every_s
         if not is_due:
@@ -134,7 +134,7 @@ class BlockLoader(Struct):
             times.stale = True
         return self.next_op(plan)
 
-    def next_op(self, plan: Plan) -> list[RunOpOnMessage]:
+    def next_op(self, plan: Plan) -> list[RunOpWithArgument]:
         """Return the next op, if one is due and none is running. Desired spans are loaded before any block is timed."""
         if self.busy_span is not None:
             return []
@@ -152,7 +152,7 @@ class BlockLoader(Struct):
             measures_overhead = span == self.span_being_timed and len(self.timing_samples) >= TIMING_SAMPLES
             runs = 0 if measures_overhead else self._timing_runs(span)
             return [
-                RunOpOnMessage(
+                RunOpWithArgument(
                     "time_blocks",
                     {"session": loaded.session},
                     (BLOCK_OP_TAG, "time"),
@@ -164,7 +164,7 @@ class BlockLoader(Struct):
         # Loading is estimated to cost a fixed number of FLOPs for each byte of the files.
         flops = WEIGHT_PASS_FLOPS * sum(file.size_bytes for file in release.files_of(range(span.first, span.end)))
         params: OpParams = {"first": span.first, "end": span.end, "max_batch": plan.max_batch, "flops": flops}
-        return [RunOpOnMessage("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]
+        return [RunOpWithArgument("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]
 
     def on_op_ended(self, event: OpCompleted | OpFailed) -> bool:
         """Record the op's result, and return whether the task should report its state to the coordinator at once.

@@ -24,7 +24,7 @@ from fog_common.runtime.machine import (
     OpCompleted,
     OpFailed,
     Ref,
-    RunOpOnMessage,
+    RunOpWithArgument,
     Send,
     SetTimer,
     TimerFired,
@@ -95,14 +95,14 @@ class ShadowComparison(Struct):
         else:
             queue.add(admitted)
 
-    def next_op(self, plan: Plan) -> RunOpOnMessage:
+    def next_op(self, plan: Plan) -> RunOpWithArgument:
         """Take the oldest request from the queue, and return the op that shadows it."""
         assert self.version_pair is not None
         active, standby = self.version_pair
         (request,) = self.queue.take([0])
         assert active.session is not None and standby.session is not None
         # The op runs both versions repeatedly, to compare their outputs and then to time them.
-        return RunOpOnMessage(
+        return RunOpWithArgument(
             "shadow",
             {"active": active.session, "standby": standby.session},
             ("shadow", self.attempt),
@@ -432,7 +432,7 @@ class EntryTask(Machine, kw_only=True):
         self.session = self.batch[0].running_version.session
         return [self._infer_op()]
 
-    def _infer_op(self) -> RunOpOnMessage:
+    def _infer_op(self) -> RunOpWithArgument:
         """Return the op that runs the batch through the full model."""
         assert self.session is not None
         flops = self.batch[0].running_version.flops * sum(admitted.rows for admitted in self.batch)
@@ -441,7 +441,7 @@ class EntryTask(Machine, kw_only=True):
         # texts) never does.
         if self.batch[0].has_undecoded_media:
             flops = 0.0
-        return RunOpOnMessage(
+        return RunOpWithArgument(
             "infer",
             {"session": self.session},
             ("infer",),
@@ -459,7 +459,7 @@ class EntryTask(Machine, kw_only=True):
             return []
         self.interrupted_batch = self.batch_count
         return [
-            RunOpOnMessage(
+            RunOpWithArgument(
                 "interrupt",
                 {"session": self.session},
                 ("interrupt", self.batch_count),
@@ -609,7 +609,7 @@ class EntryTask(Machine, kw_only=True):
         flops = WEIGHT_PASS_FLOPS * release.export.whole.size_bytes
         return [
             self._served_versions(),
-            RunOpOnMessage(
+            RunOpWithArgument(
                 "load",
                 {},
                 ("load",),

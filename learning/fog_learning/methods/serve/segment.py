@@ -23,7 +23,7 @@ from fog_common.runtime.machine import (
     OpCompleted,
     OpFailed,
     OpParams,
-    RunOpOnMessage,
+    RunOpWithArgument,
     Send,
     SetTimer,
     Started,
@@ -203,7 +203,7 @@ class HelperTask(Machine, kw_only=True):
         self.queue.append(QueuedRows(position, loaded, forwarded, score_bytes))
         return []
 
-    def _begin_batch(self) -> RunOpOnMessage:
+    def _begin_batch(self) -> RunOpWithArgument:
         """Start a batch of the oldest queued rows, and of later ones for the same blocks that fit in."""
         first, *others = self.queue
         self.queue = []
@@ -221,7 +221,7 @@ class HelperTask(Machine, kw_only=True):
             "batch": self.batch_count,
             "activations": cut_codec_name(self.plan.activations),
         }
-        return RunOpOnMessage(
+        return RunOpWithArgument(
             "advance",
             {"session": first.loaded.session},
             ("advance",),
@@ -287,7 +287,7 @@ class HelperTask(Machine, kw_only=True):
             newest=MAX_QUEUED_PINGS,
         )
 
-    def _on_probed(self, sender: str, now: float) -> list[RunOpOnMessage]:
+    def _on_probed(self, sender: str, now: float) -> list[RunOpWithArgument]:
         """Measure links and the blocks' compute times again when due, since a ping means that requests are coming."""
         if sender not in self.probe_targets:
             self.prober.uses += 1  # the prober measures again only after some activity

@@ -26,7 +26,7 @@ from fog_common.runtime.machine import (
     OpCompleted,
     OpFailed,
     OpParams,
-    RunOpOnMessage,
+    RunOpWithArgument,
     Send,
     Started,
     TimerFired,
@@ -299,7 +299,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 self.blocks.releases[version].export.signature,
                 [admitted.request.inputs for admitted in self.batch],
             )
-            return [RunOpOnMessage("decode", {}, ("decode",), {"flops": 0}, argument=argument)]
+            return [RunOpWithArgument("decode", {}, ("decode",), {"flops": 0}, argument=argument)]
         route = self.routes.best[version]
         if rows > route.max_rows:  # too large for the chain's messages, so try this node alone
             route = self.routes.local_only.get(version, route)
@@ -325,7 +325,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
             "look": checks_byte_inputs,  # asks the op whether the inputs fit into one byte each
         }
         return [
-            RunOpOnMessage("advance", {"session": route.session}, ("advance",), params, argument=[inputs]),
+            RunOpWithArgument("advance", {"session": route.session}, ("advance",), params, argument=[inputs]),
             *timing_ops,
         ]
 

@@ -125,7 +125,9 @@ class NodeVersions(Struct):
         self._choose_default_version()
 
     def _is_desired(self, release: Release) -> bool:
-        return any(desired.is_stored and is_same_session(desired, release) for desired in self.desired_releases)
+        return any(
+            desired.is_stored and gives_same_inference_sessions(desired, release) for desired in self.desired_releases
+        )
 
     def _was_load_attempted(self, release: Release) -> bool:
         if release.version in self.failed:
@@ -133,7 +135,7 @@ class NodeVersions(Struct):
         if release.version not in self.loaded:
             return False
         loaded_release, _ = self.loaded[release.version]
-        return is_same_session(loaded_release, release)
+        return gives_same_inference_sessions(loaded_release, release)
 
     def _choose_default_version(self) -> None:
         """Prefer the active version, fall back to the standby if that is allowed, and drop the unneeded versions."""
@@ -170,7 +172,7 @@ def _row_flops(export: Export) -> float:
     return export.flops or export.whole.size_bytes / 2
 
 
-def is_same_session(one: Release, other: Release) -> bool:
+def gives_same_inference_sessions(one: Release, other: Release) -> bool:
     """Whether loading either release would give the same inference sessions.
 
     `scale` is this node's normalisation of the inputs, and `exits` are the early exits that are enabled.

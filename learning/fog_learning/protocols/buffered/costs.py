@@ -98,7 +98,7 @@ def requirements(
     aggregation_copies = 0
     if compresses:
         aggregation_copies += buffer_size
-    if not job.averaging.is_streaming:
+    if not job.averaging.sums_updates_on_arrival:
         aggregation_copies += buffer_size
     # A trainer holds one copy more than a synchronous one. The server has the same 7 as there, plus the updates.
     trainer_copies = 5 + optional_copies

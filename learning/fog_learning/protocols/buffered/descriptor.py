@@ -140,7 +140,7 @@ def build(synchronous: Method, job: JobFile, plan: StarSettings, peer: Peer) -> 
     ops = replace(base_ops, numbers={"layers": layers, **base_ops.numbers}) if layers else star_trainer.ops
     return BufferTrainer(
         peer.slot,
-        plan.nominal_steps,
+        plan.initial_local_steps,
         plan.prox_mu,
         compressed=CompressedBufferTrainerChannel.from_job(job, peer.slot),
         state=LearnerState(MAX_UNDO_ROUNDS) if star_trainer.keeps_local_state else LearnerState.from_job(job),

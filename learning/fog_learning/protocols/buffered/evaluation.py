@@ -38,7 +38,7 @@ from fog_common.wire.text import printable
 from fog_learning.compression.follower import ModelFollower
 from fog_learning.compression.messages import ModelDelivery
 from fog_learning.core.evaluation_sums import federated_metrics, primary_metric_value
-from fog_learning.core.op import FINAL_PARAM
+from fog_learning.core.op import FINAL_EVALUATION_PARAM
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Adaptation, JobFile
 from fog_learning.protocols.buffered.messages import SERVER, EvaluationAnswer, EvaluationCall
@@ -283,7 +283,9 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         final_params = {}
         if call.base.version == self.last_round:
             adaptation_commands = adaptation_ops(self.adaptation, refs, ("adapted", *_call_key(call)), params)
-            final_params = {FINAL_PARAM: 1}  # differential privacy reserves part of its budget for this evaluation
+            final_params = {
+                FINAL_EVALUATION_PARAM: 1
+            }  # differential privacy reserves part of its budget for this evaluation
         return [
             *adaptation_commands,
             RunOp(ops.rate, refs, ("evaluation", *_call_key(call)), {**params, **final_params}),

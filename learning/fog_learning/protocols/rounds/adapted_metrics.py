@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 
 from fog_common.runtime.machine import Command, Metrics, OpParams, Ref, RunOp, Tag
-from fog_learning.core.evaluation_sums import federated_metrics, is_plausible
+from fog_learning.core.evaluation_sums import federated_metrics, is_number_in_range
 from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
 from fog_learning.job.sections import Adaptation
 
@@ -58,7 +58,7 @@ def adaptation_metrics(adaptation: Adaptation, evaluations: Mapping[int, Metrics
         adapted_metric_name(steps, slot): evaluations[slot][adapted_metric_name(steps)]
         for slot in reported_slots
         for steps in adaptation.steps
-        if is_plausible(evaluations[slot].get(adapted_metric_name(steps)), 0.0)
+        if is_number_in_range(evaluations[slot].get(adapted_metric_name(steps)), 0.0)
     }
     of_trained_slots = {slot: metrics for slot, metrics in unadapted.items() if slot >= adaptation.held_out}
     return federated_metrics(of_trained_slots) | adapted

@@ -36,7 +36,7 @@ class ContributionEstimator(Struct):
     @classmethod
     def from_job(cls, job: JobFile) -> ContributionEstimator | UnsetType:
         """Return UNSET if the job has no section `contributions` (`job.valuation`)."""
-        return cls(job.valuation, job.root_averaging) if job.valuation else UNSET
+        return cls(job.valuation, job.root_aggregation) if job.valuation else UNSET
 
     def begin(
         self,

@@ -17,7 +17,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.energy.hardware import resolve_board
 from fog_common.runtime.machine import Metrics, Peer, RoundRecord
-from fog_learning.core.evaluation_sums import is_plausible, weighted_mean
+from fog_learning.core.evaluation_sums import is_number_in_range, weighted_mean
 from fog_learning.core.round_settings import INITIAL_AUTO_STEPS, START_LOSS
 from fog_learning.job.node_profile import DEFAULT_BYTE_J
 from fog_learning.job.sections import Budgets, JobFile
@@ -52,7 +52,7 @@ def pacing_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
 
     Updates whose time is missing or out of range are left out. The result is empty if none remains.
     """
-    timed_updates = [(n, metrics) for n, metrics in updates if is_plausible(metrics.get(TRAINING_S), 0.0)]
+    timed_updates = [(n, metrics) for n, metrics in updates if is_number_in_range(metrics.get(TRAINING_S), 0.0)]
     if not timed_updates:
         return {}
     return {
@@ -63,7 +63,7 @@ def pacing_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
 
 def local_steps_of(record: RoundRecord, default_steps: int) -> int:
     """Return the local steps of a closed round, as its metrics (`record.numbers`) give them."""
-    if is_plausible(record.numbers.get("local_steps"), 1, MAX_STEPS):
+    if is_number_in_range(record.numbers.get("local_steps"), 1, MAX_STEPS):
         return int(record.numbers["local_steps"])
     return default_steps
 

@@ -12,7 +12,7 @@ from typing import Final, get_args
 
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.api.slots import PeerModelOutcome
-from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.evaluation_sums import is_number_in_range
 
 PEER_SLOT_KEY, PEER_ROUND_KEY = "peer/slot", "peer/round"
 """The metrics that say whose model alone a round has evaluated, and up to which round that model had trained."""
@@ -27,7 +27,7 @@ def encode_single_peer(slot: int, trained_round: int) -> Metrics:
 
 def decode_single_peer(metrics: Metrics) -> tuple[int, int] | None:
     """Return the (slot, round) of the model that a round evaluated, or None unless it was a single peer's."""
-    if not all(is_plausible(metrics.get(name), 0.0, 2.0**32) for name in (PEER_SLOT_KEY, PEER_ROUND_KEY)):
+    if not all(is_number_in_range(metrics.get(name), 0.0, 2.0**32) for name in (PEER_SLOT_KEY, PEER_ROUND_KEY)):
         return None
     return int(metrics[PEER_SLOT_KEY]), int(metrics[PEER_ROUND_KEY])
 
@@ -52,7 +52,7 @@ def decode_peer_parts(metrics: Metrics, slots: Iterable[int]) -> dict[int, PeerM
 
     def has_outcome(slot: int, outcome: PeerModelOutcome) -> bool:
         bits = metrics.get(f"{outcome}/{slot // SLOTS_PER_VALUE}", 0.0)
-        return is_plausible(bits, 0.0, 2.0**SLOTS_PER_VALUE) and bool((int(bits) >> (slot % SLOTS_PER_VALUE)) & 1)
+        return is_number_in_range(bits, 0.0, 2.0**SLOTS_PER_VALUE) and bool((int(bits) >> (slot % SLOTS_PER_VALUE)) & 1)
 
     outcomes: dict[int, PeerModelOutcome] = {
         slot: next((outcome for outcome in get_args(PeerModelOutcome) if has_outcome(slot, outcome)), "away")

@@ -19,7 +19,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from fog_common.runtime.machine import Metrics, Peer
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MAX_FLEET_ITEMS, NonNegativeFloat, SlotNumber
-from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.evaluation_sums import is_number_in_range
 from fog_learning.core.round_settings import START_LOSS
 from fog_learning.job.participation import Participation, SlotSamplingStats, random_draw
 from fog_learning.job.sections import JobFile
@@ -97,7 +97,7 @@ class SlotObservation(Struct, frozen=True, array_like=True):
     @classmethod
     def from_metrics(cls, seconds: float, metrics: Metrics) -> SlotObservation:
         """Build an observation from the metrics of the slot's update. A negative, huge or NaN norm is left out."""
-        return cls(max(0.0, seconds), metrics["norm"] if is_plausible(metrics.get("norm"), 0.0) else None)
+        return cls(max(0.0, seconds), metrics["norm"] if is_number_in_range(metrics.get("norm"), 0.0) else None)
 
 
 SlotObservations = Annotated[dict[SlotNumber, SlotObservation], Meta(max_length=MAX_FLEET_ITEMS)]

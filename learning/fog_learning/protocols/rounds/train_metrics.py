@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from fog_common.runtime.machine import Command, Metrics, ReportMetric
-from fog_learning.core.class_counts import MAX_METRICS_PER_CALL
-from fog_learning.core.evaluation_sums import is_plausible, weighted_mean
+from fog_learning.core.class_counts import MAX_METRICS_PER_RESULT
+from fog_learning.core.evaluation_sums import is_number_in_range, weighted_mean
 
 LOSS: Final = "loss"
 _TRAIN_METRIC_NAME: Final = re.compile(r"train_[A-Za-z0-9_]{0,40}")
@@ -22,24 +22,26 @@ _TRAIN_METRIC_NAME: Final = re.compile(r"train_[A-Za-z0-9_]{0,40}")
 def train_metrics(values: Metrics) -> Metrics:
     """Return the `train_NAME` metrics of one local training, without invalid names and out-of-range values.
 
-    At most MAX_METRICS_PER_CALL are kept, the number that one call of a Learner may return.
+    At most MAX_METRICS_PER_RESULT are kept, the number that one call of a Learner may return.
     """
     valid = [
-        (name, value) for name, value in values.items() if _TRAIN_METRIC_NAME.fullmatch(name) and is_plausible(value)
+        (name, value)
+        for name, value in values.items()
+        if _TRAIN_METRIC_NAME.fullmatch(name) and is_number_in_range(value)
     ]
-    return dict(valid[:MAX_METRICS_PER_CALL])
+    return dict(valid[:MAX_METRICS_PER_RESULT])
 
 
 def mean_metrics(updates: Iterable[tuple[int, Metrics]]) -> Metrics:
     """Return the mean of `loss` and of each `train_NAME`, weighted by examples, over the updates that have it.
 
-    Each update is given as (examples, metrics). If they have more than MAX_METRICS_PER_CALL names between them, the
+    Each update is given as (examples, metrics). If they have more than MAX_METRICS_PER_RESULT names between them, the
     most commonly reported ones are kept.
     """
     reports = [(n, values.get(LOSS), train_metrics(values)) for n, values in updates if n > 0]
     report_counts = Counter(name for _, _, metrics in reports for name in metrics)
-    names = sorted(report_counts, key=lambda name: (-report_counts[name], name))[:MAX_METRICS_PER_CALL]
-    losses = [(n, loss) for n, loss, _ in reports if is_plausible(loss)]
+    names = sorted(report_counts, key=lambda name: (-report_counts[name], name))[:MAX_METRICS_PER_RESULT]
+    losses = [(n, loss) for n, loss, _ in reports if is_number_in_range(loss)]
     means = {name: weighted_mean((n, metrics.get(name)) for n, _, metrics in reports) for name in sorted(names)}
     return {LOSS: weighted_mean(losses), **means} if losses else means
 

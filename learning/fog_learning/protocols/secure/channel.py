@@ -18,7 +18,7 @@ from typing import Final, Literal
 
 from msgspec import UNSET, Struct, UnsetType, field
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.runtime.machine import (
     Command,
     Delivered,
@@ -30,7 +30,7 @@ from fog_common.runtime.machine import (
     Ref,
     ReportMetric,
     RunOp,
-    RunOpOnMessage,
+    RunOpWithArgument,
     SaveCheckpoint,
     Send,
     Waiting,
@@ -343,7 +343,7 @@ class SecureServerChannel(Struct):
                 self.sum = total = Handle(f"masked{self._attempt_counter}")
                 self.running_additions += 1
                 commands = [
-                    RunOpOnMessage(
+                    RunOpWithArgument(
                         "add_masked",
                         {"sum": total, "add": masked, **refs},
                         ("secure", self._attempt_counter, task),
@@ -524,7 +524,7 @@ class SecureServerChannel(Struct):
             MaskingGroup(group.keys, group.sharing_slots, group.counted_slots, dict(group.revealed_shares))
             for group in self.groups
         ]
-        return RunOpOnMessage(
+        return RunOpWithArgument(
             "unmask",
             {"sum": self.sum, **refs},
             ("secure", self._attempt_counter),
@@ -569,7 +569,7 @@ class SecureClientChannel(Struct):
                 is_mask_request = isinstance(request, MaskRequest)
                 params: OpParams = {"slot": self.slot, "bound": self.bound, "head": head, "masks": int(is_mask_request)}
                 return [
-                    RunOpOnMessage(
+                    RunOpWithArgument(
                         "answer_head",
                         self.tensors if is_mask_request else {},
                         ("answered", head, *request.attempt),
@@ -589,4 +589,4 @@ class SecureClientChannel(Struct):
         return None
 
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

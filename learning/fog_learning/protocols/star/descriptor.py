@@ -96,7 +96,7 @@ from fog_learning.protocols.star.trainer import Trainer, TrainerOps
 from fog_learning.protocols.star.trainer_channel import CompressedTrainerChannel
 
 MESSAGES: Final = (RoundCall, Update, NoUpdate, *evaluator.MESSAGES)
-CODED_MESSAGES: Final = (CodedCall, CodedUpdate, CatchUpRequest, CatchUp)
+COMPRESSION_MESSAGES: Final = (CodedCall, CodedUpdate, CatchUpRequest, CatchUp)
 """The additional messages of a job with compression."""
 
 # The server may run on any node (`free`), needs torch only to evaluate (`light`), has its checkpoints replicated
@@ -133,7 +133,7 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "server":
-        aggregation = job.root_averaging  # the rule by which the server combines updates
+        aggregation = job.root_aggregation  # the rule by which the server combines updates
         trainers = TrainerPool(
             ClientSampler.from_job(job), held_out=HeldOutTrainers(job.held_out) if job.held_out else UNSET
         )
@@ -145,7 +145,7 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
             strikes=StrikeCounter(aggregation.strikes),
             trainers=trainers,
             remote_evaluation=RemoteEvaluation.from_job(job, peer),
-            compressed=CompressedStarServerChannel.from_job(job, plan.nominal_steps),
+            compressed=CompressedStarServerChannel.from_job(job, plan.initial_local_steps),
             secure=SecureServerChannel.from_job(job),
             adaptation=job.adaptation or UNSET,
             loss_is_optional=True if job.learner or job.privacy.dp else UNSET,
@@ -178,7 +178,7 @@ def check(job: JobFile, plan: StarSettings) -> None:
 def idle(job: JobFile, plan: StarSettings) -> Iterator[IneffectiveKeys]:
     """Yield the job keys that have no effect, for a star whose trainers only take the steps of `train`."""
     yield from plan.idle_optimizer_keys()
-    yield from ineffective_keys_of_one_step(job, plan.nominal_steps)
+    yield from ineffective_keys_of_one_step(job, plan.initial_local_steps)
 
 
 def preflight(model: ModelFacts, plan: StarSettings) -> list[str]:

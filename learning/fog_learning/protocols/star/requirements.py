@@ -15,8 +15,8 @@ from msgspec import UNSET
 from fog_learning.compression.descriptor import COMPRESSION_MODEL_COPIES, link_bytes
 from fog_learning.core.costs.demands import (
     BENCHMARK_MODEL_BLOCKS,
+    ELEMENTWISE_FLOPS_PER_PARAMETER,
     TRAINING_STEP_COST,
-    UPDATE_FLOPS,
     Phase,
     Requirements,
     evaluation_phases,
@@ -67,7 +67,7 @@ def requirements(
         passes: How many gradients of a batch each local step computes.
         keeps: Whether each trainer keeps a full personalised model.
     """
-    steps = expected_steps(job, plan.nominal_steps, slots)
+    steps = expected_steps(job, plan.initial_local_steps, slots)
     batch = job.train.batch_size
     parameters = spec.parameters
     shared_value_count = shared_parameter_count(spec, plan.layers)
@@ -96,7 +96,7 @@ def requirements(
     trainer_checkpoints = (
         compresses or job.stragglers.late == "accept" or keeps or bool(plan.layers) or job.data.shared is not None
     )
-    step_flops = TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters
+    step_flops = TRAINING_STEP_COST * spec.flops * batch + ELEMENTWISE_FLOPS_PER_PARAMETER * parameters
     trainer_flops = step_flops * passes * steps + codec_flops
     trainer_phase = Phase(
         "trainer",
@@ -108,9 +108,9 @@ def requirements(
         saves=int(trainer_checkpoints),
     )
     # Unless it can sum updates as they arrive, the server holds them until the round closes.
-    held_updates = 0 if job.root_averaging.is_streaming else updates
+    held_updates = 0 if job.root_aggregation.sums_updates_on_arrival else updates
     robust_flops = robust_rule_flops(parameters, updates, job.averaging.rule) if held_updates else 0.0
-    server_flops = UPDATE_FLOPS * parameters * (updates + 1) + robust_flops
+    server_flops = ELEMENTWISE_FLOPS_PER_PARAMETER * parameters * (updates + 1) + robust_flops
     server_phase = Phase(
         "server",
         server_flops + codec_flops,

@@ -408,7 +408,7 @@ class Server(ServerWithChannel):
         """
         return (
             type(self) is Server
-            and self.aggregation.is_streaming
+            and self.aggregation.sums_updates_on_arrival
             and self.hooks.steps is UNSET
             and self.channel.takes_late_updates
         )
@@ -646,7 +646,9 @@ class Server(ServerWithChannel):
         assert update.weights is not None
         self.tally.sum = Handle(f"sum{self.round}")
         slot = update.slots.members[0]
-        target_handle = self.tally.sum if self.aggregation.is_streaming else Handle(f"update{self.round}-{index}")
+        target_handle = (
+            self.tally.sum if self.aggregation.sums_updates_on_arrival else Handle(f"update{self.round}-{index}")
+        )
         if (update_id := update_id_of(update)) is not None:
             self.tally.update_ids[slot, update.round] = update_id
         tag = ("added", self.round, index, slot)

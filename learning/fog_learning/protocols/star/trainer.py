@@ -38,7 +38,7 @@ from fog_common.runtime.machine import (
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.error_feedback import SentUpdate
 from fog_learning.core.evaluation_sums import primary_metric_value
-from fog_learning.core.op import CONSUME_PARAM, FINAL_PARAM
+from fog_learning.core.op import CONSUME_PARAM, FINAL_EVALUATION_PARAM
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import Adaptation
 from fog_learning.protocols.offload.sharing.sharer import SampleSharer
@@ -328,7 +328,7 @@ class Trainer(TrainerWithChannel):
             commands = adaptation_ops(self.adaptation, inputs, ("adapted", round_number), self._op_params)
         if call.message.evaluate or not call.message.train:
             # A call without training evaluates the job's result, for which differential privacy reserves some budget.
-            final_params = {} if call.message.train else {FINAL_PARAM: 1}
+            final_params = {} if call.message.train else {FINAL_EVALUATION_PARAM: 1}
             commands.append(RunOp(ops.rate, inputs, ("scored", round_number), {**self._op_params, **final_params}))
         if call.message.train:
             # The channel may decide to send only what compression has left out of earlier updates, without training.
@@ -346,7 +346,9 @@ class Trainer(TrainerWithChannel):
         params: OpParams = {
             **self._op_params,
             "round": call.round_number,
-            **step_params(call.steps, self.plan.nominal_steps),  # the call's number of local steps, or else the job's
+            **step_params(
+                call.steps, self.plan.initial_local_steps
+            ),  # the call's number of local steps, or else the job's
             "prox_mu": self.plan.prox_mu,
             **gain_params(call.gain),  # under importance sampling, the factor by which the update is scaled
         }

@@ -79,7 +79,7 @@ class HeadChannel(Struct):
         accept_op = accept_update_op(
             aggregation, (update.weights, update.examples), template, running_sum, tag, excluded_blocks
         )
-        model = None if aggregation.is_streaming else update.weights
+        model = None if aggregation.sums_updates_on_arrival else update.weights
         return accept_op, model
 
     def merge_op(

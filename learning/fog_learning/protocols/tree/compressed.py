@@ -201,7 +201,7 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     ) -> tuple[RunOp, Ref | None]:
         """Return the op that decodes an update, and keep the update ids of the senders that the member may report.
 
-        `template` is a model with the expected tensor names and shapes. With a plain mean (`is_streaming`), the op adds
+        `template` is a model with the expected tensor names and shapes. With a plain mean (`sums_updates_on_arrival`), the op adds
         the update to `running_sum`. Any other aggregation rule needs each update under a name of its own.
         """
         slots = {str(slot) for slot in update.slots}
@@ -211,7 +211,7 @@ class CompressedHeadChannel(HeadChannel, dict=True):
             for key, update_id in (update.update_ids or {}).items()
             if key in slots or (is_member_a_head and key in subtrees.parent_by_head)
         }
-        target_handle = running_sum if aggregation.is_streaming else Handle(f"{running_sum.name}-{name}")
+        target_handle = running_sum if aggregation.sums_updates_on_arrival else Handle(f"{running_sum.name}-{name}")
         return decode_update_op(
             aggregation,
             (update.weights, float(update.examples)),

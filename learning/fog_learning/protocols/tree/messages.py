@@ -39,7 +39,7 @@ from fog_common.wire.types import (
     Text,
 )
 from fog_learning.compression.messages import ModelDelivery, Receipt, UpdateId
-from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.evaluation_sums import is_number_in_range
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import Count, NonNegative, Positive
@@ -358,7 +358,7 @@ class MemberInput(Struct):
 def consensus_bound_of(metrics: Metrics) -> float:
     """Return the consensus bound in another task's metrics. A head of an earlier release sends only its error."""
     for name in (CONSENSUS_BOUND, "consensus_error"):
-        if is_plausible(metrics.get(name), 0.0):
+        if is_number_in_range(metrics.get(name), 0.0):
             return metrics[name]
     return 0.0
 
@@ -392,7 +392,9 @@ class ClusterResult(Struct, frozen=True):
         examples = sum(member.examples for member in inputs)
         metrics = mean_metrics((member.examples, member.metrics) for member in inputs)
         reported_errors = (member.metrics.get("consensus_error") for member in inputs)
-        errors = [reported for reported in reported_errors if reported is not None and is_plausible(reported, 0.0)]
+        errors = [
+            reported for reported in reported_errors if reported is not None and is_number_in_range(reported, 0.0)
+        ]
         if error is not None:
             errors.append(error)
         if errors:

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Metrics, Ref, Send, TimerFired, Waiting
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.evaluation_sums import is_number_in_range
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.protocols.secure.channel import (
     CLIPPED_COUNT_METRIC,
@@ -115,7 +115,7 @@ class SecureHeadChannel(Struct):
         This count adds up over clusters, whereas all other metrics are means.
         """
         clipped_counts = [member_input.metrics.get(CLIPPED_COUNT_METRIC, 0.0) for member_input in inputs]
-        total = sum(count for count in clipped_counts if is_plausible(count, 0.0))  # neither negative nor huge
+        total = sum(count for count in clipped_counts if is_number_in_range(count, 0.0))  # neither negative nor huge
         return {CLIPPED_COUNT_METRIC: total} if total else {}
 
     def wake_time(self) -> float | None:

@@ -13,8 +13,8 @@ from math import prod
 
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.core.costs.demands import (
+    ELEMENTWISE_FLOPS_PER_PARAMETER,
     TRAINING_STEP_COST,
-    UPDATE_FLOPS,
     Phase,
     Requirements,
     activation_count,
@@ -80,7 +80,9 @@ def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_exa
     return (
         Requirements(
             title="",
-            cycle=(Phase("center", TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * parameters),),
+            cycle=(
+                Phase("center", TRAINING_STEP_COST * spec.flops * batch + ELEMENTWISE_FLOPS_PER_PARAMETER * parameters),
+            ),
             cycles=plan.round_steps,
             round=evaluation_phases(job, spec, "center", test_examples),
             memory={"center": worker_memory_bytes(job, parameters, activation_values, copies=5)},

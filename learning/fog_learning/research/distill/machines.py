@@ -58,7 +58,7 @@ class ConsensusServer(Server, kw_only=True):
         params = {"slot": slot, **self._update_shape_params}
         # A rule that is not streaming, such as the median, needs all updates at once. The op then only checks the
         # update, which is kept until the round closes.
-        if not self.aggregation.is_streaming:
+        if not self.aggregation.sums_updates_on_arrival:
             self.tally.updates[index].weights = update.weights
             return RunOp("add_outputs", {"add": update.weights}, tag, params)
         self.tally.sum = Handle(f"sum{self.round}")
@@ -72,7 +72,7 @@ class ConsensusServer(Server, kw_only=True):
         if self.tally.sum is not None:
             refs["sum"] = self.tally.sum
         params: OpParams = {**self._update_shape_params, "temperature": self.temperature}
-        if not self.aggregation.is_streaming:
+        if not self.aggregation.sums_updates_on_arrival:
             held_outputs = [
                 received.weights for received in self.tally.accepted_updates() if received.weights is not None
             ]

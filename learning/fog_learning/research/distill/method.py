@@ -39,8 +39,8 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.core.costs.demands import (
     BENCHMARK_MODEL_BLOCKS,
+    ELEMENTWISE_FLOPS_PER_PARAMETER,
     TRAINING_STEP_COST,
-    UPDATE_FLOPS,
     Phase,
     Requirements,
     role_memory_bytes,
@@ -94,7 +94,10 @@ def digest_steps(params: Arguments) -> float:
 
 
 def digest_flops(workload: Workload, params: Arguments) -> float:
-    return TRAINING_STEP_COST * workload.batch * digest_steps(params) + UPDATE_FLOPS * workload.parameters
+    return (
+        TRAINING_STEP_COST * workload.batch * digest_steps(params)
+        + ELEMENTWISE_FLOPS_PER_PARAMETER * workload.parameters
+    )
 
 
 def revisit_flops(workload: Workload, params: Arguments) -> float:
@@ -110,7 +113,7 @@ def revisit_flops(workload: Workload, params: Arguments) -> float:
 
 def consensus_flops(workload: Workload, params: Arguments) -> float:
     """Estimate the FLOPs of a consensus op, assuming 100 outputs in a row, and 10 rows if they are per label."""
-    return UPDATE_FLOPS * 100 * float(params.get("rows") or 10)
+    return ELEMENTWISE_FLOPS_PER_PARAMETER * 100 * float(params.get("rows") or 10)
 
 
 def outputs_bytes(job: JobFile, plan: DistillPlan, spec: ModelSpec) -> int:
@@ -130,7 +133,7 @@ def requirements(
     message_bytes = outputs_bytes(job, plan, spec)
     steps = plan.local_steps + (0 if plan.per_label else plan.distill_steps)
     evaluated_examples = test_examples / job.evaluation.every if job.evaluation.where == "central" else 0.0
-    step_flops = TRAINING_STEP_COST * spec.flops * batch + UPDATE_FLOPS * spec.parameters
+    step_flops = TRAINING_STEP_COST * spec.flops * batch + ELEMENTWISE_FLOPS_PER_PARAMETER * spec.parameters
     predicted_examples = plan.public_rows_per_round(job) or steps * batch
     flops = step_flops * steps + spec.flops * (predicted_examples + evaluated_examples)
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
@@ -146,10 +149,10 @@ def requirements(
         steps=steps * (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS,
         saves=1,
     )
-    held_updates = 0 if job.averaging.is_streaming else updates  # a median, say, needs all updates at once
+    held_updates = 0 if job.averaging.sums_updates_on_arrival else updates  # a median, say, needs all updates at once
     value_count = message_bytes // value_bytes(job)
     rule_flops = robust_rule_flops(value_count, held_updates, job.averaging.rule) if held_updates else 0.0
-    aggregation_flops = UPDATE_FLOPS * value_count * updates + rule_flops
+    aggregation_flops = ELEMENTWISE_FLOPS_PER_PARAMETER * value_count * updates + rule_flops
     server_phase = Phase(
         "server",
         aggregation_flops,
@@ -266,7 +269,7 @@ def check(job: JobFile, plan: DistillPlan) -> None:
             "aggregation: clipped limits the distance from the round's weights, "
             "and method distill has no common weights; use median or trimmed_mean"
         )
-    if plan.per_label and not job.averaging.is_streaming:
+    if plan.per_label and not job.averaging.sums_updates_on_arrival:
         raise ConfigError(
             "aggregation: with variant fd each node takes its own outputs out of the sum of all, "
             f"which {job.averaging.rule} does not form; use mean, or variant: fedmd"

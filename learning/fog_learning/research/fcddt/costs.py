@@ -25,8 +25,8 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.core.costs.demands import (
     BACKWARD_PASS_COST,
+    ELEMENTWISE_FLOPS_PER_PARAMETER,
     TRAINING_STEP_COST,
-    UPDATE_FLOPS,
     Phase,
     Requirements,
     activation_count,
@@ -153,7 +153,7 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     # The trunk defers the gradient of its weights until it has answered the fronts. A user's own module, which has a
     # `factory`, computes it at once.
     deferred_flops = 0.0 if spec.factory else float(trunk_flops * total_rows)
-    update_phase = Phase("trunk", deferred_flops + UPDATE_FLOPS * trunk_parameters)
+    update_phase = Phase("trunk", deferred_flops + ELEMENTWISE_FLOPS_PER_PARAMETER * trunk_parameters)
     gradient_phase = Phase("trunk", flops=0.0, ops=0.0, to="front", bytes=activation_bytes)
     backward_phases = _backward_phases(plan, front_flops * batch, front_parameters, front_bytes, slots, sync_frequency)
     if sample_size is not None:
@@ -162,7 +162,7 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     micro_batches = plan.micro_batches(awaited_fronts, awaited_fronts * (activation_bytes + label_bytes))
     if plan.is_front_frozen:
         training_flops = TRAINING_STEP_COST * trunk_flops * total_rows
-        update_flops = UPDATE_FLOPS * (trunk_parameters + front_parameters * slots)
+        update_flops = ELEMENTWISE_FLOPS_PER_PARAMETER * (trunk_parameters + front_parameters * slots)
         cycle: tuple[Phase, ...] = (forward_phase, Phase("trunk", training_flops + update_flops, ops=2))
     elif plan.u_shaped:
         cycle = (
@@ -242,14 +242,20 @@ def _backward_phases(
     if not plan.takes_local_steps:
         return (
             Phase("front", BACKWARD_PASS_COST * flops, to="trunk", bytes=front_bytes),
-            Phase("trunk", UPDATE_FLOPS * front_parameters * slots, to="front", bytes=front_bytes, cast=True),
+            Phase(
+                "trunk",
+                ELEMENTWISE_FLOPS_PER_PARAMETER * front_parameters * slots,
+                to="front",
+                bytes=front_bytes,
+                cast=True,
+            ),
         )
     return (
-        Phase("front", BACKWARD_PASS_COST * flops + UPDATE_FLOPS * front_parameters),
+        Phase("front", BACKWARD_PASS_COST * flops + ELEMENTWISE_FLOPS_PER_PARAMETER * front_parameters),
         Phase("front", flops=0.0, ops=0.0, to="trunk", bytes=front_bytes, often=sync_frequency),
         Phase(
             "trunk",
-            UPDATE_FLOPS * front_parameters * slots,
+            ELEMENTWISE_FLOPS_PER_PARAMETER * front_parameters * slots,
             to="front",
             bytes=front_bytes,
             cast=True,

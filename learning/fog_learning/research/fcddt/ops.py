@@ -40,9 +40,9 @@ from fog_learning.research.segments import (
     forward_in_eval_mode,
     leaf_parameters,
     load_untrained_tensors,
+    numbers_after_prefix,
     pack_activations,
     require_finite_loss,
-    suffix_numbers,
     trained_parameters,
     unpack_activations,
 )
@@ -285,7 +285,7 @@ def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Sum the fronts' gradients in slot order and step their weights in place. `trunk_update` ends the same step."""
     gradient_sum = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
-    for slot in suffix_numbers(inputs, "gradient"):  # the inputs are gradient0, gradient1 and so on
+    for slot in numbers_after_prefix(inputs, "gradient"):  # the inputs are gradient0, gradient1 and so on
         _check_same_tensors(inputs[f"gradient{slot}"], gradient_sum, slot)
         for name, gradient in inputs[f"gradient{slot}"].items():
             gradient_sum[name].add_(gradient)
@@ -314,7 +314,7 @@ def trunk_update(backend: TensorBackend, task: str, inputs: dict[str, Any], para
 
 def split_mean(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Average the weights `local{slot}`, weighted by `examples{slot}`. The sum is in float64 and in slot order."""
-    slots = suffix_numbers(inputs, "local")
+    slots = numbers_after_prefix(inputs, "local")
     total_examples = sum(float(params[f"examples{slot}"]) for slot in slots)
     template = inputs[f"local{slots[0]}"]
     mean = Weights({name: torch.zeros(tensor.shape, dtype=torch.float64) for name, tensor in template.items()})
@@ -396,7 +396,7 @@ def _forward_union_batch(
 ) -> tuple[ForwardGraph, list[Tensor]]:
     """Run the trunk on all rows (N, Z) in slot order. Return its graph and each slot's labels, if labels are sent."""
     split = split_model_of(backend)
-    slots = suffix_numbers(inputs, "rows")
+    slots = numbers_after_prefix(inputs, "rows")
     rows = {slot: inputs[f"rows{slot}"] for slot in slots}
     # `torch.cat` copies the activations below, so they need not be aligned in memory.
     activations = {

@@ -28,7 +28,7 @@ from fog_common.runtime.machine import (
     Ref,
     RoundRecord,
     RunOp,
-    RunOpOnMessage,
+    RunOpWithArgument,
     SaveCheckpoint,
     Started,
 )
@@ -196,7 +196,7 @@ class MultiTaskServer(Server, kw_only=True):
         """Return the op that stores the new sums, and updates Ω if the param `relate` is 1.
 
         The input `add{slot}` is a node's sum, and the param `n{slot}` its number of examples. Unlike a RunOp, a
-        RunOpOnMessage also takes a plain `argument` and returns a plain `result`, here the packed correlations.
+        RunOpWithArgument also takes a plain `argument` and returns a plain `result`, here the packed correlations.
         """
         assert self.weights is not None
         refs = {"like": self.weights, **self._state_refs()}
@@ -209,7 +209,7 @@ class MultiTaskServer(Server, kw_only=True):
             params[f"n{received.slot}"] = received.examples
         if self.clips_updates:
             params["clip"] = self.aggregation.clip or 0.0
-        return [RunOpOnMessage("take_sums", refs, ("weights", self.round), params, argument=tuple(slots))]
+        return [RunOpWithArgument("take_sums", refs, ("weights", self.round), params, argument=tuple(slots))]
 
     def _on_aggregated(self, refs: dict[str, Ref], now: float) -> list[Command]:
         self.dual_sums = refs["sums"]

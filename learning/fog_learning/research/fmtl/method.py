@@ -36,8 +36,8 @@ from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_common.wire.control.pair_matrix import MAX_PAIRED_SLOTS
 from fog_learning.core.costs.demands import (
     BENCHMARK_MODEL_BLOCKS,
+    ELEMENTWISE_FLOPS_PER_PARAMETER,
     TRAINING_STEP_COST,
-    UPDATE_FLOPS,
     Phase,
     Requirements,
     role_memory_bytes,
@@ -66,9 +66,9 @@ SERVER_COPIES: Final = 10
 def mixing_flops(parameters: int, slots: float) -> float:
     """Estimate the FLOPs of solving for a (slots, slots) matrix and multiplying it with the nodes' models.
 
-    `UPDATE_FLOPS` is the cost per parameter of one pass over a model's weights.
+    `ELEMENTWISE_FLOPS_PER_PARAMETER` is the cost per parameter of one pass over a model's weights.
     """
-    return slots * (UPDATE_FLOPS * parameters + 2.0 * slots * (parameters + slots))
+    return slots * (ELEMENTWISE_FLOPS_PER_PARAMETER * parameters + 2.0 * slots * (parameters + slots))
 
 
 def calls_op_flops(workload: Workload, params: Arguments) -> float:
@@ -76,7 +76,7 @@ def calls_op_flops(workload: Workload, params: Arguments) -> float:
 
 
 def take_sums_flops(workload: Workload, params: Arguments) -> float:
-    storing_flops = UPDATE_FLOPS * workload.parameters * float(params["slots"])
+    storing_flops = ELEMENTWISE_FLOPS_PER_PARAMETER * workload.parameters * float(params["slots"])
     relation_flops = 2.0 * float(params["relate"]) * calls_op_flops(workload, params)
     return storing_flops + relation_flops
 
@@ -167,7 +167,7 @@ def build(job: JobFile, plan: MultiTaskPlan, peer: Peer) -> Machine:
 def check(job: JobFile, plan: MultiTaskPlan) -> None:
     if job.evaluation.where == "central":
         raise ConfigError("evaluation.where: method fmtl gives each node a personalised model; use federated or none")
-    node_count = job.stated_slots  # 0 if the job file leaves it open
+    node_count = job.stated_data_node_count  # 0 if the job file leaves it open
     if node_count > MAX_PAIRED_SLOTS:
         raise ConfigError(
             f"nodes: method fmtl relates each pair of nodes, and takes at most {MAX_PAIRED_SLOTS}, "

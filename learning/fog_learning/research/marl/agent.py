@@ -30,7 +30,7 @@ from fog_common.runtime.machine import (
     Restored,
     RollBack,
     RunOp,
-    RunOpOnMessage,
+    RunOpWithArgument,
     SaveCheckpoint,
     Send,
     Started,
@@ -291,4 +291,4 @@ class AgentTask(Machine, kw_only=True):
     ) -> list[Command]:
         """Run an op on `refs` and on `argument`, a message's content. `into` says where its outputs are stored."""
         self.is_op_running = True
-        return [RunOpOnMessage(op, refs, (op, *self.attempt), {**params}, into, argument)]
+        return [RunOpWithArgument(op, refs, (op, *self.attempt), {**params}, into, argument)]

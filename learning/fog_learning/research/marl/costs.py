@@ -18,7 +18,7 @@ from typing import Final
 from fog_common.runtime.machine import RoundRecord
 from fog_learning.core.costs.demands import (
     BENCHMARK_MODEL_BLOCKS,
-    UPDATE_FLOPS,
+    ELEMENTWISE_FLOPS_PER_PARAMETER,
     Phase,
     Requirements,
     role_memory_bytes,
@@ -81,8 +81,8 @@ def requirements(
     weight_bytes = spec.parameters * value_bytes(job)
     up_bytes, down_bytes = update_bytes(job, plan)
     observation_bytes, action_bytes = _step_bytes(spec)
-    # An update costs as much as UPDATE_PASSES forward passes, plus the optimiser's UPDATE_FLOPS for each parameter.
-    flops = UPDATE_PASSES * spec.flops * batch_size + UPDATE_FLOPS * spec.parameters
+    # An update costs as much as UPDATE_PASSES forward passes, plus the optimiser's ELEMENTWISE_FLOPS_PER_PARAMETER for each parameter.
+    flops = UPDATE_PASSES * spec.flops * batch_size + ELEMENTWISE_FLOPS_PER_PARAMETER * spec.parameters
     # A phase's `steps` is its fixed overhead, in training steps of the model that nodes are benchmarked with. It grows
     # with the number of blocks (groups of layers), and `spec.facts()` has one item for each block.
     overhead_steps = (len(spec.facts()) + 1) / BENCHMARK_MODEL_BLOCKS
@@ -99,7 +99,7 @@ def requirements(
     shared_weight_bytes = weight_bytes if plan.share else 0
     averaging_phases = []
     if plan.share:
-        averaging_flops = UPDATE_FLOPS * spec.parameters * slots
+        averaging_flops = ELEMENTWISE_FLOPS_PER_PARAMETER * spec.parameters * slots
         averaging_phases.append(Phase(MIXER, averaging_flops, ops=2, to=AGENT, bytes=weight_bytes, cast=True))
     # In a phase, `ops` counts the computations, and `often` its repetitions. `cast` marks a broadcast, and
     # `saves` counts the checkpoints for which it waits. The first two phases are the two exchanges of each round

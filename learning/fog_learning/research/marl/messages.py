@@ -15,7 +15,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct, field
 
-from fog_common.runtime.machine import FrequentMessage, Handle, InlineTensorMessage, Peer, Ref
+from fog_common.runtime.machine import Handle, InlineTensorMessage, Peer, PerRequestMessage, Ref
 from fog_common.wire.types import Finite, NonNegativeInt, Ratio, Round, Text
 
 MIXER: Final = "mixer"
@@ -112,9 +112,9 @@ class StartUpdates(Struct, frozen=True, tag="Draw"):
     completed_updates: NonNegativeInt = field(name="done")
 
 
-# The acknowledgements of a FrequentMessage are batched, and the bytes of an InlineTensorMessage are counted as tensor
+# The acknowledgements of a PerRequestMessage are batched, and the bytes of an InlineTensorMessage are counted as tensor
 # traffic. `Round` is a bounded non-negative integer, which also serves for indexes and counts.
-class QValues(FrequentMessage, InlineTensorMessage, frozen=True, tag="QValues"):
+class QValues(PerRequestMessage, InlineTensorMessage, frozen=True, tag="QValues"):
     """Agent -> mixer, for update `index`: what the mixer needs to compute the team's temporal-difference error.
 
     With value decomposition (VDN), that is the agent's term of the error. With QMIX, it is the value q of each chosen
@@ -126,7 +126,7 @@ class QValues(FrequentMessage, InlineTensorMessage, frozen=True, tag="QValues"):
     values: BodyBytes
 
 
-class QGradients(FrequentMessage, InlineTensorMessage, frozen=True, tag="QSlopes"):
+class QGradients(PerRequestMessage, InlineTensorMessage, frozen=True, tag="QSlopes"):
     """Mixer -> agent: dloss/dq."""
 
     attempt: Attempt
@@ -159,7 +159,7 @@ class PlayEpisodes(Struct, frozen=True, tag="Play"):
     round: Round
 
 
-class Observations(FrequentMessage, InlineTensorMessage, frozen=True, tag="Sight"):
+class Observations(PerRequestMessage, InlineTensorMessage, frozen=True, tag="Sight"):
     """World -> agent: its observations in all parallel episodes before the step of this index."""
 
     attempt: Attempt
@@ -167,7 +167,7 @@ class Observations(FrequentMessage, InlineTensorMessage, frozen=True, tag="Sight
     observations: BodyBytes
 
 
-class Actions(FrequentMessage, InlineTensorMessage, frozen=True, tag="Moves"):
+class Actions(PerRequestMessage, InlineTensorMessage, frozen=True, tag="Moves"):
     """Agent -> world: its actions."""
 
     attempt: Attempt

@@ -51,7 +51,7 @@ from fog_common.runtime.machine import (
     Restored,
     RollBack,
     RoundRecord,
-    RunOpOnMessage,
+    RunOpWithArgument,
     SaveCheckpoint,
     Send,
     SetTimer,
@@ -367,7 +367,7 @@ class MixerTask(Machine, kw_only=True):
     ) -> Command:
         """Run an op on `refs` and on `argument`, a message's content. `into` says where its outputs are stored."""
         self.is_op_running = True
-        return RunOpOnMessage(op, {**refs}, (op, *self.attempt), {**params}, {**into}, argument)
+        return RunOpWithArgument(op, {**refs}, (op, *self.attempt), {**params}, {**into}, argument)
 
     # -- a round -----------------------------------------------------------------------
 

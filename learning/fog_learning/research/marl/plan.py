@@ -155,7 +155,7 @@ class TeamPlan(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return joint_spaces(spaces) if spaces is not None and self.is_joint else spaces
 
 
-def team_plan(job: JobFile) -> TeamPlan:
+def team_settings_of(job: JobFile) -> TeamPlan:
     from fog_learning.core.registry import plan_of
 
     _, plan = plan_of(job)

@@ -24,7 +24,7 @@ from fog_common.runtime.machine import (
     Machine,
     OpCompleted,
     OpFailed,
-    RunOpOnMessage,
+    RunOpWithArgument,
     Send,
     Started,
     Waiting,
@@ -82,7 +82,7 @@ class WorldTask(Machine, kw_only=True):
                     self.waiting_since = now
                     ordered_actions = tuple(actions_by_slot[slot] for slot in range(self.slot_count))
                     return [
-                        RunOpOnMessage(
+                        RunOpWithArgument(
                             "step_episodes",
                             {"playing": WORLD_STATE},
                             self.attempt,  # the tag, which comes back in OpCompleted or OpFailed
@@ -104,7 +104,7 @@ class WorldTask(Machine, kw_only=True):
                 self.is_op_running = True
                 self.waiting_since = now
                 return [
-                    RunOpOnMessage(
+                    RunOpWithArgument(
                         "begin_episodes",
                         {"playing": WORLD_STATE},
                         attempt,

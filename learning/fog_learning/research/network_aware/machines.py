@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Event, Metrics, Peer, Ref, RoundRecord
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.core.evaluation_sums import is_plausible
+from fog_learning.core.evaluation_sums import is_number_in_range
 from fog_learning.protocols.offload.movement.costs import FLOW_PREFIX, flow_metrics_of, largest_flows
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import RowPortions
@@ -165,13 +165,13 @@ class OffloadingTrainer(Trainer, kw_only=True):
 def sum_trainer_metrics(updates: Iterable[ReceivedUpdate]) -> Metrics:
     """Sum the trainers' metrics other than the loss, and add the largest flows of rows between them.
 
-    Values that are negative, huge or NaN are left out (`is_plausible`).
+    Values that are negative, huge or NaN are left out (`is_number_in_range`).
     """
     all_updates = list(updates)
     all_names = {name for received in all_updates for name in received.metrics if not name.startswith(FLOW_PREFIX)}
     sums = {}
     for name in sorted(all_names - {"loss"})[:MAX_SUMMED_METRICS]:
         values = (received.metrics.get(name, 0.0) for received in all_updates)
-        sums[name] = sum(value for value in values if is_plausible(value, minimum=0.0))
+        sums[name] = sum(value for value in values if is_number_in_range(value, minimum=0.0))
     flows = (flow for received in all_updates for flow in flow_metrics_of(received.slot, received.metrics).items())
-    return sums | largest_flows((name, rows) for name, rows in flows if is_plausible(rows, minimum=0.0))
+    return sums | largest_flows((name, rows) for name, rows in flows if is_number_in_range(rows, minimum=0.0))

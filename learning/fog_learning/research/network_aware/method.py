@@ -56,9 +56,9 @@ class Plan(StarSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
-    """Build the state machine for a peer's role. `plan.nominal_steps` is the number of intervals in a round."""
+    """Build the state machine for a peer's role. `plan.initial_local_steps` is the number of intervals in a round."""
     if peer.role == "planner":
-        return plan.row_movement.build_planner(plan.nominal_steps)
+        return plan.row_movement.build_planner(plan.initial_local_steps)
     machine = star.build(job, plan, peer)
     if isinstance(machine, Server):
         # `strikes` counts each trainer's refused updates.
@@ -67,7 +67,8 @@ def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
         return OffloadingServer(**asdict(machine), lost_trainers=LostTrainers())
     if isinstance(machine, Trainer):
         return OffloadingTrainer(
-            **asdict(machine), queue=plan.row_movement.build_row_queue(peer.slot, plan.nominal_steps, job.train.rounds)
+            **asdict(machine),
+            queue=plan.row_movement.build_row_queue(peer.slot, plan.initial_local_steps, job.train.rounds),
         )
     return machine
 
@@ -112,7 +113,7 @@ METHOD = Method(
         Role("planner", FlowPlanner, bound="free", light=True, count=planner_count, talks_to=("trainer",)),
         evaluator.role("server"),
     ),
-    messages=(*star.MESSAGES, *MESSAGES, *star.CODED_MESSAGES),  # the coded ones serve compression
+    messages=(*star.MESSAGES, *MESSAGES, *star.COMPRESSION_MESSAGES),  # the coded ones serve compression
     ops=(*star.OPS, *OPS, *compression.OPS),
     root="server",  # the role whose checkpoints make a round final
     build=build,

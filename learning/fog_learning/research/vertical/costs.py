@@ -26,8 +26,8 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.core.costs.demands import (
     BACKWARD_PASS_COST,
     BENCHMARK_MODEL_BLOCKS,
+    ELEMENTWISE_FLOPS_PER_PARAMETER,
     TRAINING_STEP_COST,
-    UPDATE_FLOPS,
     Phase,
     Requirements,
     activation_count,
@@ -154,7 +154,8 @@ def _requirements_for_cut(
         Phase("junction", junction_flops * batch_size, to="segment", bytes=segment_link_bytes),
         Phase(
             "segment",
-            TRAINING_STEP_COST * later_segment_flops * batch_size + UPDATE_FLOPS * sum(sizes.segments[1:]),
+            TRAINING_STEP_COST * later_segment_flops * batch_size
+            + ELEMENTWISE_FLOPS_PER_PARAMETER * sum(sizes.segments[1:]),
             ops=len(sizes.segments) - 1,
             to="junction",
             bytes=segment_link_bytes,
@@ -164,7 +165,9 @@ def _requirements_for_cut(
     # Each source's features add the overhead of one block. That of an op is measured on BENCHMARK_MODEL_BLOCKS blocks.
     junction_ops = 1 + slots / BENCHMARK_MODEL_BLOCKS
     # The junction computes the gradient of its weights, and takes the optimiser step.
-    update_phase = Phase("junction", junction_flops * batch_size + UPDATE_FLOPS * junction_parameters)
+    update_phase = Phase(
+        "junction", junction_flops * batch_size + ELEMENTWISE_FLOPS_PER_PARAMETER * junction_parameters
+    )
     # The junction's remaining work before it answers, in forward passes. The gradient of its weights comes later.
     answer_cost = (BACKWARD_PASS_COST if later_segment_flops else TRAINING_STEP_COST) - 1.0
     cycle = (
@@ -177,7 +180,10 @@ def _requirements_for_cut(
             to="source",
             bytes=feature_bytes,
         ),
-        Phase("source", BACKWARD_PASS_COST * branch_flops * batch_size + UPDATE_FLOPS * max(sizes.branches)),
+        Phase(
+            "source",
+            BACKWARD_PASS_COST * branch_flops * batch_size + ELEMENTWISE_FLOPS_PER_PARAMETER * max(sizes.branches),
+        ),
     )
     examples = test_examples / max(1, len(job.data.views))
     evaluation_flops = 0.0

@@ -271,7 +271,7 @@ def joint_spec(job: JobFile, plan: JointSettings, spec: ModelSpec) -> JointSpec 
     Return None if the coordinator chooses the cut (`auto`), or if the job file does not tell the number of sources and
     their shapes. Raise ConfigError if the sources' features cannot be joined.
     """
-    shapes = [source_input_shape(job, spec, slot) for slot in range(job.stated_slots)]
+    shapes = [source_input_shape(job, spec, slot) for slot in range(job.stated_data_node_count)]
     if plan.first_shared_block == AUTO or not shapes or None in shapes:
         return None
     first_shared_block = cut_points(plan, spec.block_names)[0]

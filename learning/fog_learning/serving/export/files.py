@@ -19,7 +19,7 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import disk_space_error, stored_file
@@ -142,4 +142,4 @@ def build_export_files(model: BlockModel, precision: Precision = "float32") -> E
 
 
 # Names that were moved out of this module can still be imported from it.
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

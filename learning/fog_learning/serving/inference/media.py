@@ -98,7 +98,7 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
         if spec.datatype == "INT16":
             values = values.round().clip(*sound.scale)
     else:
-        image = signature.any_image  # a DeclaredImage if there is one, or else the plain image format
+        image = signature.accepted_image  # a DeclaredImage if there is one, or else the plain image format
         assert image is not None
         values = decode_image(source, image, *image_limits)
         if isinstance(image, DeclaredImage):

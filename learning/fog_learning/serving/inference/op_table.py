@@ -1,6 +1,6 @@
 """Declares the ops of serving, the computations that a node's serving logic requests by name.
 
-It requests one with the command RunOpOnMessage, passing an `argument` and getting a `result`. A session is a loaded
+It requests one with the command RunOpWithArgument, passing an `argument` and getting a `result`. A session is a loaded
 model, which stays in the job's worker process and is passed by a ref (a handle). A Release is one version of a model as
 this node must run it, and a Signature describes its inputs and outputs. The last three ops serve a model that is split
 between nodes into blocks of layers, and PackedRows are the encoded rows (examples) that enter a block.

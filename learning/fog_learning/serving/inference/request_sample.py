@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 from fog_learning.serving.inference.messages import InferTensors, tensor_bytes
 
 MAX_SAMPLED_REQUESTS: Final = 4096
@@ -82,4 +82,4 @@ def _hash_priority(serial: int) -> int:
 
 
 # Renamed classes can still be imported under their old names.
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

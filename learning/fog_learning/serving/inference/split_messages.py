@@ -20,7 +20,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct, field
 
-from fog_common.runtime.machine import FrequentMessage
+from fog_common.runtime.machine import PerRequestMessage
 from fog_common.wire.serving.deployment import TensorSpec
 from fog_common.wire.serving.split import ChainKeys
 from fog_common.wire.types import NonNegativeInt, Text
@@ -119,7 +119,7 @@ class RowOutcomes(Struct, frozen=True, array_like=True, gc=False):
         return f"RowOutcomes({len(self.statuses)}, open={self.pending_count})"
 
 
-class ForwardedRows(FrequentMessage, frozen=True, tag="Onward", gc=False):
+class ForwardedRows(PerRequestMessage, frozen=True, tag="Onward", gc=False):
     """The pending rows of a batch, sent to the next segment in its chain.
 
     `outcomes` covers all rows that have left the entry, and is empty on the first hop.
@@ -131,7 +131,7 @@ class ForwardedRows(FrequentMessage, frozen=True, tag="Onward", gc=False):
     outcomes: RowOutcomes = field(default=RowOutcomes(), name="ended")
 
 
-class ChainResult(FrequentMessage, frozen=True, tag="Scores", gc=False):
+class ChainResult(PerRequestMessage, frozen=True, tag="Scores", gc=False):
     """The final outcomes of all rows of a batch that have left the entry."""
 
     batch_id: NonNegativeInt = field(name="flight")

@@ -3,6 +3,6 @@
 All of it runs in the child process that a worker starts for that code. Read `client.py` first.
 """
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

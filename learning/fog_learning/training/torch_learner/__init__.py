@@ -1,5 +1,5 @@
 """`foglearn.TorchLearner`, which trains a user's torch module and loaders in a job. Read `learner.py` first."""
 
-from fog_common.compat.deprecation import keep_old_names
+from fog_common.compat.deprecation import alias_deprecated_names
 
-keep_old_names(__name__)
+alias_deprecated_names(__name__)

@@ -13,7 +13,7 @@ from fog_common.errors import ConfigError, JobFailed
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings
 from fog_lab.papers.fcddt import fig7, fig8, table2, table4
 from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, LearningTraffic, Network, simulate
-from fog_lab.papers.fcddt.training import ByteTable, StepBytes, TrainingSetup, bytes_per_step
+from fog_lab.papers.fcddt.training import StepBytes, TrafficTable, TrainingSetup, bytes_per_step
 from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_learning.models import resolve_model
 from fog_learning.protocols.star import traffic as fedavg_traffic
@@ -209,7 +209,7 @@ def test_all_methods_are_evaluated_at_the_same_steps():
 
 
 def test_a_formula_that_misses_the_measured_bytes_is_reported():
-    table = ByteTable("method")
+    table = TrafficTable("method")
     table.add("FL", step_bytes=StepBytes(measured=110.0, tensors=100.0, formula=100.0, paper=50.0))
     assert table.finding().startswith("holds") and "10.0%" in table.finding()
     table.add("FCDDT", step_bytes=StepBytes(measured=110.0, tensors=94.0, formula=100.0, paper=50.0))

@@ -9,7 +9,7 @@ import pytest
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.marl import starts
 from fog_learning.job.sections import JobFile
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 from fog_sim.local import LocalRun, run_local
 
 
@@ -19,7 +19,7 @@ def test_initialisations_get_equal_training_and_are_evaluated_on_an_unseen_layou
     jobs: list[tuple[int, set[int], int]] = []
 
     def recording_run(job: JobFile, **options: Any) -> LocalRun:
-        run, plan = run_local(job, **options), team_plan(job)
+        run, plan = run_local(job, **options), team_settings_of(job)
         layouts = {getattr(plan.environment_for_round(record.round), "layout", -1) for record in run.history}
         jobs.append((sum(record.updates for record in run.history), layouts, len(plan.starts)))
         return run

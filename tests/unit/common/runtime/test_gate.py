@@ -38,7 +38,7 @@ def sent(
 @pytest.mark.parametrize("command", [SEND, BROADCAST])
 def test_rows_arrive_with_the_consent_of_all(command: Command):
     everybody = RowPolicy(NodeAllowList(nodes=("m",)), NodeAllowList(sites=("s",)))
-    assert sent(command, everybody, everybody, terms={"m": everybody.to_terms(True)}).received_by("leaf-0") == [
+    assert sent(command, everybody, everybody, terms={"m": everybody.to_sharing_terms(True)}).received_by("leaf-0") == [
         "Started",
         "word a secret row",
     ]

@@ -19,7 +19,7 @@ from fog_common.runtime.machine import (
     Ref,
     RollBack,
     RunOp,
-    RunOpOnMessage,
+    RunOpWithArgument,
     SaveCheckpoint,
     Send,
 )
@@ -42,7 +42,7 @@ def begun(*commands: Command, kind: type[ScriptedMachine] = Caching, tolerant: b
         "word back": [RollBack(1)],
         "word fill": [FILL],
     }
-    orders["word on"] = [RunOpOnMessage("on", {}, ("on",), argument=b"raw")]
+    orders["word on"] = [RunOpWithArgument("on", {}, ("on",), argument=b"raw")]
     net = ScriptedHosts({"root": orders, "leaf": {}}, ROOT, LEAF, machine_type=kind, lockstep=True)
     net.records_errors = tolerant
     net.publish_placement(buddies={"root": "m"})
@@ -129,7 +129,7 @@ def test_a_message_or_replica_with_a_transient_handle_is_refused():
 
 
 def test_an_op_on_a_message_runs_between_checkpoints_and_is_refused_right_after_one():
-    net = begun(RunOpOnMessage("on", {}, ("on",), argument=b"raw"), SaveCheckpoint(1))
+    net = begun(RunOpWithArgument("on", {}, ("on",), argument=b"raw"), SaveCheckpoint(1))
     deliver(net, "on")
     assert net.finish_writes() == ["n root 1", "m root 1 copy"]
     assert [compute.argument for _, compute in net.computes] == [b"raw", b"raw"]
@@ -137,5 +137,5 @@ def test_an_op_on_a_message_runs_between_checkpoints_and_is_refused_right_after_
     deliver(net, "back")
     net.finish_op()
     assert net.received_by("root") == ["Started", "OpCompleted fill", "Restored 1"]
-    net = begun(SaveCheckpoint(1), RunOpOnMessage("on", {}, ("on",), argument=b"raw"), tolerant=True)
-    assert "the RunOpOnMessage of on follows checkpoint 1" in net.hosts["n"].task_states(0.0)[0].reason
+    net = begun(SaveCheckpoint(1), RunOpWithArgument("on", {}, ("on",), argument=b"raw"), tolerant=True)
+    assert "the RunOpWithArgument of on follows checkpoint 1" in net.hosts["n"].task_states(0.0)[0].reason

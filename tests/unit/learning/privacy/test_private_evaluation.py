@@ -22,7 +22,7 @@ from fog_learning.core.arrays import Arrays
 from fog_learning.core.evaluation_sums import federated_metrics
 from fog_learning.core.job_metrics import JobMetrics
 from fog_learning.core.noisy_accuracy import ACCURACY, VARIANCE, noisy_partial_result
-from fog_learning.core.op import FINAL_PARAM
+from fog_learning.core.op import FINAL_EVALUATION_PARAM
 from fog_learning.data.base import Dataset
 from fog_learning.privacy.guard import PrivacyGuard
 from fog_learning.privacy.secrets import NodeSecrets
@@ -78,7 +78,7 @@ class Node:
         return {}, {"examples": 100.0, "correct": 80.0, "loss": 0.123}
 
     def evaluate(self, model, final=False):
-        numbers = {"slot": 0, FINAL_PARAM: 1} if final else {"slot": 0}
+        numbers = {"slot": 0, FINAL_EVALUATION_PARAM: 1} if final else {"slot": 0}
         return self.guard.run(
             "evaluate_local", "trainer-0", {"weights": Arrays({"w": np.array([float(model)])})}, numbers
         )[1]

@@ -14,7 +14,7 @@ from fog_common.wire.api.jobs import RoundInfo
 from fog_common.wire.api.json_form import OVERRIDABLE_ROUND_FIELDS, round_to_json
 from fog_common.wire.api.slots import EvaluatedPeer
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.class_counts import MAX_CLASSES, MAX_MATRIX_CLASSES, MAX_METRICS_PER_CALL, RESERVED
+from fog_learning.core.class_counts import MAX_CLASSES, MAX_MATRIX_CLASSES, MAX_METRICS_PER_RESULT, RESERVED
 from fog_learning.training.metrics import Count, class_counts, to_op_metrics
 from fog_learning.validation.job_reader import job_from
 from fogctl.show.history import COST_COLUMNS, REMARK_COLUMNS
@@ -62,7 +62,7 @@ def test_class_counts_refuses_values_that_are_not_classes(labels, predictions, t
 def test_the_largest_evaluation_fits_into_a_message(classes):
     labels, predictions = np.divmod(np.arange(classes**2), classes)
     numbers = to_op_metrics(
-        {**class_counts(labels, predictions), **{f"m{k}": 0.5 for k in range(MAX_METRICS_PER_CALL)}}, training=False
+        {**class_counts(labels, predictions), **{f"m{k}": 0.5 for k in range(MAX_METRICS_PER_RESULT)}}, training=False
     )
     assert len(numbers) < MAX_ITEMS and ("count/confusion/0/0" in numbers) == (classes == MAX_MATRIX_CLASSES)
 

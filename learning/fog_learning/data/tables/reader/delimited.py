@@ -24,7 +24,7 @@ import pyarrow as pa
 from pyarrow import compute
 from pyarrow import csv as arrow_csv
 
-from fog_learning.data.errors import DataError, Unclear
+from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.arrays import ARROW_NULL_VALUES, to_arrow_strings
 from fog_learning.data.tables.reader.field_values import is_missing, is_number, is_typed_value
@@ -373,7 +373,7 @@ class DelimitedSource(TableSource):
         return cells
 
     def _check_quotes(self, row: Row, lines: list[str], cells: Callable[[], set[tuple[int, str]]]) -> None:
-        """Raise `Unclear`, which asks the user to decide, if a stray quote seems to have joined separate rows.
+        """Raise `AmbiguousDataError`, which asks the user to decide, if a stray quote seems to have joined separate rows.
 
         Genuine multi-line text contains separators too. The lines therefore count as rows only if most have numbers
         where the table does, or if the quotes enclose a value of another row. `cells` returns the (position, text) of
@@ -403,7 +403,7 @@ class DelimitedSource(TableSource):
             )
             swallows_rows = len(self.names) > 1 and all_have_row_width and not cells().isdisjoint(enclosed_cells)
         if swallows_rows and len(split_fields[0]) >= len(self.names):
-            raise Unclear(
+            raise AmbiguousDataError(
                 f'{self.file}, line {row.line}: a quote (") is opened and not closed '
                 f"before line {row.line + len(lines) - 1}, so it swallows rows; "
                 "close or remove it, or if these lines are one text, set data.format.multiline: true",

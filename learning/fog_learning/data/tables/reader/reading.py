@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from fog_common.wire.data.inputs import ColumnKind
-from fog_learning.data.errors import DataError, Unclear
+from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import typed
 from fog_learning.data.tables.reader.arrays import parse_plain_numbers
 from fog_learning.data.tables.reader.source import ArrowArray, ReadReport, TableSource
@@ -147,8 +147,8 @@ def read_table(
             columns[position], column_notes = _build_column(loaded_files, position, kind, format)
             _check_not_truncated(loaded_files, position, columns[position])
         except typed.Wrong as error:
-            # `Unclear` is the DataError for files that can be read in several ways, of which the job must choose one.
-            raise (Unclear if error.ambiguous else DataError)(
+            # `AmbiguousDataError` is the DataError for files that can be read in several ways, of which the job must choose one.
+            raise (AmbiguousDataError if error.ambiguous else DataError)(
                 f"{locate_row(error.row)}, column {name}: {error.reason}", f"in column {name}, {error.public_message}"
             ) from None
         for file, note in column_notes:

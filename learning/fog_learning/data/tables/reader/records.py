@@ -20,7 +20,7 @@ from typing import Any, Final
 import pyarrow as pa
 from pyarrow import compute
 
-from fog_learning.data.errors import DataError, Unclear
+from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.arrays import to_arrow_strings
 from fog_learning.data.tables.reader.field_values import detect_decimal_marks
@@ -286,7 +286,7 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
         non_empty_sheets = [sheet for sheet in map(workbook.get_sheet_by_name, names) if sheet.height]
         sheets = [sheet for sheet in non_empty_sheets if sheet.height > 1 and sheet.width > 1] or non_empty_sheets
         if len(sheets) > 1:  # the job must say which one is meant
-            raise Unclear(
+            raise AmbiguousDataError(
                 f"{file} has data in the sheets {', '.join(sheet.name for sheet in sheets)}; set data.format.sheet",
                 "the workbook has data in several sheets; set data.format.sheet",
             )

@@ -113,7 +113,7 @@ def check(synchronous: Method, job: JobFile, plan: Plan) -> None:
     if job.compression is not None:
         # `compressed` says which clusters use compression. With `layers: []` the tree is a star, so the root's cluster
         # is the only one. None would mean that the layers are derived from the nodes.
-        if plan.compressed != "root" and job.given_topology.layers != []:
+        if plan.compressed != "root" and job.specified_topology.layers != []:
             raise ConfigError(
                 "method.compressed: links inside a cluster carry changes of one model that all clusters share, "
                 f"and {ASYNC_MODE_PHRASE} each has another; set compressed: root"

@@ -29,7 +29,7 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.evaluation_sums import is_plausible, weighted_mean
+from fog_learning.core.evaluation_sums import is_number_in_range, weighted_mean
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
 from fog_learning.protocols.buffered.messages import EvaluationAnswer, LocalRoundUpdate
 from fog_learning.protocols.buffered.server import BufferServer, SlotUpdate
@@ -161,8 +161,8 @@ class AsyncRoot(BufferServer, kw_only=True):
                 self.channel.count_update(member, update)
                 return [ReportMetric("updates", 1, "repeated")]
             # Ignore values that are negative, NaN or absurdly large.
-            error = message.consensus_error if is_plausible(message.consensus_error, 0.0) else None
-            bound = message.consensus_bound if is_plausible(message.consensus_bound, 0.0) else None
+            error = message.consensus_error if is_number_in_range(message.consensus_error, 0.0) else None
+            bound = message.consensus_bound if is_number_in_range(message.consensus_bound, 0.0) else None
             self.update_infos[member] = UpdateInfo(message.slots, version, error, bound or error or 0.0)
         return super()._handle_event(Delivered(sender, update), now)
 

@@ -26,7 +26,7 @@ from fog_common.errors import OpError
 from fog_learning.core.anomaly_scores import HIGHEST_BIN, LOWEST_BIN, SCORES_PREFIX
 from fog_learning.core.arrays import Array, Arrays, cast_to, to_float64
 from fog_learning.core.class_counts import COUNT_PREFIX, MAX_CLASSES, MAX_MATRIX_CLASSES, ClassTotals
-from fog_learning.core.evaluation_sums import EXAMPLES, TARGET_PREFIX, VARIANCE_PREFIX, is_plausible
+from fog_learning.core.evaluation_sums import EXAMPLES, TARGET_PREFIX, VARIANCE_PREFIX, is_number_in_range
 from fog_learning.privacy.noise import BLOCK_VALUES
 from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC
 from fog_learning.protocols.secure.messages import EncodingScale, LocalUpdate, SummedMetrics
@@ -192,9 +192,9 @@ def _metric_digits(update: LocalUpdate) -> dict[str, int]:
     test_rows = metrics.evaluation.get(EXAMPLES, 0.0)
     for prefix, values, rows in (
         (TRAINING_PREFIX, metrics.training, update.examples),
-        (EVALUATION_PREFIX, metrics.evaluation, int(test_rows) if is_plausible(test_rows) else 0),
+        (EVALUATION_PREFIX, metrics.evaluation, int(test_rows) if is_number_in_range(test_rows) else 0),
     ):
-        exact = {name: Fraction(value) for name, value in values.items() if rows > 0 and is_plausible(value)}
+        exact = {name: Fraction(value) for name, value in values.items() if rows > 0 and is_number_in_range(value)}
         for name, value in exact.items():
             if name in _TABLE_OF:
                 digits[name] = round(value)

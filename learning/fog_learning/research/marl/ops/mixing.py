@@ -25,7 +25,7 @@ from fog_learning.core.torch_weights import Weights
 from fog_learning.data.random_streams import stream
 from fog_learning.research.marl.ops.payloads import unpack_array
 from fog_learning.research.marl.ops.practice import UpdateSession
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 from fog_learning.training.backends.tensors import TensorBackend
 
 
@@ -83,7 +83,7 @@ def mix(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
 
 def _begin_session(backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> UpdateSession:
     """Start from the input `weights`, or else from the initial ones. `replay` is the mixer's replay buffer."""
-    settings = team_plan(backend.job)
+    settings = team_settings_of(backend.job)
     weights = inputs.get("weights") or initial_mixer_weights(
         backend.job.seed, settings.agents, inputs["replay"].observation_size, settings.mixer_width, backend.dtype
     )

@@ -27,7 +27,7 @@ from fog_learning.research.environments.episodes import sum_episodes
 from fog_learning.research.environments.opening import open_environment
 from fog_learning.research.environments.settings import EnvironmentSettings
 from fog_learning.research.marl.ops.payloads import action_dtype, unpack_array
-from fog_learning.research.marl.plan import TeamPlan, team_plan
+from fog_learning.research.marl.plan import TeamPlan, team_settings_of
 
 
 @dataclass(slots=True)
@@ -56,7 +56,7 @@ def open_world(backend: JobBackend, round_number: int = 1) -> WorldState:
 
     Raise ConfigError if it cannot be opened or does not fit the job's model, and Refused if this node forbids it.
     """
-    plan = team_plan(backend.job)
+    plan = team_settings_of(backend.job)
     model = backend.job.model
     settings = plan.environment_for_round(round_number)
     # With `is_joint` one network acts for all agents. `allow_models` lists the modules that this node may import.

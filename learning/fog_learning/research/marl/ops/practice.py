@@ -17,7 +17,7 @@ from fog_common.errors import OpError
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
 from fog_learning.research.marl.ops.replay import ReplayBuffer, sample_batch_ids
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 from fog_learning.training import optimizers
 from fog_learning.training.backends.tensors import TensorBackend
 
@@ -41,7 +41,7 @@ class UpdateSession:
     def __init__(
         self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments, untrained: frozenset[str] = frozenset()
     ) -> None:
-        self.plan = team_plan(backend.job)
+        self.plan = team_settings_of(backend.job)
         """The job file's `method` section. `updates` is the number of optimiser steps in a round."""
         self.train = backend.job.train
         self._replay: ReplayBuffer = inputs["replay"]

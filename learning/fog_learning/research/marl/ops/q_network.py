@@ -30,7 +30,7 @@ from fog_learning.research.marl.ops.payloads import action_dtype, unpack_array
 from fog_learning.research.marl.ops.practice import UpdateSession
 from fog_learning.research.marl.ops.replay import Trajectory
 from fog_learning.research.marl.ops.td_error import squared_td_error
-from fog_learning.research.marl.plan import TeamPlan, team_plan
+from fog_learning.research.marl.plan import TeamPlan, team_settings_of
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.tensors import TensorBackend
 
@@ -183,7 +183,7 @@ def act(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Argum
     spec = backend.models.spec  # its `classes`, the number of outputs, is the number of actions
     trajectory = inputs["lived"]
     if not params["step"]:
-        plan = team_plan(job)
+        plan = team_settings_of(job)
         round_number = int(params["round"])
         trajectory = ActingState(
             plan=plan,

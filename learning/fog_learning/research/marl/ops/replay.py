@@ -31,7 +31,7 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.random_streams import stream
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 
 _Cursor = tuple[int, ...]
 """A round, the id after its last transition, and two numbers that name the attempt in which it was played.
@@ -167,8 +167,8 @@ def recall(backend: JobBackend, task: str, inputs: dict[str, Any], params: Argum
     log = inputs["log"]
     cursor = tuple(inputs["argument"])
     if replay is None or replay.cursor != cursor:
-        # `team_plan` returns the settings of the job's method, whose `replay` is the buffer's capacity.
-        replay = ReplayBuffer.from_log(log, team_plan(backend.job).replay, cursor)
+        # `team_settings_of` returns the settings of the job's method, whose `replay` is the buffer's capacity.
+        replay = ReplayBuffer.from_log(log, team_settings_of(backend.job).replay, cursor)
     # Keep one more round, in case the mixer resumes from a replica of its previous checkpoint.
     log.trim(replay.oldest_round - 1)
     return {"replay": replay}, {"first": float(replay.first_id)}
@@ -182,7 +182,7 @@ def remember(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arg
     """
     replay = inputs["replay"]
     cursor, report = inputs["argument"]
-    entry = _build_log_entry(Arrays.decode(report), team_plan(backend.job).episodes, inputs.get("lived"))
+    entry = _build_log_entry(Arrays.decode(report), team_settings_of(backend.job).episodes, inputs.get("lived"))
     entry["cursors"] = np.array([replay.cursor, tuple(cursor)], np.int64)
     replay.add(entry)
     # If the disk is full, the log drops the entry, and the round stays in memory only.

@@ -16,7 +16,7 @@ from fog_learning.core.array_backend import JobBackend
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
-from fog_learning.research.marl.plan import team_plan
+from fog_learning.research.marl.plan import team_settings_of
 
 
 def move_start(backend: JobBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -25,7 +25,7 @@ def move_start(backend: JobBackend, task: str, inputs: dict[str, Any], params: A
     Arrays that are not floats, such as counters and masks, stay as they are. The new `start` is read-only, so that the
     next trial updates a copy.
     """
-    reptile_settings = team_plan(backend.job).meta
+    reptile_settings = team_settings_of(backend.job).meta
     trial_weights = inputs["weights"]
     assert reptile_settings is not None
 

@@ -25,7 +25,7 @@ from fog_learning.core.method import METRICS_BY_LOSS
 from fog_learning.core.op import Arguments
 from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
 from fog_learning.core.torch_weights import Weights
-from fog_learning.research.segments import forward_in_eval_mode, suffix_numbers, unpack_activations
+from fog_learning.research.segments import forward_in_eval_mode, numbers_after_prefix, unpack_activations
 from fog_learning.research.vertical.ops.training import (
     COLUMNS_PREFIX,
     TARGET_SCALE,
@@ -48,10 +48,10 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     each source's contribution: how much worse the primary metric is without the source (its added value), and its share
     of the norms of the junction layer's columns.
     """
-    slots = suffix_numbers(inputs, "branch")  # such as 2 for "branch2"
+    slots = numbers_after_prefix(inputs, "branch")  # such as 2 for "branch2"
     segments = [
         (segment_of(backend, segment_number, training=False), inputs[f"segment{segment_number}"])
-        for segment_number in suffix_numbers(inputs, "segment")
+        for segment_number in numbers_after_prefix(inputs, "segment")
     ]
     with torch.no_grad():
         batches = (

@@ -45,9 +45,9 @@ from fog_learning.research.segments import (
     forward_in_eval_mode,
     leaf_parameters,
     load_untrained_tensors,
+    numbers_after_prefix,
     pack_activations,
     require_finite_loss,
-    suffix_numbers,
     trained_parameters,
     unpack_activations,
 )
@@ -280,7 +280,7 @@ def align(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
 
     Raise OpError if two sources label an example differently, or if one shares no example with the others.
     """
-    slots = suffix_numbers(inputs, "rows")
+    slots = numbers_after_prefix(inputs, "rows")
     rows_by_slot = {slot: inputs[f"rows{slot}"] for slot in slots}
     if params.get("own"):
         labelled_rows = [_labelled_examples(backend, 0)]
@@ -380,14 +380,14 @@ def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], p
     """
     weights = inputs["weights"].own()  # copies them if they are read-only
     opt = prepare_optimizer_state(inputs.get("opt"))
-    for slot in (*suffix_numbers(params, "add"), *suffix_numbers(params, "drop")):
+    for slot in (*numbers_after_prefix(params, "add"), *numbers_after_prefix(params, "drop")):
         name = f"{COLUMNS_PREFIX}{slot}"
         for key in [key for key in opt if key.endswith(f"/{name}")]:
             del opt[key]  # the optimiser state of these columns starts afresh
         weights.pop(name, None)
     if vertical_model_of(backend).init:
         segment_parameters = dict(segment_of(backend, 0).named_parameters())
-        for slot in suffix_numbers(params, "add"):
+        for slot in numbers_after_prefix(params, "add"):
             name = f"{COLUMNS_PREFIX}{slot}"
             if name in segment_parameters:
                 weights[name] = torch.zeros_like(segment_parameters[name], device="cpu")
@@ -397,7 +397,7 @@ def resize_junction(backend: TensorBackend, task: str, inputs: dict[str, Any], p
 def _forward_segment(backend: TensorBackend, inputs: dict[str, Any], params: Arguments) -> ForwardGraph:
     segment_number = int(params["segment"])
     module = segment_of(backend, segment_number)
-    slots = suffix_numbers(inputs, "features")
+    slots = numbers_after_prefix(inputs, "features")
     z = {
         slot: unpack_activations(
             "z", inputs[f"features{slot}"], backend, vertical_model_of(backend).wire
@@ -463,10 +463,10 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     """
     available_tensors = {
         f"branches.{slot}.{name}": tensor
-        for slot in suffix_numbers(inputs, "branch")
+        for slot in numbers_after_prefix(inputs, "branch")
         for name, tensor in inputs[f"branch{slot}"].items()
     }
-    for segment_number in suffix_numbers(inputs, "segment"):
+    for segment_number in numbers_after_prefix(inputs, "segment"):
         available_tensors |= inputs[f"segment{segment_number}"]
     zeros = partial(torch.zeros, dtype=backend.dtype)
     model = vertical_model_of(backend)

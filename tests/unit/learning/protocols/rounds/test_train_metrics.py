@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from fog_learning.core.class_counts import MAX_METRICS_PER_CALL
+from fog_learning.core.class_counts import MAX_METRICS_PER_RESULT
 from fog_learning.protocols.rounds.train_metrics import mean_metrics
 
 
@@ -29,4 +29,4 @@ def test_invalid_metric_names_and_values_are_left_out():
 def test_a_flood_of_names_does_not_displace_those_of_the_other_nodes():
     flood = {f"train_a{index}": 1.0 for index in range(1000)}
     means = mean_metrics([(1000, flood), (1, {"train_z": 1.0}), (1, {"train_z": 3.0})])
-    assert (len(means), means["train_z"]) == (MAX_METRICS_PER_CALL, 2.0)
+    assert (len(means), means["train_z"]) == (MAX_METRICS_PER_RESULT, 2.0)

@@ -17,7 +17,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from fog_learning.data.base import DataError, Unclear
+from fog_learning.data.base import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import Column, Table, delimited, open_table, source
 from fog_learning.job.table_format import TableFormat
 
@@ -169,7 +169,7 @@ def test_a_multiline_text_is_distinguished_from_rows_between_stray_quotes(read: 
     texts.append("Hello, all\n\nfine")
     assert read(table(*(f'"{text}"' for text in texts)))[0]["text"] == texts
     stray = table("fine", "loud", '"hot', 'a pipe of 5"', "dry")
-    with pytest.raises(Unclear, match=r"line 4: a quote .* data\.format\.multiline"):
+    with pytest.raises(AmbiguousDataError, match=r"line 4: a quote .* data\.format\.multiline"):
         read(stray)
     assert len(read(stray, multiline=True)[0]["text"]) == 4
 
@@ -241,7 +241,7 @@ def test_each_spelling_of_a_time_gives_the_same_second(read: Any, text: str):
 def test_an_ambiguous_value_is_refused_with_the_key_that_resolves_it(
     read: Any, content: str, key: str, given: Any, value: float
 ):
-    with pytest.raises(Unclear, match=rf"line 2, column v: .* set data\.format\.{key}"):
+    with pytest.raises(AmbiguousDataError, match=rf"line 2, column v: .* set data\.format\.{key}"):
         read(content)
     assert read(content, **{key: given})[0]["v"][0] == value
 
@@ -356,7 +356,7 @@ def test_a_workbook_is_read_from_its_only_sheet_or_the_named_one(read: Any):
     )
     assert "sheet about holds no table" in read(workbook(about={"A1": "hello"}, pump=cells), "t.xlsx")[1].notes[0]
     both = workbook(notes={"A1": "by", "B2": "me"}, pump=cells)
-    with pytest.raises(Unclear, match=r"sheets notes, pump; set data\.format\.sheet"):
+    with pytest.raises(AmbiguousDataError, match=r"sheets notes, pump; set data\.format\.sheet"):
         read(both, "t.xlsx")
     assert read(both, "t.xlsx", sheet="pump")[0] == values
     with pytest.raises(DataError, match="cannot be read as a workbook"):
@@ -371,7 +371,7 @@ def test_numbers_that_are_stored_as_text_have_a_decimal_mark_too(read: Any):
         "c": [1034.7],
     }
     assert read(workbook(pump=cells), "t.xlsx", decimal=",")[0] == {"a": [1.234], "b": [1296]}
-    with pytest.raises(Unclear, match="decimal"):
+    with pytest.raises(AmbiguousDataError, match="decimal"):
         read('{"a": 1.234, "b": "1,296"}', "t.jsonl")
     assert read('{"a": 1.234, "b": "1,296"}', "t.jsonl", decimal=",")[0] == {"a": [1.234], "b": [1.296]}
 
@@ -384,7 +384,9 @@ def test_durations_are_seconds_whatever_unit_parquet_stores(tmp_path: Path):
 
 def test_dates_that_seem_to_begin_with_a_short_year_are_refused(read: Any):
     content = column("26/03/14 12:30:05", "26/03/15 12:30:05")
-    with pytest.raises(Unclear, match=r"line 2, column v: .* may begin with the year; set data\.format\.time_format"):
+    with pytest.raises(
+        AmbiguousDataError, match=r"line 2, column v: .* may begin with the year; set data\.format\.time_format"
+    ):
         read(content)
     assert read(content, time_format="%y/%m/%d %H:%M:%S")[0]["v"][0] == NOON.timestamp()
 
