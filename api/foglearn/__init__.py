@@ -94,7 +94,7 @@ _NAMES_BY_MODULE: Final = {
 _MODULE_OF: Final = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
 
-if not TYPE_CHECKING:  # a type checker would take every misspelt name for Any
+if not TYPE_CHECKING:  # a type checker that saw this function would accept every misspelt name
 
     def __getattr__(name: str) -> Any:
         if name not in _MODULE_OF:

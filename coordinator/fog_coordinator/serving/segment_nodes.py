@@ -5,10 +5,10 @@ and a helper computes a later segment for it. Each has an assignment, which plac
 Entries are numbered by their slot and listed in `job.roster`. Helpers have the slot -1, and a role (kind of task) that
 is "free": bound to no particular node.
 
-Each entry has a few helpers, so that they can be measured and are ready when the model is cut differently: first the
-best of each tier, then the runners-up. The tiers are thing, edge, fog and cloud, from low to high. Unless the job's
-`placement` section sets constraints, a helper is of a higher tier than its entry, and is either in the same site (local
-network) or a fog or cloud node.
+Each entry has a few helpers, so that their speeds and links can be measured, and they are ready when the model is cut
+differently: first the best of each tier, then the runners-up. The tiers are thing, edge, fog and cloud, from low to
+high. Unless the job's `placement` section sets constraints, a helper is of a higher tier than its entry, and is either
+in the same site (local network) or a fog or cloud node.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def block_capacity_bytes(job: Job, node: Node) -> int:
 def restore_capacities(job: Job, node_table: NodeTable) -> None:
     """Fill in the memory capacities of tasks that were recovered from the nodes instead of the database.
 
-    Without a capacity, an entry would be told to drop the blocks that it keeps as a fallback.
+    Without a capacity, an entry would be told to drop the blocks that it keeps for when its helpers fail.
     """
     if job.serving is not None and (split_state := job.serving.split_state) is not None and split_state.plan.is_cut:
         for assignment in job.assignments:
@@ -73,7 +73,10 @@ def restore_capacities(job: Job, node_table: NodeTable) -> None:
 
 
 class HelperPool:
-    """A snapshot of the nodes that could be helpers in one job. `file` holds the job's settings."""
+    """A snapshot of the nodes that could be helpers in one job.
+
+    `file` holds the job's settings, and `method` describes its kind of job, with the roles.
+    """
 
     def __init__(self, job: Job, file: JobFile, method: Method, node_table: NodeTable) -> None:
         self._job = job
@@ -137,7 +140,7 @@ class HelperPool:
         needed_bytes = 0 if assignments else SERVING_WORKER_BYTES
         if reasons := refusals(node, TaskNeeds(self._role, "free", needed_bytes, self._constraints), self._job, {}):
             return reasons[0].text
-        # The node can help if it may see either the raw inputs or the activations, so only two refusals rule it out.
+        # The node is ruled out only if it may see neither the raw inputs nor the activations.
         return self.policy_refusal(entry, node, inputs=True) and self.policy_refusal(entry, node, inputs=False)
 
     def topology_refusal(self, entry: Node, node: Node) -> str | None:

@@ -2,7 +2,8 @@
 
 The model is an ONNX file or a "result", the .safetensors file that a job has produced. A result is normally run with
 torch. If it was trained by a Learner, the user's own training class, that code exports it to ONNX first. The options
---trained-on, --scale and --model supply what results of format version 1 did not store.
+--trained-on, --scale and --model supply what results of format version 1 did not store: the training data set, the
+scaling of its inputs, and the model. `data.format` and `data.scale` are keys of a job file.
 """
 
 from __future__ import annotations

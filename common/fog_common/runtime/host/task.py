@@ -68,7 +68,7 @@ class ReplayLog:
 
 
 class RunningTask:
-    """One instance of a task on this host. A restore or a rollback creates a new one."""
+    """One instance of a task on this host. Going back to a checkpoint creates a new one."""
 
     def __init__(
         self, peer: Peer, machine: Machine, time_origin: float, epoch: int, closed_rounds: ClosedRounds, spool: Spool
@@ -100,9 +100,9 @@ class RunningTask:
         replicated to another node, or just written if the job keeps no replica.
         """
         self.submitted_result: Finish | None = None
-        """The `Finish` after it was submitted, kept in case the coordinator loses it."""
+        """The result after it has gone to the coordinator, kept in case the coordinator loses it."""
         self.collector: ModelCollector | None = None
-        """For the root, collects the nodes' personalised models. It takes the machine's place after `Finish`."""
+        """For the root, collects the nodes' personalised models. After `Finish` it gets the task's events."""
         self.model_provider: ModelProvider | None = None
         """For a task that has a personalised model, answers the root's `collector`."""
         self.spool = spool
@@ -116,7 +116,7 @@ class RunningTask:
         """For the root, whether the coordinator has told it to end the job early, with its current model."""
         self.failure_reason = ""
         self.pending_rollback: RollBack | None = None
-        """The `RollBack` that the machine has just returned."""
+        """The command to go back to an earlier checkpoint, if the machine has just returned one."""
 
     def job_now(self, now: float) -> float:
         return max(0.0, now - self.time_origin)

@@ -177,8 +177,9 @@ def simulate_training_cost(setup: FiveSourceSetup, arm: str, seed: int) -> Train
     wired_first_end_s, wired_second_end_s = _epoch_end_times(wired_run)
     first_epoch = cost_of(one_epoch_run, first_end_s, wired_first_end_s)
     both_epochs = cost_of(two_epoch_run, second_end_s, wired_second_end_s)
-    epoch = both_epochs.add_scaled(-1, first_epoch)
-    return TrainingCost(first_epoch.add_scaled(-1, epoch), epoch)
+    cost_per_epoch = both_epochs.add_scaled(-1, first_epoch)
+    start_up_cost = first_epoch.add_scaled(-1, cost_per_epoch)
+    return TrainingCost(start_up_cost, cost_per_epoch)
 
 
 def _epoch_end_times(run: FixedFleetResult) -> tuple[float, float]:
@@ -187,8 +188,8 @@ def _epoch_end_times(run: FixedFleetResult) -> tuple[float, float]:
     return first, second
 
 
-def _simulate_epochs(setup: FiveSourceSetup, arm: str, seed: int, rounds: int, wired: bool = False) -> FixedFleetResult:
-    job_file = setup.spec(arm, seed, rounds)
+def _simulate_epochs(setup: FiveSourceSetup, arm: str, seed: int, epochs: int, wired: bool = False) -> FixedFleetResult:
+    job_file = setup.spec(arm, seed, epochs)  # a round of these jobs is one epoch
     cell = Cell(CELL, seed)
 
     def links(task: FixedTask) -> tuple[LinkModel | Terminal, None]:

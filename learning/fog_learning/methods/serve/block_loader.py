@@ -256,7 +256,11 @@ class BlockLoader(Struct):
         return [BlockSpan(version, block, block + 1) for block in blocks[:1]]
 
     def _record_timing(self, span: BlockSpan, seconds: float) -> bool:
-        """Record the duration of one timing op, and return whether to report at once."""
+        """Record the duration of one timing op, and return whether to report at once.
+
+        A block's first timing has a second set of samples, which measures the op's overhead. Times are divided by the
+        node's current slowdown, so that blocks which were timed at different moments can be compared.
+        """
         earlier_samples = self.timing_samples if span == self.span_being_timed else []
         self.timing_samples = [*earlier_samples, max(seconds, 1e-9)]
         self.span_being_timed = span

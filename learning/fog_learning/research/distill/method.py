@@ -11,8 +11,9 @@ But an update holds a node's outputs, and a call brings their combination, the c
 training data). Public examples are those that all nodes have.
 
 This file checks the job's settings (the "plan"), estimates its costs, and lists the ops, the tensor computations that
-the server and the trainers request by name. In the table, `own` is the node's personalised model, `rows` the number of
-public examples in a round, and `?` marks an optional value.
+the server and the trainers request by name. The star protocol names what travels `weights`, so in the table that is a
+consensus or a node's outputs. `own` is the node's personalised model, `before` the previous consensus, `add` an update,
+and `rows` the number of public examples in a round. `?` marks an optional value.
 
 | op | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|
@@ -343,8 +344,8 @@ METHOD = Method(
     idle=ineffective_keys,
     demands=requirements,
     traffic=traffic,
-    gives_model=False,
-    own=lambda plan: "derived",  # each node computes its personalised model from the job's result
+    gives_model=False,  # the job ends without a common model
+    own=lambda plan: "derived",  # each node derives its personalised model from the last consensus
     models_differ=True,
     rates_at_slots=True,  # even central evaluation runs on the nodes with data
     # The features that this method cannot be combined with, and the reasons. A Learner is a user's own training code.
