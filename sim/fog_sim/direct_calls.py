@@ -146,7 +146,7 @@ class DirectTasks:
                 inputs["may_move"] = self._row_permissions
             if op_spec.log:
                 inputs["log"] = self.logs[task]
-            # An op on a message takes and returns a plain object, which is not stored as a ref.
+            # The argument and the result are plain objects, which are not stored as refs.
             argument = run.argument if isinstance(run, RunOpWithArgument) else None
             has_argument = argument is not None
             if has_argument:

@@ -344,4 +344,4 @@ def fleet(name: str) -> Fleet:
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
 
 
-alias_deprecated_names(__name__)  # deprecated names of this module can still be imported
+alias_deprecated_names(__name__)

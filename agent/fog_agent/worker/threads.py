@@ -133,7 +133,7 @@ def measure_speed_gauges(
 
 
 log = logging.getLogger(__name__)
-alias_deprecated_names(__name__)  # renamed or moved names can still be imported from here
+alias_deprecated_names(__name__)
 
 RSS_READ_INTERVAL_S: Final = 1.0
 """The minimum seconds between two reads of the resident memory.

@@ -133,5 +133,4 @@ def carbon_g(joules: float, gco2_per_kwh: float | None) -> float | None:
     return None if gco2_per_kwh is None else joules / JOULES_PER_KWH * gco2_per_kwh
 
 
-# Lets the names that this module had in earlier releases still be imported.
 alias_deprecated_names(__name__)

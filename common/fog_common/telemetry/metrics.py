@@ -669,5 +669,4 @@ def series_names() -> list[str]:
     return sorted(spec.name for metric in METRICS for spec in series_specs(metric))
 
 
-# Lets users still import the names that were renamed or moved out of this module.
 alias_deprecated_names(__name__)

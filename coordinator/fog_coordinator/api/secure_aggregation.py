@@ -46,9 +46,7 @@ def _clipping_problems(entry: JobEntry, bound: float) -> list[str]:
     reported_counts = (
         closed_round.record.numbers.get(CLIPPED_COUNT_METRIC, 0.0) for closed_round in entry.history.rounds.values()
     )
-    counts = [
-        count for count in reported_counts if is_number_in_range(count, 1.0)
-    ]  # at least 1, and not absurdly large
+    counts = [count for count in reported_counts if is_number_in_range(count, 1.0)]  # 1.0 is the minimum
     if not counts:
         return []
     return [

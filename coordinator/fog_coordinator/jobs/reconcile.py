@@ -143,7 +143,7 @@ class Reconciler:
         if job.serves:
             start_serving_if_ready(now, job, fleet_state)
             return True
-        if job.is_in_progress:  # it has begun before, and is resuming from a pause
+        if job.is_in_progress:  # it is resuming from a pause
             continue_if_ready(now, job, fleet_state)
             return True
         if entry.file.privacy.is_enabled and (problems := privacy_problems(job, entry.file, fleet_state.node_table)):

@@ -33,7 +33,6 @@ def sender_refusal(entry: JobEntry | None, task: str, node: str) -> str | None:
     if entry.job.state in ENDED_STATES:
         return ""
     root = entry.job.assignment_of(entry.job.root)
-    # A job is `is_in_progress` from its start to its end, even while paused.
     is_expected = entry.job.is_in_progress and root is not None and (root.task, root.node) == (task, node)
     return None if is_expected else "not_placed"
 

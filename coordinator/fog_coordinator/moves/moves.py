@@ -266,7 +266,6 @@ def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mappin
     node = node_table.get(assignment.node)
     refusal = None
     if node is not None and not node.leaving:
-        # Whether the node is excluded, or lacks a certificate or a permission that this kind of task needs.
         refusal = permission_refusal(node, assignment.role, assignment.binding, job)
     if refusal is not None:
         reason = f"{assignment.node} {refusal.text}"

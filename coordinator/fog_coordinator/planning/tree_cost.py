@@ -217,7 +217,6 @@ def round_work(file: JobFile, slots: int, block_reports: planner.BlockReports = 
     work = RoundWork(
         model_bytes=(training.bytes + averaging.bytes) / 2,
         training=training,
-        # `ELEMENTWISE_FLOPS_PER_PARAMETER` is the cost per parameter of one pass over the weights.
         averaging=Phase("head", flops=ELEMENTWISE_FLOPS_PER_PARAMETER * spec.parameters, ops=1),
         evaluating=Phase("root", flops=evaluation_flops, ops=0, rates=True),  # `rates` marks an evaluation
     )

@@ -433,7 +433,7 @@ class Adoption:
         fleet_state.reindex_job(now, job)
         fleet_state.write_job(job)
         fleet_state.schedule_reconcile(now, job)
-        if stop_reason and job.is_in_progress:  # it has begun and not ended
+        if stop_reason and job.is_in_progress:
             fleet_state.stop_job(now, job, stop_reason)
             if job.state == PAUSED:
                 resume(now, job, fleet_state, "resumed to deliver its model")

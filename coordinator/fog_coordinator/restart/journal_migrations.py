@@ -63,7 +63,7 @@ def _migrate_job(stored: dict[str, Any]) -> Job:
     job.max_incarnations = dict.fromkeys(sorted(job.nodes_with_files()), stored["top"])
     # A job that ended under version 1 keeps that version's energy total, which includes idle power and preparation.
     job.legacy_energy_total = job.state in ENDED_STATES
-    if job.is_in_progress:  # it has begun and not ended, so it must keep reading and scaling its data as version 1 did
+    if job.is_in_progress:  # it must keep reading and scaling its data as version 1 did
         data = job.spec["data"]
         data["columns"] = "as_written"  # every column but the label is a feature, in the order of the file
         # With `local`, each node has its own files. It scales them itself, unless the data set has a fixed scale.

@@ -75,7 +75,7 @@ class InferenceAccess:
             )
         job_keys = self._fleet_state.desired_state.job_keys
         for job in jobs:
-            # `published_ingress` is the ingress table of the current view. A job is `is_in_progress` once it has begun.
+            # `published_ingress` is the ingress table of the current view.
             if job.is_in_progress and job.assignments and user not in job.published_ingress:
                 self._admit_user(now, job, user)
         serving_states = [job.serving for job in jobs if job.serving is not None]

@@ -102,9 +102,7 @@ def start_serving_if_ready(now: float, job: Job, fleet_state: FleetState) -> Non
         for node in map(fleet_state.node_table.get, job.roster)
     ):
         return
-    fleet_state.log(
-        now, job, "serving resumes" if job.is_in_progress else "serving begins"
-    )  # under way: it has run before
+    fleet_state.log(now, job, "serving resumes" if job.is_in_progress else "serving begins")
     job.paused_s = job.total_paused_s(now)
     job.paused_at = None
     job.state = RUNNING

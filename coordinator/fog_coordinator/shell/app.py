@@ -390,7 +390,7 @@ def _run(arguments: list[str]) -> int:
     return code if isinstance(code, int) else 0
 
 
-alias_deprecated_names(__name__)  # resolves this module's deprecated names
+alias_deprecated_names(__name__)
 
 if __name__ == "__main__":
     main()

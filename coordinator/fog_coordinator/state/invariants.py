@@ -42,7 +42,7 @@ def _job_violations(entry: JobEntry) -> Iterator[str]:
         yield "the job is placed, and has no assignments"
     if job.state == RUNNING and job.started_at is None:
         yield "the job runs, and never started"
-    if job.is_in_progress and (job.state == RUNNING) != (job.paused_at is None):  # under way: started and not ended
+    if job.is_in_progress and (job.state == RUNNING) != (job.paused_at is None):
         yield "the job's clock must stand still exactly while the job does not run"
     if job.paused_at is not None and any(assignment.incarnation for assignment in job.assignments):
         yield "the job's clock stands still, and a task is live"

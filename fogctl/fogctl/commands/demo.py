@@ -120,7 +120,6 @@ def demo(
     require_utf8_path(tempfile.gettempdir(), "TMPDIR")
     folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
     try:
-        # Permit the plug-in learning methods that the user's settings name.
         session.allow_plugin_methods()
         default_job = DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE
         spec = read_job_spec(job or default_job, name=name, overrides=sets, seed=seed)

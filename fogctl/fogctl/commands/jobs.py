@@ -88,7 +88,7 @@ def submit(
     from fog_learning.core.registry import METHODS
     from foglearn import submission
 
-    session.allow_plugin_methods()  # the plug-in learning methods that fogctl's settings name
+    session.allow_plugin_methods()
     spec = read_job_spec(file, name=name, overrides=sets)
     if token is not None and not 0 < len(token) <= 64:
         raise ConfigError("--token: expected 1 to 64 characters")

@@ -37,7 +37,7 @@ def start(
     from foglearn.jobfile import read_document
     from foglearn.loops import read_loop, submit_loop
 
-    session.allow_plugin_methods()  # permits loading the plug-in learning methods that the settings name
+    session.allow_plugin_methods()
     loop = read_loop(read_document(file), lambda text: write_note(f"warning: {text}"))
     with session.client() as client:
         reply = submit_loop(client, loop, key, unsigned, session.out.note)

@@ -24,7 +24,7 @@ def list_(session: Session) -> None:
     """List the methods that a job file can name."""
     from fog_learning.core.registry import METHODS
 
-    session.allow_plugin_methods()  # the plug-in methods that the user's settings name
+    session.allow_plugin_methods()
     methods = [METHODS[name] for name in sorted(METHODS)]
     data = [{"name": method.name, "title": method.title, "source": method.source} for method in methods]
     session.out.table(

@@ -185,7 +185,7 @@ def sim(
         raise ConfigError("--ui shows one run with its links; leave out --seeds and --local")
     if ui:
         require_web_packages()
-    session.allow_plugin_methods()  # the plug-in learning methods that the user's settings name
+    session.allow_plugin_methods()
     # Without --topology the fleet is flat: its data nodes are all of one kind and on one local network.
     spec = read_job_spec(job, name=name, overrides=sets, flat_fleet=not topology)
     check_folder((out or Path()).expanduser())

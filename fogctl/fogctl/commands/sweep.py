@@ -80,7 +80,7 @@ def sweep(
             view.show(job.stem, finished / total, f"{finished} of {total} runs")
 
         if live:
-            session.allow_plugin_methods()  # the plug-in learning methods that the user's settings name
+            session.allow_plugin_methods()
             planned_runs = sweeps.grid_points(job, axes, seeds, overrides)
             with session.client() as client:
                 runs = sweeps.sweep_on_fleet(client, planned_runs, parallel, fresh, on_progress)

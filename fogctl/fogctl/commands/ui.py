@@ -60,7 +60,7 @@ def ui(
 
     listen_options = ListenOptions(host, port, token_file, tls_cert, tls_key)
     settings = session.settings()
-    session.allow_plugin_methods()  # permit the plug-in learning methods that the settings name
+    session.allow_plugin_methods()
     with interrupt_on_signals(), contextlib.closing(ClientPool(session.client)) as pool:
         role = pool.ask(Ping()).role  # the user's access role at the coordinator
         server_info = About(settings.fleet, settings.user, write)

@@ -32,7 +32,7 @@ def validate(
     from foglearn.jobfile import read_document
 
     # `session` holds this command's settings and its output.
-    session.allow_plugin_methods()  # lets this process load the plug-in learning methods that the settings name
+    session.allow_plugin_methods()
     document = read_document(file)
     is_loop_file = "job" in document.root and "method" not in document.root
     if is_loop_file and not (name or sets):

@@ -195,7 +195,7 @@ def _with_row_names(samples: PredictionInputs) -> PredictionInputs:
 def _load_media(path: Path, load_options: LoadOptions, signature: Signature) -> PredictionInputs | None:
     """Load images, recordings or texts for a model that takes them, or return None if `path` holds numeric data.
 
-    `signature.sound`, `accepted_image` and `text` describe the media that the model takes, and are empty for other kinds.
+    `signature.sound`, `accepted_image` and `text` are empty for the kinds of media that the model does not take.
     Raises ConfigError for media of the wrong kind.
     """
     suffix = path.suffix.lower()

@@ -122,8 +122,7 @@ class PlainServerChannel:
 
         Args:
             template: The server's weights, which the update must match.
-            into: The round's sum if the rule adds updates up as they arrive (`sums_updates_on_arrival`), and otherwise a place for
-                the client's model.
+            into: The round's sum if the rule sums updates on arrival, and otherwise a place for the client's model.
             base: The model from which a compressed update was made. Only the tcs codec (time-correlated sparsification)
                 needs it.
         """

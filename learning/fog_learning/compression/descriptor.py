@@ -103,4 +103,4 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
     return float(payload_bytes(up, shapes, value_bytes(job))), float(payload_bytes(down, shapes, value_bytes(job)))
 
 
-alias_deprecated_names(__name__)  # names that were renamed or moved out of this module still resolve
+alias_deprecated_names(__name__)

@@ -97,9 +97,7 @@ class JobMetrics(Struct, frozen=True):
             if name in values and name not in configured_values
         )
         metrics = {name: value for name, value in configured_values.items() if value is not None}
-        max_other_metrics = (
-            MAX_METRICS_PER_RESULT + 2
-        )  # as many as one evaluation may return, plus the two derived ones
+        max_other_metrics = MAX_METRICS_PER_RESULT + 2  # two are derived
         metrics |= {name: values[name] for name in islice(dict.fromkeys(other_names), max_other_metrics)}
         return metrics | {
             name: value for name, value in evaluation.items() if "/" in name and not name.startswith(COUNT_PREFIX)

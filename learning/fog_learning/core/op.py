@@ -161,4 +161,4 @@ class Op(Struct, frozen=True, kw_only=True):
     """Whether it gets the node's keys and secret randomness as the input `secrets`."""
 
 
-alias_deprecated_names(__name__)  # renamed or moved names can still be imported from here
+alias_deprecated_names(__name__)

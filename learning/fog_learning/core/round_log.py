@@ -147,7 +147,6 @@ class RoundLog(Struct):
         # An anomaly detector's histogram of scores is replaced by the threshold that follows from it.
         metrics = with_threshold(metrics, self.evaluation.false_alarm_share)
         if self.metrics is not UNSET:
-            # Read the counts from the metrics, in one form: a confusion matrix, or else per-class totals.
             class_counts = confusion_matrix_or_class_totals(extract_counts(metrics))
             is_newest_with_counts = self.classes is UNSET or round_number >= self.classes[0]
             if class_counts and round_number in self.unrated and is_newest_with_counts:

@@ -104,7 +104,7 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
     return (*files.notes, *table.notes, summary)
 
 
-alias_deprecated_names(__name__)  # names that were renamed or moved out of this module can still be imported
+alias_deprecated_names(__name__)
 
 if __name__ == "__main__":
     os.nice(10)  # the node may be busy with a job

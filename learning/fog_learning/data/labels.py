@@ -72,8 +72,7 @@ def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str
     """Return the ordered class names and the number of classes. The names are empty if the labels are class indices.
 
     Raises:
-        AmbiguousDataError: The `DataError` for ambiguous data. The labels are numbers but not all integers, so the job may have
-            been meant as a regression.
+        AmbiguousDataError: The labels are numbers but not all integers, so the job may have been meant as a regression.
     """
     names = set(label_names)
     if all(_INTEGER_PATTERN.fullmatch(name) for name in names):

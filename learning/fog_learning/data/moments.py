@@ -114,5 +114,4 @@ def _channel_moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
     return tuple((mean + first_values[:, 0]).tolist()), tuple(m2.tolist())
 
 
-# Lets users still import the names that were renamed or moved out of this module.
 alias_deprecated_names(__name__)

@@ -64,7 +64,7 @@ ROBUST_RULE: Final = Feature(
     "Robust rules",
     when=lambda job: job.averaging.rule != "mean",
     name="robust_rule",
-    error_template=ERROR_AT_CONFLICTING_KEY,  # the error begins with the conflicting key, not with `aggregation`
+    error_template=ERROR_AT_CONFLICTING_KEY,
     rules=(
         Conflict(
             "stragglers.late: accept", "$rule compares updates of one round; set late: drop, or aggregation: mean"

@@ -60,8 +60,7 @@ def _overshoot_warnings(job: JobFile) -> dict[str, str]:
     }
 
 
-# A Feature has the key that turns it on, its title in the reference, and the rules that such a job must obey. With
-# ERROR_AT_CONFLICTING_KEY, an error reads "KEY: REASON" for the key that conflicts.
+# A Feature has the key that turns it on, its title in the reference, and the rules that such a job must obey.
 FEATURE: Final = Feature(
     "rounds",
     "Asynchronous rounds",
@@ -111,7 +110,7 @@ def check_buffer(job: JobFile, plan: OptimizerSettings) -> None:
     check_server_step(job, plan)
     buffer_size = job.rounds.buffer
     aggregation = job.averaging
-    nodes = job.stated_data_node_count  # the nodes with data, or 0 if the job file leaves their number open
+    nodes = job.stated_data_node_count  # 0 if the job file leaves it open
     # A `strategy` is the user's own rule for making the next model, whose step size is unknown.
     if buffer_size == 1 and job.rounds.server_lr * plan.server_lr >= 1 and job.strategy is UNSET:
         raise ConfigError(

@@ -19,7 +19,7 @@ _TRAINED_ONCE_REASON: Final = (
 FEATURE: Final = Feature(
     "checkpoint.every_s",
     "Fewer checkpoints",
-    error_template=ERROR_AT_FEATURE_KEY,  # an error names `checkpoint.every_s`, not the conflicting key
+    error_template=ERROR_AT_FEATURE_KEY,
     rules=(
         Conflict(
             "method.name",

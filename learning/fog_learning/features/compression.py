@@ -55,7 +55,7 @@ AUTO_CODEC: Final = Feature(
     "compression.up: auto",
     "Automatic codec",
     when=lambda job: job.compression and "auto" in (job.compression.up, job.compression.down),
-    error_template=ERROR_AT_CONFLICTING_KEY,  # an error begins with the key of the conflicting setting
+    error_template=ERROR_AT_CONFLICTING_KEY,
     rules=(
         _check_auto,
         Conflict(

@@ -17,7 +17,7 @@ from fog_learning.features.personalisation import has_personalised_blocks
 FEATURE: Final = Feature(
     "model.exits",
     "Early exit",
-    error_template=ERROR_AT_FEATURE_KEY,  # errors name `model.exits` as the key at fault
+    error_template=ERROR_AT_FEATURE_KEY,
     rules=(
         Conflict(
             "method.name",

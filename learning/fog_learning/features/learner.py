@@ -85,7 +85,7 @@ FEATURE: Final = Feature(
     "learner",
     "Learner",
     name="learner",
-    error_template=ERROR_AT_CONFLICTING_KEY,  # an error begins with the conflicting key
+    error_template=ERROR_AT_CONFLICTING_KEY,
     resolve_paths=_with_project,
     rules=(
         _check_code_and_method,

@@ -105,7 +105,7 @@ def _check_evaluation_metrics(job: JobFile) -> None:
 FEATURE: Final = Feature(
     "evaluation.metrics",
     "Classification metrics",
-    error_template=ERROR_AT_FEATURE_KEY,  # errors start with "evaluation.metrics:"
+    error_template=ERROR_AT_FEATURE_KEY,
     rules=(
         Conflict(
             "learner", "a Learner's job names its metrics under learner.metrics, such as `metrics: {macro_f1: max}`"

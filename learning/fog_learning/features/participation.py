@@ -74,7 +74,7 @@ FEATURE: Final = Feature(
         Conflict(
             "aggregation",
             "importance scales updates, which $rule compares; choose another rule, or aggregation: mean",
-            # Only the plain mean is streaming. The other rules compare the updates with each other.
+            # Only the plain mean sums updates on arrival. The other rules compare the updates with each other.
             lambda job: uses_importance_sampling(job) and not job.averaging.sums_updates_on_arrival,
         ),
         _check_enough_for_rule,
@@ -91,7 +91,7 @@ def _check_supports_link_grants(job: JobFile) -> None:
 LINK_GRANTS: Final = Feature(
     "participation.grants",
     FEATURE.title,
-    error_template=ERROR_AT_CONFLICTING_KEY,  # an error begins with the key of the other, conflicting setting
+    error_template=ERROR_AT_CONFLICTING_KEY,
     rules=(
         _check_supports_link_grants,
         Conflict(

@@ -41,7 +41,7 @@ _NEEDS_FEDERATED_REASON: Final = (
 ADAPTATION: Final = Feature(
     "adaptation",
     "Adaptation",
-    error_template=ERROR_AT_FEATURE_KEY,  # an error begins with the key `adaptation`
+    error_template=ERROR_AT_FEATURE_KEY,
     rules=(
         Conflict("evaluation.where: central", _NEEDS_FEDERATED_REASON),
         Conflict("evaluation.where: none", _NEEDS_FEDERATED_REASON),

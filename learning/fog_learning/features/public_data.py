@@ -32,7 +32,7 @@ def _check_source(job: JobFile) -> None:
 FEATURE: Final = Feature(
     "data.public",
     "Public examples",
-    error_template=ERROR_AT_FEATURE_KEY,  # error messages begin with the key "data.public"
+    error_template=ERROR_AT_FEATURE_KEY,
     rules=(
         Conflict("data.views", "with data.views each node would see these rows in its own way; remove one of the two"),
         _check_source,

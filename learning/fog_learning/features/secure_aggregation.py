@@ -2,7 +2,7 @@
 aggregation tree, learns only the sum of the nodes' masked updates.
 
 Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
-test that detects it. `job.stated_data_node_count` is the number of nodes with data, or 0 if the job file leaves it open.
+test that detects it. `job.stated_data_node_count` is 0 if the job file leaves it open.
 """
 
 from __future__ import annotations

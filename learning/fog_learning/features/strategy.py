@@ -2,8 +2,7 @@
 
 The job file can name a Strategy, which is the user's own code, in the section `strategy`, or a built-in optimiser in
 `method.server_optimizer`. A `Feature` holds the rules for a job that has one of these keys. A `Conflict` is a rule
-that forbids another setting, with the reason that the user is shown. The error starts with the feature's key
-(ERROR_AT_FEATURE_KEY) or with the forbidden one (ERROR_AT_CONFLICTING_KEY).
+that forbids another setting, with the reason that the user is shown.
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ def _check_sources(job: JobFile) -> None:
 
 def _check_views(job: JobFile) -> None:
     data = job.data
-    slots = job.stated_data_node_count  # the number of nodes with data that the job file asks for
+    slots = job.stated_data_node_count
     method = method_of(job)
     if slots != len(data.views):
         raise ConfigError(
@@ -125,7 +125,7 @@ def _check_views(job: JobFile) -> None:
 FEATURE: Final = Feature(
     "data.views",
     "Views",
-    error_template=ERROR_AT_CONFLICTING_KEY,  # an error begins with the conflicting key, not with data.views
+    error_template=ERROR_AT_CONFLICTING_KEY,
     rules=(
         _check_sources,
         conflict_unless_default("data.partition", "with data.views every node has all examples; remove the section"),

@@ -73,4 +73,4 @@ def byzantine_tolerance(rule: str, byzantine: int, updates: int) -> int | None:
     return f if updates >= 2 * f + EXTRA_UPDATES_NEEDED[rule] else None
 
 
-alias_deprecated_names(__name__)  # renamed or moved names can still be imported from here
+alias_deprecated_names(__name__)

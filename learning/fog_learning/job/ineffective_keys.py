@@ -61,4 +61,4 @@ def ineffective_key_warnings(ineffective_keys: Iterable[IneffectiveKeys], raw_jo
     return warnings
 
 
-alias_deprecated_names(__name__)  # names that were renamed or moved out of this module can still be imported
+alias_deprecated_names(__name__)

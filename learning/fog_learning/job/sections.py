@@ -771,8 +771,8 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     def root_aggregation(self) -> Aggregation:
         """The root's aggregation rule, which is usually `averaging`.
 
-        A streaming rule adds up updates as they arrive, but contributions need the single updates. It is then replaced
-        by "each", which also gives the mean, but keeps them.
+        Contributions need the single updates, so a rule that sums them on arrival is then replaced by "each", which
+        also gives the mean, but keeps them.
         """
         if self.contributions and self.averaging.sums_updates_on_arrival:
             return replace(self.averaging, rule="each")
@@ -799,9 +799,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def stated_data_node_count(self) -> int:
-        """The number of slots that the job file states, which is its number of nodes with data, or 0 if the job takes
-        all matching nodes.
-        """
+        """The number of slots that the job file states, or 0 if the job takes all matching nodes."""
         return self.nodes.count or len(self.nodes.select.names)
 
     @property

@@ -214,7 +214,6 @@ class PrivacyGuard:
 
         The same inputs get the saved result.
         """
-        # FINAL_EVALUATION_PARAM marks the evaluation of the job's finished model.
         purpose: Purpose = "final_evaluation" if FINAL_EVALUATION_PARAM in params else "evaluation"
         if (planned := self._planned_evaluations.get(purpose)) is None:
             return {"examples": 0.0}

@@ -74,4 +74,4 @@ class SecretStream:
         return values[:count]
 
 
-alias_deprecated_names(__name__)  # names that were renamed or moved out of this module can still be imported from it
+alias_deprecated_names(__name__)

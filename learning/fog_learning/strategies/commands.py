@@ -237,7 +237,7 @@ def accept_update_op(
 ) -> RunOp:
     """Return the op that checks an update (weights, examples), and adds it to `total` if the rule keeps a sum.
 
-    Such a rule `sums_updates_on_arrival`. The others need all updates at once, when the round closes.
+    The other rules need all updates at once, when the round closes.
     """
     update_ref, n = update
     if aggregation.sums_updates_on_arrival:

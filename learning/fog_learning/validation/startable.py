@@ -36,8 +36,7 @@ def check_startable(job: JobFile) -> None:
     """Raise a ConfigError, which begins with the key at fault, if the coordinator or the nodes would refuse the job."""
     method, plan = plan_of(job)
     check_placement(job, method)
-    # `topology.layers` groups the nodes into clusters. `stated_data_node_count` is the number of nodes with data that the job
-    # file asks for, or 0 if it takes all that match.
+    # `topology.layers` groups the nodes into clusters. `stated_data_node_count` is 0 if the job takes all that match.
     if job.specified_topology.layers and job.stated_data_node_count == 1:
         raise ConfigError(
             "topology.layers: a cluster needs 2 members, and the job has 1 node; use more nodes, or remove the key"

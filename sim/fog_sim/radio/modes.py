@@ -46,7 +46,7 @@ def _over_the_air_problem(job: JobFile, method: Method) -> str | None:
         return "compression: raw values add up over the air, but compressed ones do not; remove the section"
     if job.contributions:
         return "contributions: it values each update, and the air gives only their sum; remove the key"
-    if not job.averaging.sums_updates_on_arrival:  # the rule cannot work on a running sum
+    if not job.averaging.sums_updates_on_arrival:
         return (
             f"aggregation: {job.averaging.rule} looks at each update, and the air gives only their sum; "
             "set aggregation: mean"

@@ -105,7 +105,7 @@ class NodeSampler:
             ]
         current_totals = [
             state.counters.get("cpu_seconds", 0.0),
-            float(state.sent.payload_and_control_bytes),  # the payload and the control messages
+            float(state.sent.payload_and_control_bytes),
             float(state.received.payload_and_control_bytes),
             state.counters.get(DISK_WRITTEN_COUNTER, 0.0),
         ]

@@ -163,7 +163,7 @@ class InboundRouter:
         if host_state.consent_gate.refusal_reason(host_state.table, message, envelope.node, host_state.me.node):
             host_state.refuse(envelope, "no_consent")
             return
-        # A PerRequestMessage is sent for every inference request, so several of them share one acknowledgement.
+        # Several PerRequestMessages share one acknowledgement.
         host_state.endpoint.accept(envelope, ack_at_once=not isinstance(message, PerRequestMessage))
         # Keep the blobs for a while, so that they need not cross the network again if the message is repeated.
         if content.blobs and role and not isinstance(message, RowMessage):

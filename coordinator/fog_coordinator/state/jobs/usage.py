@@ -28,7 +28,7 @@ class SentMeter(Struct):
     """The bytes that one worker has sent. `ideal_bytes` is the payload of its tensors, each counted once."""
 
     sent: BytesByPlane = BytesByPlane()
-    """The bytes by plane (kind of traffic). Its `payload` leaves out control messages, and `payload_and_control_bytes` has them."""
+    """The bytes by plane (kind of traffic). Its `payload` leaves out control messages."""
     ideal_bytes: NonNegativeInt = field(default=0, name="ideal")
 
 

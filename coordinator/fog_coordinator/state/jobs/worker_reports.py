@@ -105,8 +105,7 @@ def are_counters_plausible(
     # The extra second allows growth between two reports that arrive at the same time.
     max_growth = MAX_COUNTER_GROWTH_PER_S * (now - (updated_at or entry.job.submitted_at) + 1.0)
     last_bytes = entry.job.meters.get(f"{node}/{worker.incarnation}")
-    # `payload_and_control_bytes` counts all bytes, including control messages. Ideal bytes are those of the tensors alone, without
-    # headers and retransmissions.
+    # Ideal bytes are those of the tensors alone, without headers and retransmissions.
     sent, ideal = (
         (last_bytes.sent.payload_and_control_bytes, last_bytes.ideal_bytes) if last_bytes is not None else (0, 0)
     )

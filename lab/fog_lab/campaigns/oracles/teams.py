@@ -48,8 +48,8 @@ class MarlTeamOracle:
         self._backend = open_backend("torch", job, slots, roster_size, device="cpu", threads=1)
         self._job = job
         self._plan = team_settings_of(job)
-        """The method's settings. `updates` is the number of optimiser steps in a round. With `share`, the agents'
-        networks are averaged, and that one network is the job's result.
+        """`updates` is the number of optimiser steps in a round. With `share`, the agents' networks are averaged, and
+        that one network is the job's result.
         """
         self._slots = dict(slots)
         self.violations: list[str] = []

@@ -62,7 +62,7 @@ def run(
         "cut": "after the first block",
         "seeds": list(seeds),
     }
-    byte_table = TrafficTable("model", "method")  # the bytes sent per step, with a row for each model and method
+    byte_table = TrafficTable("model", "method")  # the traffic is per training step
     for name, setup in setups.items():
         compare_methods(outcome, settings, name, setup, PAPER.get(name, {}), seeds, row_count, byte_table)
     outcome.tables.append(byte_table.table())

@@ -35,7 +35,6 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
     image_count = count_training_rows(dataset_name, settings)
     seeds = settings.seed_range(full=3)
     step_count = steps or (QUICK_STEPS if settings.quick else STEPS)
-    # CURVE_POINTS is the number of points on an accuracy curve.
     lenet = TrainingSetup(
         data=dataset_name,
         model={"name": "lenet5"},
@@ -65,7 +64,7 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
         outcome.assumptions.append(
             f"{image_count:,} training images, the paper has 50,000: accuracies are lower for all columns."
         )
-    # This collects the bytes sent per training step, with a row for each model and method.
+    # The traffic is per training step.
     byte_table = TrafficTable("model", "method")
     # Train with all three methods, which adds their results to `outcome` and `byte_table`.
     compare_methods(outcome, settings, "LeNet5", lenet, PAPER["LeNet5"], seeds, image_count, byte_table)

@@ -82,7 +82,7 @@ def load_idx(name: str, path: Path, options: LoadOptions) -> Dataset | None:
     files = _find_file_sets(path) if path.is_dir() else {}
     if not files:
         return None
-    refuse_column_options(path, options)  # raises if the job names columns, which idx files do not have
+    refuse_column_options(path, options)
     if len(files) > 1 and name.lower() not in files:
         file_names = ", ".join(sorted(file_set["train", "images"].name for file_set in files.values()))
         raise DataError(

@@ -62,7 +62,7 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     all_files = [file for part in files_by_part for file in part]
     if not all_files:
         return None
-    refuse_column_options(path, options)  # images have no columns, so settings such as `data.label` are errors
+    refuse_column_options(path, options)
     reader = ImageRowReader(path, all_files, options)
     parts = []
     row_by_file = {file: row for row, file in enumerate(all_files) if row not in reader.broken_rows}

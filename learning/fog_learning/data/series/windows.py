@@ -342,7 +342,10 @@ def _read_series_columns(
 def _check_kinds(
     table: Table, columns_by_name: dict[str, Column], features: tuple[str, ...], windowing: Windowing
 ) -> None:
-    """Raise a DataError if a feature or the time has the wrong kind. It is `AmbiguousDataError` if the job file can settle it."""
+    """Raise a DataError if a feature or the time has the wrong kind.
+
+    It is an `AmbiguousDataError` if the job file can settle it.
+    """
     for name in features:
         kind = columns_by_name[name].kind
         if kind in ("word", "time") and not columns_by_name[name].missing.all():

@@ -112,7 +112,7 @@ def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
         dataset = load_dataset(
             name, {name: str(path)}, {}, with_default_image_size(name, str(path), LoadOptions(label or None))
         )
-    except AmbiguousDataError:  # the files are ambiguous, so try the labels as regression targets instead of classes
+    except AmbiguousDataError:  # try the labels as regression targets instead of classes
         dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(label or None, regression=True))
     x = np.concatenate([dataset.train_x, dataset.test_x])
     y = np.concatenate([dataset.train_y, dataset.test_y])

@@ -46,10 +46,7 @@ Array = np.ndarray[Any, Any]
 
 
 def check_no_missing(table: Table, position: int, name: str) -> None:
-    """Raise `AmbiguousDataError` with the line of the column's first missing value, if it has one.
-
-    That is a DataError for files that can be read in several ways, among which the job must choose.
-    """
+    """Raise `AmbiguousDataError` with the line of the column's first missing value, if it has one."""
     missing = table.columns[position].missing
     if missing.any():
         remedies = (

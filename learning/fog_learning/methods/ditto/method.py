@@ -114,4 +114,4 @@ SYNCHRONOUS = replace(
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, EVALUATE_OP)
 
 
-alias_deprecated_names(__name__)  # renamed or moved names can still be imported from here
+alias_deprecated_names(__name__)

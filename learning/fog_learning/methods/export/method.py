@@ -146,7 +146,7 @@ def check(job: JobFile, plan: Struct) -> None:
                 f"data.name: the model protects the rows of {job.data.name}, "
                 "but the ranges of int8 would get no noise; name public rows"
             )
-    if job.stated_data_node_count != 1:  # the number of nodes with data that the job file asks for
+    if job.stated_data_node_count != 1:
         raise ConfigError("nodes: one node exports a model; set `nodes: {count: 1}`")
 
 

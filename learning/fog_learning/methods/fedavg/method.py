@@ -58,7 +58,7 @@ SYNCHRONOUS = Method(
         sharing.ROLE,
         evaluator.role("server"),
     ),
-    # COMPRESSION_MESSAGES are for compression. With `first_weights`, the server gets the initial weights from a trainer.
+    # With `first_weights`, the server gets the initial weights from a trainer.
     messages=(*star.MESSAGES, *star.COMPRESSION_MESSAGES, *sharing.MESSAGES, *first_weights.MESSAGES),
     ops=(*star.OPS, *compression.OPS, *sharing.OPS),
     root="server",  # the role whose checkpoints make a round final

@@ -113,10 +113,7 @@ from fog_learning.strategies.commands import ServerStrategy
 
 
 def build(job: JobFile, plan: Plan, peer: Peer) -> Machine:
-    """Build the state machine for one task of the job.
-
-    `plan.initial_local_steps` is the number of local steps in a round, or in the first round if that is chosen automatically.
-    """
+    """Build the state machine for one task of the job."""
     if peer.role == "planner" and plan.movement_settings is not None:
         return plan.movement_settings.build_planner(plan.initial_local_steps)
     if peer.role == sharing.ROLE.name:

@@ -22,7 +22,7 @@ _TRAIN_METRIC_NAME: Final = re.compile(r"train_[A-Za-z0-9_]{0,40}")
 def train_metrics(values: Metrics) -> Metrics:
     """Return the `train_NAME` metrics of one local training, without invalid names and out-of-range values.
 
-    At most MAX_METRICS_PER_RESULT are kept, the number that one call of a Learner may return.
+    At most MAX_METRICS_PER_RESULT are kept.
     """
     valid = [
         (name, value)

@@ -133,7 +133,7 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
     if peer.role == EVALUATOR:
         return Evaluator()
     if peer.role == "server":
-        aggregation = job.root_aggregation  # the rule by which the server combines updates
+        aggregation = job.root_aggregation
         trainers = TrainerPool(
             ClientSampler.from_job(job), held_out=HeldOutTrainers(job.held_out) if job.held_out else UNSET
         )

@@ -40,7 +40,7 @@ PERSONALISED_STAR: Final = Method(
     plan=StarSettings,
     # The kinds of participant. There is one trainer for each slot, that is, for each node's part of the data.
     roles=(replace(star.SERVER, talks_to=("trainer",)), Role("trainer", Trainer, bound="slot", talks_to=("server",))),
-    messages=(*star.MESSAGES, *star.COMPRESSION_MESSAGES),  # the coded ones are for jobs with compression
+    messages=(*star.MESSAGES, *star.COMPRESSION_MESSAGES),
     ops=(*star.OPS, *compression.OPS),  # the tensor computations that the participants request by name
     root="server",  # the role that closes rounds
     build=star.build,  # creates each participant's initial state

@@ -107,7 +107,6 @@ def requirements(
         steps=benchmark_steps,
         saves=int(trainer_checkpoints),
     )
-    # Unless it can sum updates as they arrive, the server holds them until the round closes.
     held_updates = 0 if job.root_aggregation.sums_updates_on_arrival else updates
     robust_flops = robust_rule_flops(parameters, updates, job.averaging.rule) if held_updates else 0.0
     server_flops = ELEMENTWISE_FLOPS_PER_PARAMETER * parameters * (updates + 1) + robust_flops

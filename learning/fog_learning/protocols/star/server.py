@@ -402,7 +402,7 @@ class Server(ServerWithChannel):
 
     @property
     def _may_accept_late(self) -> bool:
-        """Whether the job could set `late: accept`. That needs updates that are summed as they arrive (streaming).
+        """Whether the job could set `late: accept`. That needs updates that are summed as they arrive.
 
         The methods that subclass this server are left out, and so are jobs whose number of local steps varies.
         """

@@ -62,7 +62,6 @@ def traffic(
     trainer_counts = (record.updates + int.from_bytes(record.unchosen, "big").bit_count() for record in records)
     trainer_count = job.nodes.count or max(trainer_counts, default=1)
     bytes_per_value = job_value_bytes(job)
-    # `initial_local_steps` is the job's `local_steps`, or the first round's if they are chosen automatically.
     steps = expected_steps(job, plan.initial_local_steps, trainer_count)
     rounds_by_updates = Counter(record.updates for record in records).items()  # (updates, number of such rounds)
     formula_bytes = sum(

@@ -201,8 +201,8 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     ) -> tuple[RunOp, Ref | None]:
         """Return the op that decodes an update, and keep the update ids of the senders that the member may report.
 
-        `template` is a model with the expected tensor names and shapes. With a plain mean (`sums_updates_on_arrival`), the op adds
-        the update to `running_sum`. Any other aggregation rule needs each update under a name of its own.
+        `template` is a model with the expected tensor names and shapes. With a plain mean, the op adds the update to
+        `running_sum`. Any other aggregation rule needs each update under a name of its own.
         """
         slots = {str(slot) for slot in update.slots}
         is_member_a_head = name in subtrees.parent_by_head

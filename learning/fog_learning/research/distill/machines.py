@@ -56,8 +56,8 @@ class ConsensusServer(Server, kw_only=True):
         slot = update.slots.members[0]
         tag = ("added", self.round, index, slot)
         params = {"slot": slot, **self._update_shape_params}
-        # A rule that is not streaming, such as the median, needs all updates at once. The op then only checks the
-        # update, which is kept until the round closes.
+        # A rule such as the median needs all updates at once. The op then only checks the update, which is kept until
+        # the round closes.
         if not self.aggregation.sums_updates_on_arrival:
             self.tally.updates[index].weights = update.weights
             return RunOp("add_outputs", {"add": update.weights}, tag, params)

@@ -195,8 +195,8 @@ class MultiTaskServer(Server, kw_only=True):
     def _aggregation_ops(self) -> list[Command]:
         """Return the op that stores the new sums, and updates Ω if the param `relate` is 1.
 
-        The input `add{slot}` is a node's sum, and the param `n{slot}` its number of examples. Unlike a RunOp, a
-        RunOpWithArgument also takes a plain `argument` and returns a plain `result`, here the packed correlations.
+        The input `add{slot}` is a node's sum, and the param `n{slot}` its number of examples. The op's `result` is the
+        packed correlations.
         """
         assert self.weights is not None
         refs = {"like": self.weights, **self._state_refs()}

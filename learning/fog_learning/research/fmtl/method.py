@@ -64,10 +64,7 @@ SERVER_COPIES: Final = 10
 
 
 def mixing_flops(parameters: int, slots: float) -> float:
-    """Estimate the FLOPs of solving for a (slots, slots) matrix and multiplying it with the nodes' models.
-
-    `ELEMENTWISE_FLOPS_PER_PARAMETER` is the cost per parameter of one pass over a model's weights.
-    """
+    """Estimate the FLOPs of solving for a (slots, slots) matrix and multiplying it with the nodes' models."""
     return slots * (ELEMENTWISE_FLOPS_PER_PARAMETER * parameters + 2.0 * slots * (parameters + slots))
 
 

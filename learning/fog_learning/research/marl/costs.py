@@ -81,7 +81,7 @@ def requirements(
     weight_bytes = spec.parameters * value_bytes(job)
     up_bytes, down_bytes = update_bytes(job, plan)
     observation_bytes, action_bytes = _step_bytes(spec)
-    # An update costs as much as UPDATE_PASSES forward passes, plus the optimiser's ELEMENTWISE_FLOPS_PER_PARAMETER for each parameter.
+    # An update costs as much as UPDATE_PASSES forward passes, plus the optimiser's step.
     flops = UPDATE_PASSES * spec.flops * batch_size + ELEMENTWISE_FLOPS_PER_PARAMETER * spec.parameters
     # A phase's `steps` is its fixed overhead, in training steps of the model that nodes are benchmarked with. It grows
     # with the number of blocks (groups of layers), and `spec.facts()` has one item for each block.

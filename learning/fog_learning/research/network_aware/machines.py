@@ -165,7 +165,7 @@ class OffloadingTrainer(Trainer, kw_only=True):
 def sum_trainer_metrics(updates: Iterable[ReceivedUpdate]) -> Metrics:
     """Sum the trainers' metrics other than the loss, and add the largest flows of rows between them.
 
-    Values that are negative, huge or NaN are left out (`is_number_in_range`).
+    Values that are negative, huge or NaN are left out.
     """
     all_updates = list(updates)
     all_names = {name for received in all_updates for name in received.metrics if not name.startswith(FLOW_PREFIX)}

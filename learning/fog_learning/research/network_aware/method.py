@@ -113,7 +113,7 @@ METHOD = Method(
         Role("planner", FlowPlanner, bound="free", light=True, count=planner_count, talks_to=("trainer",)),
         evaluator.role("server"),
     ),
-    messages=(*star.MESSAGES, *MESSAGES, *star.COMPRESSION_MESSAGES),  # the coded ones serve compression
+    messages=(*star.MESSAGES, *MESSAGES, *star.COMPRESSION_MESSAGES),
     ops=(*star.OPS, *OPS, *compression.OPS),
     root="server",  # the role whose checkpoints make a round final
     build=build,

@@ -141,5 +141,4 @@ def build_export_files(model: BlockModel, precision: Precision = "float32") -> E
     return ExportFiles(export, contents)
 
 
-# Names that were moved out of this module can still be imported from it.
 alias_deprecated_names(__name__)

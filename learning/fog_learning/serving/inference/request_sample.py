@@ -81,5 +81,4 @@ def _hash_priority(serial: int) -> int:
     return (value ^ (value >> 30)) * 0xBF58476D1CE4E5B9 % (1 << 64)
 
 
-# Renamed classes can still be imported under their old names.
 alias_deprecated_names(__name__)

@@ -373,7 +373,7 @@ class DelimitedSource(TableSource):
         return cells
 
     def _check_quotes(self, row: Row, lines: list[str], cells: Callable[[], set[tuple[int, str]]]) -> None:
-        """Raise `AmbiguousDataError`, which asks the user to decide, if a stray quote seems to have joined separate rows.
+        """Raise `AmbiguousDataError` if a stray quote seems to have joined separate rows.
 
         Genuine multi-line text contains separators too. The lines therefore count as rows only if most have numbers
         where the table does, or if the quotes enclose a value of another row. `cells` returns the (position, text) of

@@ -78,7 +78,7 @@ def open_table(
 
     Raises:
         DataError: A file is not a table, or the files have different columns.
-        AmbiguousDataError: A `DataError` for an ambiguous format. The message names the key of the job file that settles it.
+        AmbiguousDataError: The format is ambiguous. The message names the key of the job file that settles it.
     """
     try:
         size = sum(file.stat().st_size for file in files)

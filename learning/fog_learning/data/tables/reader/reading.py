@@ -147,7 +147,6 @@ def read_table(
             columns[position], column_notes = _build_column(loaded_files, position, kind, format)
             _check_not_truncated(loaded_files, position, columns[position])
         except typed.Wrong as error:
-            # `AmbiguousDataError` is the DataError for files that can be read in several ways, of which the job must choose one.
             raise (AmbiguousDataError if error.ambiguous else DataError)(
                 f"{locate_row(error.row)}, column {name}: {error.reason}", f"in column {name}, {error.public_message}"
             ) from None

@@ -42,7 +42,7 @@ class UpdateSession:
         self, backend: TensorBackend, inputs: dict[str, Any], params: Arguments, untrained: frozenset[str] = frozenset()
     ) -> None:
         self.plan = team_settings_of(backend.job)
-        """The job file's `method` section. `updates` is the number of optimiser steps in a round."""
+        """`updates` is the number of optimiser steps in a round."""
         self.train = backend.job.train
         self._replay: ReplayBuffer = inputs["replay"]
         first_id = int(params["first"])

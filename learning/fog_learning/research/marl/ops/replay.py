@@ -167,7 +167,7 @@ def recall(backend: JobBackend, task: str, inputs: dict[str, Any], params: Argum
     log = inputs["log"]
     cursor = tuple(inputs["argument"])
     if replay is None or replay.cursor != cursor:
-        # `team_settings_of` returns the settings of the job's method, whose `replay` is the buffer's capacity.
+        # The setting `replay` is the buffer's capacity.
         replay = ReplayBuffer.from_log(log, team_settings_of(backend.job).replay, cursor)
     # Keep one more round, in case the mixer resumes from a replica of its previous checkpoint.
     log.trim(replay.oldest_round - 1)

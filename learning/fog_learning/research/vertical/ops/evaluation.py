@@ -48,7 +48,7 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     each source's contribution: how much worse the primary metric is without the source (its added value), and its share
     of the norms of the junction layer's columns.
     """
-    slots = numbers_after_prefix(inputs, "branch")  # such as 2 for "branch2"
+    slots = numbers_after_prefix(inputs, "branch")
     segments = [
         (segment_of(backend, segment_number, training=False), inputs[f"segment{segment_number}"])
         for segment_number in numbers_after_prefix(inputs, "segment")
