@@ -158,7 +158,7 @@ class InferenceClient:
         request = InferRequest(tuple(inputs), id or secrets.token_hex(12), version or self._version)
         deadline = self._clock() + deadline_s
         self._attempts = {}
-        self._client.on_bulk = self._on_frame  # receives what nodes send directly to this client
+        self._client.on_bulk = self._on_frame  # "bulk" topics carry frames, as opposed to control messages
         if self._failed_at and min(self._failed_at.values()) + FAILURE_PENALTY_S <= self._clock():
             self._failed_at = {}
             self._refresh_route(deadline - deadline_s / 2)  # leaves at least half of the time for the request
@@ -172,6 +172,7 @@ class InferenceClient:
                     break
                 attempt = self._attempts.get(target.node)
                 if attempt is None or attempt.target != target or not attempt.is_in_progress(now):
+                    # The cap limits only how many nodes are drawn in. A node that was asked before may be asked again.
                     if attempt is None and self._count_computing_nodes(now) >= MAX_COMPUTING_NODES:
                         break
                     node_request = replace(request, deadline_s=min(deadline - now, MAX_SAFE_INTEGER))
@@ -225,7 +226,7 @@ class InferenceClient:
             key_name = bytes.fromhex(target.key)
             self._keys = {target.key: FrameKey(key_name, signer.keys.unwrap(key.wrapped, USER_KEY_CONTEXT))}
         sealer = Sealer(
-            signer.keys.primitives,
+            signer.keys.primitives,  # the implementations of key derivation, ciphers and randomness
             f"{client.user}{topics.SESSION_SEPARATOR}{client.session}",
             client.bulk_kind,
             attempt_number,
@@ -313,6 +314,7 @@ class _Attempt:
             {recipient.node: recipient}.get,  # looks up who may send to this endpoint
             sealer,
         )
+        # `target.task` names the recipient within the node's worker, the process that runs the serving job there.
         content = MessageContent(
             f"{client.user}{topics.SESSION_SEPARATOR}{client.session}", target.task, msgspec.msgpack.encode(request)
         )

@@ -38,7 +38,8 @@ class StoredAssignments(Struct, frozen=True):
 def is_serving_entry(table: DesiredJob) -> bool:
     """Return whether this node is an entry point for inference requests, which it can answer without any other node.
 
-    A helper takes no requests: it only computes some layers of the model for other nodes.
+    A helper takes no requests: it only computes some layers of the model for other nodes. Nor does a paused job, whose
+    table has `pause` set.
     """
     return table.deployment is not None and not table.deployment.is_helper and table.pause is UNSET
 
@@ -70,7 +71,7 @@ class AssignmentTracker:
     def retained_jobs(self, running_jobs: Collection[str]) -> tuple[RetainedJob, ...]:
         """Return, for the heartbeat, a summary of each stored table whose job is not in `running_jobs`.
 
-        It has the placement's version (`view`), whether the table lists only some tasks (`partial`), and its MAC.
+        It has the placement's version (`view`), whether that lists only some tasks (`partial`), and its MAC.
         """
         other_tables = (table for name, table in self.tables.items() if name not in running_jobs)
         return tuple(
@@ -87,8 +88,10 @@ class AssignmentTracker:
     ) -> None:
         """Update what is stored from a `Desired` message, the coordinator's list of this node's jobs.
 
-        `tables` are the message's tables in full, even if it carried only their changes. `devices` lists the clients
-        that may send inference requests. The message's `untouched_jobs` have no table in it, and continue as they are.
+        `tables` are the assignments to store, each in full even if the message carried only its changes. `devices` is
+        no assignment, but the list of clients that may send inference requests. The message's `untouched_jobs` have no
+        table in it, and continue as they are. Its `removed_jobs` are those that a user has deleted.
+
         While the agent is `draining` (handing over its work before it exits), the coordinator withdraws all its jobs,
         so their tables are kept for the next start.
         """
@@ -110,7 +113,8 @@ class AssignmentTracker:
             [replace(table, devices=devices) for job, table in serving_tables.items() if job in desired.untouched_jobs]
         )
         assigned_jobs = {*(table.job for table in tables), *desired.untouched_jobs}
-        # Drop the table of a paused serving job, or the node would serve it after a restart.
+        # `paused_jobs` only names the paused jobs. A table from before the pause does not have `pause` set, so the node
+        # would serve its model after a restart. Drop it unless a new table has replaced it.
         self.drop(job for job in serving_tables if job in desired.paused_jobs and job not in assigned_jobs)
         if not draining:
             self.drop(job for job in self.tables if job not in assigned_jobs and job not in desired.paused_jobs)
@@ -179,7 +183,8 @@ class AssignmentTracker:
 def _stable_fields(table: DesiredJob) -> tuple[object, ...]:
     """Return the parts of a table whose change is worth a write.
 
-    Left out are the bounds for the worker's incarnation (its start number), the job's progress and its memory estimate.
+    Left out are the job's progress, its memory estimate, and two bounds on the incarnation (start number) of its worker
+    process: the lowest that a new worker may take, and the highest that is stale, so that its worker must be replaced.
     The grant delivers the job's encryption key to this node. Only the wrapped key in it counts, because that changes
     when the node gets a new key.
     """

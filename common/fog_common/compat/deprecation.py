@@ -98,10 +98,11 @@ def _forwarding_member(cls: type, old: str, new: str, keywords: Mapping[str, str
 
     def forward(self: Any, /, *arguments: Any, **options: Any) -> Any:
         warn(f"{cls.__name__}.{old}", f"{cls.__name__}.{new}")
-        # An override under the old name gets here through super(). It must reach the code that it overrides,
-        # and not itself.
-        owner = next(base for base in type(self).__mro__ if getattr(base, old, None) is member)
-        target = getattr(owner, new)
+        # A subclass's override of `old` is also installed as its `new`. If it calls `super().old()`, looking up `new`
+        # on `self` would run that override again, forever. So take `new` from the nearest class that has not
+        # overridden `old`, which is one whose `old` is still `member`, the forwarder that is returned below.
+        base_without_override = next(base for base in type(self).__mro__ if getattr(base, old, None) is member)
+        target = getattr(base_without_override, new)
         if isinstance(target, property):
             return target.__get__(self)
         return target(self, *arguments, **{keywords.get(name, name): value for name, value in options.items()})

@@ -26,6 +26,11 @@ from fog_coordinator.state.nodes.node import Node
 
 
 def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
+    """Return the node's row in the list of nodes.
+
+    A node is `stopped` if its agent has shut down cleanly, and `revoked` if it is banned from the fleet. Its
+    `certificate_holder` is what its certificate says, and is None unless the coordinator's CA issued that to this node.
+    """
     profile = node.profile
     notes = [
         _state_note(core, now, node),
@@ -86,7 +91,8 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
 
     A worker's `incarnation` tells its restarted processes apart, its `view` is the version of the job's placement that
     it has, and its `provider` is the ONNX Runtime execution provider. `ledgers` hold the differential privacy budget
-    that the node has spent on each data set.
+    that the node has spent on each data set, and `link` is its last report on its connection to the MQTT broker.
+    `rights` say what it may do, such as aggregate updates. They come from its `record`, an operator's settings for it.
     """
     workers = []
     for worker in node.workers.values():
@@ -99,7 +105,8 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
                 incarnation=worker.incarnation,
                 view=worker.view,
                 problems=worker.problems,
-                # `since_view` is 0 for a task that no longer runs here and has only left checkpoints.
+                # `since_view` is the version of the placement that put the task here. A worker reports 0 for a task
+                # that it no longer runs but still has checkpoints of, and such a task is left out.
                 tasks=tuple(state.task for state in worker.tasks if state.since_view),
                 gauges=worker.gauges,
                 counters=worker.counters,

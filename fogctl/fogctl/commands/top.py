@@ -176,7 +176,8 @@ def sparkline(values: Sequence[float | None], width: int = SPARKLINE_WIDTH) -> s
     # Use the fewest digits that tell the two ends of the range apart.
     digits = next((digits for digits in range(3, 7) if f"{low:.{digits}g}" != f"{high:.{digits}g}"), 3)
     line = f"{bars} {low:.{digits}g}..{high:.{digits}g}"
-    return line if len(line) <= MIN_PROSE_WIDTH else sparkline(values, width - 1)  # the table might cut off the range
+    # A table on a narrow screen may cut a cell down to MIN_PROSE_WIDTH characters. Drop bars to keep the range whole.
+    return line if len(line) <= MIN_PROSE_WIDTH else sparkline(values, width - 1)
 
 
 def _format_rate(value: float | None) -> str:
@@ -206,6 +207,7 @@ def node_row(node: OverviewNode) -> tuple[str, ...]:
 
     return (
         node.node,
+        # A stopped node has shut down cleanly, and a revoked one is banned from the fleet.
         node_state_text(node.state, node.draining, node.stopped, node.revoked),
         node.site,
         node.tier,

@@ -35,7 +35,9 @@ from fog_learning.strategies.update_checks import is_finite
 RESIDUAL_KEY: Final = "rest"
 """The name of the only tensor in an error-feedback residual."""
 UNION: Final = Scheme("union")
-"""The lossless sparse codec, which keeps every non-zero value."""
+"""The lossless sparse codec. It keeps every non-zero value, so a sum of sparse vectors keeps the union of their
+positions.
+"""
 
 
 def first_reference(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -93,7 +95,10 @@ def follow_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], par
 
 
 def bind_changes(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Pack change0, change1 … into one value, which is called a page."""
+    """Pack change0, change1 … into one value, which is called a page.
+
+    The page shares the memory of the changes, so it is `frozen`: whoever wants to write to it must copy it first.
+    """
     page = {
         f"{index}/{name}": tensor
         for index, change in enumerate(_numbered_inputs(inputs, "change"))
@@ -129,8 +134,9 @@ def _apply_changes(
 def code_update(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Compress an update: `coded` = C(weights − reference + scale · rest + Σ sign{i} · back{i}).
 
-    `rest` is the error-feedback residual. `back{i}` is an earlier compressed update, made with `known{i}`. It is added
-    if the server did not count it, and subtracted again if the server counted it after all.
+    `rest` is the error-feedback residual, and the param `scale` (by default 1) corrects it if it stems from an update
+    with a different number of examples. `back{i}` is an earlier compressed update, made with `known{i}`. It is added if
+    the server did not count it, and subtracted again if the server counted it after all.
 
     The output `rest` is what the codec left out, and the metric `left` is its norm. There is no such output if
     `feedback` is 0. The metric `mark` is the update's fingerprint, which is computed from `coded` and from `base`, the

@@ -1,8 +1,9 @@
 """Validates the job file's key `privacy.secure_aggregation`, with which the server, or the head of a cluster in an
 aggregation tree, learns only the sum of the nodes' masked updates.
 
-Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
-test that detects it. `job.stated_data_node_count` is 0 if the job file leaves it open.
+`FEATURE` holds the rules that a job with this key must obey. Each `Conflict` gives a setting that cannot be combined
+with it, and the reason that the user is shown. It applies whenever the job has that setting, unless it brings its own
+test. `job.stated_data_node_count` is 0 if the job file leaves it open.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def _is_star(job: JobFile) -> bool:
 FEATURE: Final = Feature(
     "privacy.secure_aggregation",
     "Secure aggregation",
-    error_group="privacy",
+    error_group="privacy",  # its conflicts are reported together with those of the other privacy settings
     rules=(
         Conflict(
             "method.name",
@@ -57,6 +58,7 @@ FEATURE: Final = Feature(
         Conflict("privacy.dp.unit: node", "the server must see each update to clip it; set unit: row"),
         Conflict("contributions", "valuing a node needs its single update, which the sum hides; remove one of the two"),
         Conflict(
+            # The remedies fix the tree in the job file, either layer by layer or by naming each node's parent.
             "topology: auto",
             "the links that nodes announce would decide who shares a sum; "
             "give `layers` or `parents`, or remove the key",

@@ -1,7 +1,8 @@
 """Validates the job file's section `data.windows`, which cuts a time series into examples of consecutive rows.
 
-Each `Conflict` gives a setting that cannot be combined with it, the reason that the user is shown, and optionally the
-test that detects it.
+`FEATURE` holds the rules that a job with this section must obey. (It is unrelated to `data.features`, the model's input
+columns.) Each `Conflict` gives a setting that cannot be combined with the section, and the reason that the user is
+shown. It applies whenever the job has that setting, unless it brings its own test.
 """
 
 from __future__ import annotations
@@ -62,7 +63,9 @@ FEATURE: Final = Feature(
             "as the files grow, windows that were held out would come to train",
             lambda job: has_setting(job, "data.arrive.rate: live"),
         ),
+        # This key takes the columns of a CSV file by their position.
         Conflict("data.columns", "the columns of windows are known by their names"),
+        # This key names the column of ids by which different nodes recognise the same example.
         conflict_unless_default("data.id", "a window is known by its group and time"),
         # This key declares the types of columns, such as `word` or `time`.
         Conflict("data.kinds", "windows hold only numbers and booleans"),

@@ -39,15 +39,17 @@ MAX_COLUMNS: Final = 256
 def chi2_survival(statistic: float, degrees: int) -> float:
     """Return P(X >= statistic) for a chi-squared distribution with integer degrees of freedom.
 
-    Uses the finite series of Abramowitz and Stegun, 26.4.4 and 26.4.5.
+    Uses the finite series of Abramowitz and Stegun, 26.4.4 and 26.4.5. With h = statistic / 2, it is the sum of
+    h^p exp(-h) / Γ(p + 1) over `degrees // 2` powers p. For even degrees these are 0, 1, 2 …. For odd degrees they are
+    1/2, 3/2 …, and erfc(√h) is added. Each term is computed from its logarithm, so that it cannot overflow.
     """
     if statistic <= 0 or degrees < 1:
         return 1.0
     half_statistic = statistic / 2
-    parity = degrees % 2
-    powers = (index + parity / 2 for index in range(degrees // 2))
+    is_odd = degrees % 2
+    powers = (index + is_odd / 2 for index in range(degrees // 2))
     terms = (math.exp(power * math.log(half_statistic) - half_statistic - math.lgamma(power + 1)) for power in powers)
-    return parity * math.erfc(math.sqrt(half_statistic)) + sum(terms)
+    return is_odd * math.erfc(math.sqrt(half_statistic)) + sum(terms)
 
 
 def compare_histograms(reference: Array, window: Array) -> tuple[float, float]:

@@ -1,7 +1,8 @@
 """Personalises a model with a few steps of plain SGD on one slot, a node's numbered part of the data.
 
-Both functions are ops: computations that a node's task requests by name. An op takes named inputs and scalar params,
-and returns named outputs and metrics. The backend holds the model and the rows (examples).
+Both functions are ops: computations that a participant of the job, such as a trainer, requests by name. `task` is that
+participant's id. An op takes named inputs and scalar params, and returns named outputs and metrics. The backend holds
+the model and the rows (examples).
 """
 
 from __future__ import annotations
@@ -51,8 +52,9 @@ def adapt(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arg
                 if gradient is None or name.split(".")[0] in fixed_blocks:
                     continue
                 if proximal_weight:
-                    start = inputs["weights"][name]
-                    parameter.sub_(gradient + proximal_weight * (parameter - start.to(backend.device)), alpha=lr)
+                    # The proximal term pulls towards the input `weights`, even where `own` has overridden them.
+                    anchor = inputs["weights"][name]
+                    parameter.sub_(gradient + proximal_weight * (parameter - anchor.to(backend.device)), alpha=lr)
                 else:
                     parameter.sub_(gradient, alpha=lr)
     weights = backend.models.weights_of(module)

@@ -57,6 +57,10 @@ def job_from_document(document: config.Document, require_startable: bool = False
 def _validate_file(
     document: config.Document, reported_errors: Collection[str] = (), *, require_startable: bool
 ) -> JobFile:
+    """Validate the file, and raise the first error whose text is not in `reported_errors`.
+
+    After a failure, `collect_all_problems` calls this repeatedly with the errors it has so far, to find the next one.
+    """
     job = _validate_document(document, reported_errors)
     locate_errors = partial(_locate_errors, document, reported_errors)
     folder = Path(document.source).parent if Path(document.source).is_file() else Path()
@@ -101,6 +105,7 @@ def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:
 
 def resolve_method(job: JobFile) -> tuple[Method, Struct]:
     """Return the job's method and its parsed `method` section. Raise ConfigError if the job does not fit the method."""
+    # A method's "plan" is that parsed section.
     return plan_of(run_validation_step(job, METHOD_STEP))
 
 

@@ -26,7 +26,7 @@ class Peer(Struct, frozen=True, gc=False):
     site: ShortStr
     """The node's local network."""
     tier: ShortStr
-    """The kind of node: `thing`, `edge`, `fog` or `cloud`."""
+    """The kind of node: `thing` (a small IoT device), `edge`, `fog` or `cloud`."""
     incarnation: NonNegativeInt = 0
     """The sequence number of the worker process that runs the task. Messages from any other incarnation are refused. It
     is 0 if the task is placed but its worker is not ready.
@@ -40,8 +40,11 @@ class Peer(Struct, frozen=True, gc=False):
     tasks.
     """
     link: NodeLink = NodeLink()
-    """The node's link to its broker, as measured when this instance's worker became ready. For a task with data, it
-    may be left empty unless the link is slow or the job moves training examples between nodes.
+    """The node's link to its MQTT broker, as measured when this instance's worker became ready.
+
+    It takes more bytes than the rest of the row, so for a task with data the coordinator may leave it empty. It is kept
+    if the link is slow, because other tasks then allow the node more time, or if the job moves training examples
+    between nodes.
     """
     examples: NonNegativeInt = 0
     """The number of training examples in the slot, as its node reported them before the job began, or 0 if unknown."""
@@ -68,6 +71,7 @@ class Peer(Struct, frozen=True, gc=False):
 
     @property
     def byte_j(self) -> float:
+        """The joules that the node's network interface uses per byte."""
         warn("Peer.byte_j", "Peer.link.byte_j")
         return self.link.byte_j or 0.0
 

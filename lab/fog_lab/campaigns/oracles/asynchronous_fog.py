@@ -16,7 +16,7 @@ import numpy as np
 from fog_lab.campaigns.oracles.base import Verdict
 from fog_lab.campaigns.oracles.buffered import BufferedOracle
 from fog_learning.core.arrays import Array, Arrays
-from fog_sim.standins.integers import examples
+from fog_sim.standins.integers import examples  # a made-up number of training examples for each slot
 
 SLOTS: Final = 6
 TOLERANCE: Final = 1e-6
@@ -50,7 +50,8 @@ class AsyncFogOracle(BufferedOracle):
         round_number = int(params["round"])
         old_weights = inputs["weights"]
         marks = np.array(old_weights["marks"])
-        # `round_number` counts the cluster's own rounds, of which `_period` start from each version.
+        # The op is not told which version it trains from. But a cluster's rounds are numbered by that version: rounds
+        # 1 to `_period` descend from version 0, the next `_period` from version 1, and so on.
         marks[slot, (round_number - 1) // self._period] += 1
         new_w = old_weights["w"] + training_change(old_weights["w"], slot, round_number)
         return {"weights": Arrays({"w": new_w, "marks": marks})}, {"examples": float(examples(slot)), "loss": 1.0}

@@ -58,6 +58,7 @@ class SimTestbed:
         self._device = self._world.nodes[entry]
         self._job_count = 0
         if entry == PRIVATE_DEVICE:
+            # The profile is what a node announces about itself. Its `rows` says to whom it may send data.
             self._device.profile = replace(self._device.profile, rows=PRIVATE_DEVICE_POLICY)
 
     def now(self) -> float:
@@ -71,7 +72,7 @@ class SimTestbed:
 
     def submit(self, option: ServingOption) -> str:
         self._job_count += 1
-        name = f"way-{self._job_count}"
+        name = f"way-{self._job_count}"  # a unique model name for each option, or way of serving
         self._world.coordinator.add_export(name, self._files.export, self._files.contents.values())
         return self._world.submit(option.job(name))
 

@@ -55,6 +55,7 @@ from fog_learning.protocols.tree.messages import Call, MissingBlocksRequest, NoU
 from fog_learning.protocols.tree.secure import SecureMemberChannel
 
 RowMessages = RowTransfer | RowsUsed | FlowPlan | SharedRowSet
+"""The messages for `row_queue` and `sharer`. A FlowPlan says what fraction of its new rows a trainer sends to whom."""
 
 
 def _to_evaluation_sums(evaluation_metrics: Metrics | UnsetType) -> EvaluationSums | UnsetType:
@@ -152,12 +153,12 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             case Restored(_, roster):  # the roster lists the job's live participants (tasks)
                 self.waiting_since = now
                 self.member.update_parent(peer for peer in roster if peer.slot == self.slot)
-            case TreeChanged(tree_number, tasks):
-                self.member.on_tree_changed(tree_number, (peer for peer in tasks if peer.slot == self.slot))
+            case TreeChanged(tree_version, tasks):  # tasks have new parents
+                self.member.on_tree_changed(tree_version, (peer for peer in tasks if peer.slot == self.slot))
             case Nearby(seconds):  # how long each neighbour of a mobile node will stay in range
                 self.member.contacts = seconds
             case Delivered(sender, message) if not self.member.accepts_from(sender, message):
-                return [ReportMetric("updates", 1, "bad")]
+                return [ReportMetric("updates", 1, "bad")]  # counts a message that this sender may not send
             case Delivered(sender, message):
                 return self.member.receive_message(sender, message, now)
             case OpCompleted(("evaluated", _, training_count), _, metrics) if (
@@ -199,6 +200,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         return []
 
     def wake_times(self) -> tuple[float | None, ...]:
+        """Return the time at which neighbours that stay silent during d2d averaging are reported to the head."""
         return (self.member.stall_deadline_at,)
 
     def waiting(self, now: float) -> Waiting | None:
@@ -273,6 +275,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
         # trainer has done a later round for an earlier head.
         if self.awaits_full_model:
             self.newest_round = min(self.newest_round, call.round_number - 1)
+            # `keep` retains the message for resending until the root's checkpoint of that round is safe.
             return [Send(call.head, MissingBlocksRequest(call.round_number, call.lineage), keep=call.root_round)]
         if sent_update := self.channel.find_for_resend(call):
             self.newest_round = call.round_number
@@ -374,6 +377,7 @@ class LeafTrainer(MultiTimerMachine, kw_only=True):
             return [SaveCheckpoint(self.checkpoint_label), Send(call.head, notice, latest=True), *row_commands]
         self.member.update_ids = UNSET  # only compressed updates have ids
         self.member.evaluation = _to_evaluation_sums(self.evaluation_metrics)
+        # The `()` is `examples_per_slot`, which an update from a single slot does not need.
         self.member.store_input(
             call, weights, examples, Slots.of(self.slot), reported_metrics(metrics), (), generation, borrowed_rows
         )

@@ -4,8 +4,9 @@ A split model is a sequence of *blocks* (groups of layers). A *span* of consecut
 session. Each block is also timed on its own, so that the coordinator can choose where to cut the model. A *release*
 describes one model version, and its `export` holds the ONNX files. A *row* is one input example.
 
-The loader does no I/O. It returns *ops*, named computations that the worker runs, and is told when each has ended. It
-runs one op at a time, concurrently with inference.
+The loader does no I/O. It returns *ops*, named computations that the job's process on this node runs, and is told when
+each has ended. It runs one op at a time, concurrently with inference. An op's param `flops` only declares its estimated
+cost, and does not change what it computes.
 """
 
 from __future__ import annotations
@@ -161,7 +162,7 @@ class BlockLoader(Struct):
                     concurrent=True,
                 )
             ]
-        # Loading is estimated to cost a fixed number of FLOPs for each byte of the files.
+        # WEIGHT_PASS_FLOPS is the cost of moving one weight through memory. Loading is charged that for each byte.
         flops = WEIGHT_PASS_FLOPS * sum(file.size_bytes for file in release.files_of(range(span.first, span.end)))
         params: OpParams = {"first": span.first, "end": span.end, "max_batch": plan.max_batch, "flops": flops}
         return [RunOpWithArgument("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]

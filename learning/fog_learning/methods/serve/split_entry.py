@@ -195,7 +195,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
             case OpCompleted() | OpFailed() if event.tag[0] == BLOCK_OP_TAG:
                 should_report = self.blocks.on_op_ended(event)
                 return self._on_versions_changed(now) if should_report else [*self.blocks.next_op(self.plan)]
-            case Started(roster):  # the roster lists the live tasks, and only entries have a slot number
+            case Started(roster):
+                # The roster lists the live tasks. `slot` numbers the entry tasks from 0, and is -1 for a helper.
                 self.routes.live_helpers = {peer.task for peer in roster if peer.slot < 0}
             case Joined(peer) | Left(peer):
                 if isinstance(event, Joined):
@@ -280,8 +281,9 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _should_wait_for_more_rows(self, route: ChainRoute) -> bool:
         """Whether to hold back a small batch from a low-latency chain that is already busy.
 
-        On such a chain, two large batches are faster than many small ones. So the entry waits until as many rows are
-        queued as are in flight, or until they fill a batch.
+        Such a chain has recently returned a batch so fast that the overhead per message outweighs the time in transit.
+        Two large batches are then faster than many small ones. So the entry waits until as many rows are queued as are
+        in flight, or until they fill a batch.
         """
         if not self.in_flight or not self.routes.is_low_latency(route.chain):
             return False
@@ -314,14 +316,15 @@ class SplitEntryTask(EntryTask, kw_only=True):
         self.prober.uses += len(self.batch)  # links are measured again only after enough requests
         checks_byte_inputs = int(self.batch_count % BYTE_INPUT_CHECK_EVERY == 1)
         timing_ops = self.blocks.retime_if_due(self.plan, self.prober.interval_s, now)
-        # Without helpers and early exits, use the plain op, so that this costs no more than a model that is not split.
+        # Without helpers and early exits, use the op `infer`, which costs no more than for a model that is not split.
         if not (checks_byte_inputs or route.chain.hops or self.blocks.releases[version].exits):
             return [self._infer_op(), *timing_ops]
+        # The coding "plain" leaves the values in their own data type.
         inputs = [PackedRows(admitted.rows, "plain", admitted.request.inputs[0].data) for admitted in self.batch]
         params: OpParams = {
             "flops": max(1.0, route.flops) * rows,
             "batch": self.batch_count,
-            "activations": cut_codec_name(self.plan.activations),
+            "activations": cut_codec_name(self.plan.activations),  # how to compress what is sent to a helper
             "look": checks_byte_inputs,  # asks the op whether the inputs fit into one byte each
         }
         return [
@@ -358,6 +361,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         split = release.split if release is not None else None
         if route.chain.hops or split is None:
             return "last"
+        # `split.reason` is set if the coordinator has no chain that splits the model where the job asks, and says why.
         is_preferred_chain = not split.reason and route.chain in split.chains[:1]
         return "last" if is_preferred_chain else "fallback"
 
@@ -568,6 +572,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         self._requeue_in_flight(
             [batch_id for batch_id, sent_batch in self.in_flight.items() if not routes.is_ready(sent_batch.route.chain)]
         )
+        # The default version may have changed above, leaving an older one unused. If so, drop its blocks and routes.
         if self._update_desired_blocks():
             routes.choose_routes(blocks, now)
         # `links` names the helpers to which this node may have to send activations.

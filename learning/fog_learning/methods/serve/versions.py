@@ -20,7 +20,7 @@ from fog_learning.serving.inference.checks import has_varying_cost
 
 
 class RunningVersion(Struct, frozen=True, gc=False):
-    """A loaded version that has passed its self-test.
+    """A loaded version that has passed a trial inference on synthetic inputs.
 
     A request keeps the version that admitted it, so a switch of versions does not affect it.
     """
@@ -76,7 +76,8 @@ class NodeVersions(Struct):
         if deployment.attempt != self.attempt:
             self.failed = {}
         self.deployment = deployment
-        # A version whose file is being downloaded again gets another try.
+        # Remember a failure only while the same release is deployed and stored. If its file is being downloaded again,
+        # it is not stored, so the failure is forgotten and the new file will be loaded.
         self.failed = {
             version: (release, reason)
             for version, (release, reason) in self.failed.items()

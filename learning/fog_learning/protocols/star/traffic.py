@@ -55,38 +55,42 @@ def traffic(
 ) -> TrafficEstimate | None:
     """Estimate the traffic of a job from the records of its closed rounds, by this module's formula and by the paper's.
 
-    `plan` is the job's `method` section, and `job.participation` is set if the job samples its trainers. `stored` is
-    not used here, but every learning method's `traffic` function takes it.
+    `plan` is the job's `method` section, and `job.participation` is set if the job samples its trainers. `stored`, the
+    size of a stored value, is not used here, but every learning method's `traffic` function takes it.
     """
     # `record.unchosen` is a bitmap of the trainers that a round left out.
     trainer_counts = (record.updates + int.from_bytes(record.unchosen, "big").bit_count() for record in records)
     trainer_count = job.nodes.count or max(trainer_counts, default=1)
     bytes_per_value = job_value_bytes(job)
     steps = expected_steps(job, plan.initial_local_steps, trainer_count)
-    rounds_by_updates = Counter(record.updates for record in records).items()  # (updates, number of such rounds)
+    # Each node that takes part in a round sends one update. These are pairs of (nodes, rounds with that many nodes).
+    rounds_by_node_count = Counter(record.updates for record in records).items()
     formula_bytes = sum(
         round_count
         * steps
-        * traffic_per_step(spec, updates, steps, bytes_per_value, plan.layers, job.participation is not None).total
-        for updates, round_count in rounds_by_updates
+        * traffic_per_step(spec, node_count, steps, bytes_per_value, plan.layers, job.participation is not None).total
+        for node_count, round_count in rounds_by_node_count
     )
     # If the job compresses, `link_bytes` gives one node's (up, down) bytes in a round, which replace the formula above.
     compressed_rounds = [
-        (updates, round_count, sizes)
-        for updates, round_count in rounds_by_updates
-        if (sizes := link_bytes(job, spec, updates, plan.layers))
+        (node_count, round_count, sizes)
+        for node_count, round_count in rounds_by_node_count
+        if (sizes := link_bytes(job, spec, node_count, plan.layers))
     ]
     if compressed_rounds:
         formula_bytes = sum(
-            round_count * (updates * up_bytes + (updates if job.participation else 1) * down_bytes)
-            for updates, round_count, (up_bytes, down_bytes) in compressed_rounds
+            round_count * (node_count * up_bytes + (node_count if job.participation else 1) * down_bytes)
+            for node_count, round_count, (up_bytes, down_bytes) in compressed_rounds
         )
     if job.evaluation.by == "data_node":
-        # Each evaluated model is sent to the node that evaluates it. `spec.exchanged` is its number of values.
+        # A node with training data evaluates in place of the server, so each evaluated model is sent to it.
+        # `spec.exchanged` is the model's number of values.
         evaluation_count = sum(
             record.round % job.evaluation.every == 0 or record.round >= job.train.rounds for record in records
         )
         formula_bytes += bytes_per_value * spec.exchanged * evaluation_count
     total_steps = sum(local_steps_of(record, steps) for record in records)
-    paper_values = sum(round_count * paper_values_per_step(spec, updates) for updates, round_count in rounds_by_updates)
+    paper_values = sum(
+        round_count * paper_values_per_step(spec, node_count) for node_count, round_count in rounds_by_node_count
+    )
     return TrafficEstimate(total_steps, formula_bytes, float(bytes_per_value * paper_values))

@@ -36,7 +36,7 @@ NOT_MAIN_THREAD_ERROR: Final = (
 def install(socket_fd: int, has_terminal: bool) -> None:
     """Let pdb ask for its commands over the socket to the parent process.
 
-    Without a terminal there, a breakpoint raises OpError.
+    Without a terminal there, a breakpoint raises OpError, which fails the training or evaluation that reached it.
     """
     console = _RemoteConsole(socket.socket(fileno=os.dup(socket_fd)) if has_terminal else None)
     if "pdb" in sys.modules:
@@ -123,7 +123,8 @@ def _adapt_pdb(console: _RemoteConsole) -> None:
 
         def set_trace(self, frame: FrameType | None = None, **options: Any) -> None:
             console.require_terminal()
-            # A trial run of the user's code has a time limit, whose alarm must not fire while the user debugs.
+            # Before a job starts, the user's code is tried out under a time limit. Its alarm must not fire while the
+            # user debugs.
             signal.setitimer(signal.ITIMER_REAL, 0)
             super().set_trace(frame or sys._getframe(1), **options)
 
