@@ -7,7 +7,6 @@ they stay out of the process's resident memory.
 from __future__ import annotations
 
 import mmap
-import os
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import IO, Final
@@ -70,7 +69,8 @@ def map_file(file: IO[bytes], is_temporary: bool = False) -> memoryview:
     Raises:
         OSError: The file cannot be mapped.
     """
-    if not file.seek(0, os.SEEK_END):  # an empty file cannot be mapped
+    size_bytes = file.seek(0, 2)  # 2 is os.SEEK_END; the pure state machines import this module, so it avoids `os`
+    if not size_bytes:  # an empty file cannot be mapped
         return memoryview(b"")
     mapped = MappedFile(file.fileno(), 0, access=mmap.ACCESS_READ)
     mapped.temporary_file = file if is_temporary else None
