@@ -16,6 +16,7 @@ from typing import Annotated, Final, Literal
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.ids import Id
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.media import ImageInput, TextInput
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.security.signatures import SealedEnvelope
@@ -185,6 +186,8 @@ class ExampleSummary(Struct, frozen=True):
     """For each slot, the digest of what its Learner declares about its data in the attributes `classes`, `features`,
     `image` and `sound`.
     """
+    conventions: TableConventions | UnsetType = UNSET
+    """How the node's tables write times and missing values."""
 
 
 class Scale(Struct, frozen=True):
@@ -265,6 +268,8 @@ class Inputs(Struct, frozen=True):
     """How an image file becomes an example, for a job that trains on such files."""
     text: TextInput | UnsetType = UNSET
     """How a text becomes an example, for a pretrained text model."""
+    conventions: TableConventions | UnsetType = UNSET
+    """How the training tables wrote times and missing values, as far as the nodes agreed."""
 
     @property
     def raw_shape(self) -> tuple[int, ...]:
