@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn, Scale
 from fog_common.wire.data.media import ImageInput, TextInput
 from fog_common.wire.data.windows import Windowing
@@ -80,6 +81,10 @@ class LoadOptions:
     """Whether the rows must stay on the node. Column names do leave it, so a table whose header may really be a data
     row is refused unless `features` names the columns.
     """
+    legacy_rules: bool = field(default=False, kw_only=True)
+    """Whether the job began under a release that read data by the older rules."""
+    conventions: TableConventions | None = field(default=None, kw_only=True)
+    """What a trained model remembers of its training tables, or None when reading for training."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +144,8 @@ class Dataset:
     """How the image files were resized and cropped, or None for other data."""
     text: TextInput | None = None
     """How the texts were tokenised, or None for other data."""
+    conventions: TableConventions = field(default=TableConventions())
+    """How the table's times and missing values were written, which the model remembers."""
     input_shape: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:
