@@ -40,6 +40,7 @@ from fog_common.cli import json_envelope
 from fog_common.energy.reader import ON_MAINS
 from fog_common.errors import ConfigError, FogError, Refused, Unreachable
 from fog_common.system.guarded_calls import STUCK_TIMEOUT_S
+from fog_common.system.memory import machine_memory
 from fog_common.wire import topics
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.text import printable
@@ -142,7 +143,7 @@ def _check_workers(config: AgentConfig) -> str:
 
     A warm spawner is a process that has already imported torch, and from which workers are forked.
     """
-    total, _ = hardware_probes.memory_bytes()
+    total, _ = machine_memory()
     if total > 0 and config.memory_mb * 1_000_000 > total:
         raise ConfigError(f"memory_mb: {config.memory_mb} MB is more than the {total // 1000000} MB of this machine")
     for allowed in config.allow_models:  # package.module[:Factory][@digest]

@@ -36,7 +36,7 @@ from fog_agent.daemon.supervised_job import exit_reason
 from fog_agent.daemon.supervisor import EXIT_CANNOT_START
 from fog_agent.shared import pipe, withheld_errors
 from fog_agent.shared.config import AgentConfig
-from fog_agent.shared.hardware_probes import memory_bytes, on_sd_card
+from fog_agent.shared.hardware_probes import on_sd_card
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.pipe_frames import (
     EXIT_NEEDS_FULL_WORKER,
@@ -54,6 +54,7 @@ from fog_common.disclosure import RUN_CHECK_HINT, without_values
 from fog_common.system.child_process import child_environment, resident_bytes
 from fog_common.system.die_with_parent import command_tied_to_parent
 from fog_common.system.logs import without_timestamp
+from fog_common.system.memory import machine_memory
 from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.text import printable
@@ -198,7 +199,7 @@ class WorkerProcesses:
             modules=config.policy.modules,
             methods=config.methods,
             chunk_bytes=config.chunk_bytes,
-            memory_bytes=config.memory_mb * 1_000_000 or memory_bytes()[0],  # with no limit, the machine's total
+            memory_bytes=config.memory_mb * 1_000_000 or machine_memory()[0],  # with no limit, the machine's total
             sd_card=on_sd_card(config, self._state_dir),
             rows=config.policy.rows,  # the nodes with which this one may exchange data samples
             privacy_budgets=config.policy.privacy_budgets,

@@ -11,7 +11,6 @@ import importlib.util
 import os
 import platform
 import shutil
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -23,10 +22,10 @@ from fog_common.compat.version import version
 from fog_common.crypto.aes_support import has_aes
 from fog_common.energy.battery import battery_folder
 from fog_common.identity.pem_files import read_certificate_der
+from fog_common.system.memory import machine_memory
 from fog_common.system.sysfs import parse_int, read_int, read_string
 from fog_common.telemetry.node_speed import NodeSpeed, speed_facts
 from fog_common.wire.control.messages import Profile
-from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_common.wire.versions import MIN_PEER_VERSION
 
 if TYPE_CHECKING:  # a worker starts sooner without it
@@ -51,7 +50,7 @@ def measure_profile(
     come from `NodeSampler`.
     """
     speed = saved_speed(folder)
-    total, free = memory_bytes(root)
+    total, free = machine_memory(root)
     limit = config.memory_mb * 1_000_000
     power = config.energy.power_model(config.tier)
     return Profile(
@@ -145,30 +144,6 @@ def cores() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
-    """Return the total and the available memory, within the control group's limit. Both are 0 if unknown."""
-    sizes: dict[str, int] = {}
-    if (lines := read_string(root / "proc/meminfo")) is None:
-        if root == Path("/") and sys.platform != "linux":
-            return _memory_from_psutil()
-        return 0, 0
-    for line in lines.splitlines():
-        key, _, rest = line.partition(":")
-        if key in {"MemTotal", "MemAvailable"}:
-            size = (parse_int(rest.removesuffix("kB")) or 0) * 1024
-            if 0 <= size <= MAX_SAFE_INTEGER:
-                sizes[key] = size
-    total = sizes.get("MemTotal", 0)
-    free = min(total, sizes.get("MemAvailable", 0))
-    cgroup = _cgroup_folder(root)
-    limit = read_int(cgroup / "memory.max")
-    used = read_int(cgroup / "memory.current")
-    if limit is not None and 0 <= limit < total:
-        total = limit
-        free = min(free, max(0, limit - max(0, used or 0)))
-    return total, free
-
-
 def disk_free_bytes(folder: Path) -> int | None:
     """Return the free space of the file system that holds the folder, or None if it cannot be read."""
     try:
@@ -248,10 +223,3 @@ def _cgroup_folder(root: Path) -> Path:
         if line.startswith("0::"):
             return root / "sys/fs/cgroup" / line[3:].lstrip("/")
     return root / "sys/fs/cgroup"
-
-
-def _memory_from_psutil() -> tuple[int, int]:
-    import psutil  # only without /proc, because it takes 1.5 MB
-
-    memory = psutil.virtual_memory()
-    return memory.total, memory.available

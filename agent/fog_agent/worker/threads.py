@@ -88,6 +88,7 @@ from fog_common.runtime.serving_events import RequestReceived, Respond, ServedVe
 from fog_common.system import child_process
 from fog_common.system.heap import keep_freed_memory, release_spare_buffer, return_freed_memory
 from fog_common.system.logs import log_to_stderr
+from fog_common.system.memory import available_bytes, set_memory_limit
 from fog_common.transfer.messages import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.byte_counters import DISK_WRITTEN_COUNTER
@@ -594,8 +595,7 @@ class Worker:
 
     def _free_memory_bytes(self) -> int:
         self._cached_rss = (0.0, -inf)  # forces a fresh reading
-        _, available_bytes = hardware_probes.memory_bytes()
-        return min(available_bytes, self._setup.memory_bytes - int(self._rss_bytes()))
+        return min(available_bytes(), self._setup.memory_bytes - int(self._rss_bytes()))
 
     def _rss_bytes(self) -> float:
         rss_bytes, read_at = self._cached_rss
@@ -705,6 +705,7 @@ def main(fd: int) -> int:
         sys.stdout.reconfigure(line_buffering=True)
     log_to_stderr(setup.log_level, f"worker {setup.node}/{setup.job}")
     keep_freed_memory()
+    set_memory_limit(setup.memory_bytes)
     with contextlib.suppress(ValueError, OSError):  # each update that is spilled to disk keeps a file open
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, OPEN_FILES_LIMIT)), hard))

@@ -5,12 +5,13 @@ A row is one example. A `DataError` takes two messages: a detailed one, and one 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final
 
-from fog_learning.data.base import DataError
+from fog_common.system import memory
+from fog_common.system.heap import return_freed_memory
+from fog_learning.data.errors import DataError
 from fog_learning.data.lazy import LazyRows
 
 if TYPE_CHECKING:
@@ -36,18 +37,31 @@ MIN_FLOAT32_STEPS: Final = 1000
 
 
 def memory_bytes() -> int:
-    """Return the physical memory of this machine, which limits the unpacked size of a file."""
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    """Return the memory that this process can still take."""
+    return memory.available_bytes()
 
 
-def check_fits_in_memory(location: object, size: int) -> None:
-    """Raise `DataError` if `size` bytes exceed this machine's memory. `location` names the file or array."""
-    if size > memory_bytes():
+def check_fits_in_memory(location: object, size: int, *, remedy: str = "divide it") -> None:
+    """Raise `DataError` if this process cannot take `size` more bytes.
+
+    Args:
+        location: Names the file or array. It stays on the node.
+        size: The bytes that are about to be allocated, including any copies that follow.
+        remedy: What makes the input smaller. It leaves the node, so it must quote no data.
+    """
+    if size <= memory_bytes():
+        return
+    return_freed_memory()  # freed pages count as used until they go back to the system
+    if size > (free := memory_bytes()):
+        advice = f"{remedy}, or give it more memory (a larger machine, or a higher memory_mb or container limit)"
         raise DataError(
-            f"{location} unpacks to {size / 1e9:.1f} GB, this machine has {memory_bytes() / 1e9:.1f} GB of memory; "
-            "divide it, or use a larger machine",
-            "it needs more memory than this machine has; divide it, or use a larger machine",
+            f"{location} needs {_format_size(size)} of memory, but only {_format_size(free)} are free; {advice}",
+            f"it needs more memory than is free; {advice}",
         )
+
+
+def _format_size(size: int) -> str:
+    return f"{size / 1e9:,.1f} GB" if size >= 1e10 else f"{size / 1e6:.0f} MB"
 
 
 def check_numeric_dtype(location: object, dtype: np.dtype[Any]) -> None:

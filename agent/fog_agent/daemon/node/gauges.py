@@ -21,6 +21,7 @@ from fog_common.energy.meter import EnergyMeter
 from fog_common.energy.model import carbon_g
 from fog_common.system.child_process import resident_bytes
 from fog_common.system.guarded_calls import GuardedCaller
+from fog_common.system.memory import machine_memory
 from fog_common.wire.byte_counters import DISK_WRITTEN_COUNTER
 from fog_common.wire.control.messages import WorkerState
 
@@ -136,7 +137,7 @@ class NodeSampler:
         joules_by_source = self.meter.sample(now, workers_cpu_s, sent, received, daemon_usage)
         previous_cpu_times = self._cpu_times
         self._cpu_times = hardware_probes.cpu_times(self._root)
-        total_memory, free_memory = hardware_probes.memory_bytes(self._root)
+        total_memory, free_memory = machine_memory(self._root)
         co2_grams = None
         if joules_by_source:
             co2_grams = carbon_g(sum(joules_by_source.values()), self.meter.config.gco2_per_kwh)

@@ -27,6 +27,7 @@ from fog_common.disclosure import Problem, public
 from fog_common.errors import FogError
 from fog_common.system.child_process import child_environment
 from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.system.memory import machine_memory
 from fog_learning.job.sections import JobFile
 from fog_learning.training.process.parent import LearnerProcess
 
@@ -101,7 +102,7 @@ def _run_subprocess(folder: str, memory_bytes: int) -> str | None:
 
 
 def _free_bytes(memory_bytes: int) -> int:
-    available: int = psutil.virtual_memory().available
+    _, available = machine_memory()
     if not memory_bytes:
         return available
     used = 0

@@ -226,7 +226,7 @@ def test_a_decompression_bomb_is_refused_within_the_memory_limit(
     tracemalloc.start()
     try:
         with pytest.raises(
-            DataError, match=r"unpacks to .* GB, this machine has|declares shape .* but holds|has 9000 x 9000 pixels"
+            DataError, match=r"needs .* of memory, but only|declares shape .* but holds|has 9000 x 9000 pixels"
         ):
             read(bombs[kind], LoadOptions(image=ImageSection(broken="refuse")))
         assert tracemalloc.get_traced_memory()[1] < 2 * MEMORY_BYTES

@@ -17,18 +17,6 @@ from fog_common.wire.facts import Link
 from support.boards import battery_tree, write_tree
 
 
-def test_memory_is_the_tighter_of_machine_and_control_group(tmp_path):
-    root = write_tree(
-        tmp_path,
-        **{"proc/meminfo": "MemTotal: 8000 kB\nMemFree: 1 kB\nMemAvailable: 6000 kB", "proc/self/cgroup": "0::/fog"},
-    )
-    assert hardware_probes.memory_bytes(root) == (8000 * 1024, 6000 * 1024)
-    write_tree(
-        root, **{"sys/fs/cgroup/fog/memory.max": str(1000 * 1024), "sys/fs/cgroup/fog/memory.current": str(400 * 1024)}
-    )
-    assert hardware_probes.memory_bytes(root) == (1000 * 1024, 600 * 1024)
-
-
 def test_temperature_prefers_the_processors_zone_and_is_absent_without_one(tmp_path):
     assert hardware_probes.temperature_c(tmp_path) is None
     zones = {
