@@ -15,8 +15,8 @@ from typing import Any, Final, TypeAlias
 from fog_common.privacy.error_bar import error_bar_text
 from fog_common.wire.api.jobs import JobStatus, RoundInfo
 from fog_common.wire.api.states import ENDED_STATES, RUNNING
-from fog_common.wire.text import printable
-from foglearn.job_warnings import WarningDeduplicator
+from fog_common.wire.text import MAX_TEXT_LENGTH, printable
+from foglearn.job_warnings import NoteDeduplicator, WarningDeduplicator
 
 Record: TypeAlias = dict[str, Any]
 Progress: TypeAlias = bool | Callable[[Record], object]
@@ -60,11 +60,12 @@ class ProgressReporter:
         self._costs = costs
         self._state = ""
         self._warnings = WarningDeduplicator()
+        self._notes = NoteDeduplicator()
         self.last_round = 0
 
-    def log(self, text: str) -> None:
+    def log(self, text: str, max_length: int = 500) -> None:
         if self._progress is True:
-            sys.stderr.write(printable(text, 500) + "\n")  # without control characters, and shortened
+            sys.stderr.write(printable(text, max_length) + "\n")  # without control characters, and shortened
 
     def report(self, status: JobStatus, final: bool = False) -> None:
         """Report the new rounds of a status.
@@ -73,6 +74,8 @@ class ProgressReporter:
         """
         for warning in self._warnings.new_in_status(status):
             warnings.warn(f"{status.job}: {warning}", stacklevel=3)
+        for note in self._notes.new_in_status(status):
+            self.log(f"note: {note}", MAX_TEXT_LENGTH)
         for entry in status.history:
             if entry.round <= self.last_round:
                 continue

@@ -47,6 +47,7 @@ class Result:
             had none. If the job started from another model, `privacy.lineage` has the guarantee of both together.
         problems: What went wrong although the job has a model, each as a sentence with its remedy.
         warnings: What the nodes have found wrong with the job's code, in the same form.
+        notes: What the nodes have inferred, left out or found suspicious in their data, each with the nodes' names.
     """
 
     def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
@@ -66,6 +67,7 @@ class Result:
         self.version = body.status.version
         self.problems = body.status.problems
         self.warnings = body.status.warnings
+        self.notes = body.status.notes or ()
         self.privacy = body.status.privacy or None
 
     def __repr__(self) -> str:
@@ -174,6 +176,8 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
         summary["problems"] = list(status.problems)
     if status.warnings:
         summary["warnings"] = list(status.warnings)
+    if status.notes:
+        summary["notes"] = list(status.notes)
     return summary | personalised_summary
 
 

@@ -118,7 +118,12 @@ def join_problems(texts: Iterable[str]) -> Problem:
     )
 
 
+def mask_quoted(text: str) -> str:
+    """Mask everything from the first quotation mark to the last."""
+    return _QUOTED.sub("'…'", text)
+
+
 def without_values(text: str) -> str:
     """Mask quoted strings and numbers in a data reader's error message, but keep file positions and sizes."""
     message = text.removesuffix(_DECIMAL_MARK_REMEDY)
-    return _NUMBER.sub("…", _QUOTED.sub("'…'", message)) + text[len(message) :]
+    return _NUMBER.sub("…", mask_quoted(message)) + text[len(message) :]

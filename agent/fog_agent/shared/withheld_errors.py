@@ -1,6 +1,6 @@
 """Keeps the full text of errors that were redacted before they left the node, because they may quote private data.
 
-They are stored in the state folder, and `fog-agent check` shows them.
+They are stored in the state folder, and `fog-agent check` shows them. Withheld notes on the data are kept with them.
 """
 
 from __future__ import annotations
@@ -20,6 +20,9 @@ from fog_common.wire.text import printable
 FOLDER: Final = "errors"
 MAX_JOBS: Final = 10
 MAX_PER_JOB: Final = 3
+MAX_NOTES_PER_JOB: Final = 100
+NOTE_PREFIX: Final = "note: "
+"""The start of a text that is no error, but a note on how the data was read."""
 
 
 class WithheldError(Struct, frozen=True):
@@ -27,6 +30,10 @@ class WithheldError(Struct, frozen=True):
     at: float
     """When the error occurred, in Unix time."""
     error: str
+
+    @property
+    def is_note(self) -> bool:
+        return self.error.startswith(NOTE_PREFIX)
 
     @property
     def text(self) -> str:
@@ -43,8 +50,10 @@ def record(state_dir: Path, job: str, error: str) -> None:
     with contextlib.suppress(OSError):
         folder.mkdir(mode=0o700, exist_ok=True)
         file = folder / f"{job}.json"
-        earlier = [stored for stored in _read(file) if stored.error != new_error.error]
-        file.write_bytes(msgspec.json.encode([*earlier, new_error][-MAX_PER_JOB:]))
+        texts = [*(stored for stored in _read(file) if stored.error != new_error.error), new_error]
+        notes = [stored for stored in texts if stored.is_note]
+        errors = [stored for stored in texts if not stored.is_note]
+        file.write_bytes(msgspec.json.encode([*notes[-MAX_NOTES_PER_JOB:], *errors[-MAX_PER_JOB:]]))
         for old_file in sorted(folder.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-MAX_JOBS]:
             old_file.unlink()
 

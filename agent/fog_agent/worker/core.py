@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.shared.policy import is_private
+from fog_agent.shared.withheld_errors import NOTE_PREFIX
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import CheckpointQueue
 from fog_agent.worker.counters import UsageCounter, WorkerMetrics
@@ -172,6 +173,8 @@ class WorkerCore:
         self._error_filter = ErrorFilter(setup)
         self._warnings: dict[str, str | None] = {}
         """For each warning of the backend, the text that may leave the node, or None if it is withheld."""
+        self._notes: tuple[str, ...] = ()
+        """The notes on how the data was read, in the form that may leave the node."""
         self._throttle_reason: str | None = None
         self._broker_error: str | None = None
         """The reason why the last attempt to reach the broker failed, or None while connected."""
@@ -315,6 +318,7 @@ class WorkerCore:
         self._prepared = prepared
         self._preflight_problems = ()
         self._ops_by_name = {op.name: op for op in method_of(prepared.job).ops}
+        self._take_notes()
         self._take_warnings()
         self._effects.append(Connect(tuple(topics.inbox_filters(setup.fleet, setup.site, setup.node, host.me.kind))))
         self._apply_placement(now, host)
@@ -487,6 +491,18 @@ class WorkerCore:
             self._effects.append(RecordWithheldError(str(error)))
         return text
 
+    def _take_notes(self) -> None:
+        """Collect the backend's notes on the data for the reports, and record locally those that are not sent whole."""
+        assert self.desired is not None
+        assert self._prepared is not None
+        notes = hosting.notes_of(self._prepared.backend, self.setup, self.desired)
+        if notes is None:
+            return
+        self._notes = self._error_filter.redact_notes(notes, self.desired, self._verifier.keys)
+        for note in reversed(notes):  # `fog-agent check` lists the newest first
+            if note not in self._notes:
+                self._effects.append(RecordWithheldError(f"{NOTE_PREFIX}{note}"))
+
     def _take_warnings(self) -> None:
         """Collect the backend's new warnings for the next report.
 
@@ -604,8 +620,8 @@ class WorkerCore:
         prepared = self._prepared
         backend = prepared.backend if prepared else None
         classes = backend.classes if backend else None  # the class labels in this node's data
-        if classes is not None and self._is_placed:
-            classes = replace(classes, notes=())  # remarks on how the data was read are sent only until a task runs
+        if classes is not None:
+            classes = replace(classes, notes=() if self._is_placed else self._notes)  # sent only until a task runs
         counters, gauges = self.metrics.report(host, self._gateway.counters if self._gateway else {})
         # The seconds since checkpoint writes began to fail, and until the next attempt.
         waited_s, retry_s = self._checkpoint_queue.retry_status(now)

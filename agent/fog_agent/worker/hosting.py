@@ -294,6 +294,16 @@ def warnings_of(backend: Backend, setup: WorkerSetup, desired: DesiredJob) -> li
     return [text for text, slots in warnings.items() if not slots.isdisjoint(local_slots)]
 
 
+def notes_of(backend: Backend, setup: WorkerSetup, desired: DesiredJob) -> list[str] | None:
+    """Return the backend's notes on the files that this node has read, or None if it has read none."""
+    notes_by_slot: dict[int, tuple[str, ...]] = getattr(backend, "notes", {})
+    slots = list(notes_by_slot)
+    if setup.backend == "simulated":  # all nodes share the backend
+        local_slots = _local_slot_numbers(desired, setup.node)
+        slots = [slot for slot in slots if slot in local_slots]
+    return list(dict.fromkeys(note for slot in slots for note in notes_by_slot[slot])) if slots else None
+
+
 def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> Metrics:
     """Return an op's metrics without those that the node's policy withholds.
 

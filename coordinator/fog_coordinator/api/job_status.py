@@ -65,6 +65,7 @@ from fog_coordinator.placement.tree import heads_with_data_warning
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_notes import note_lines
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.job_warnings import warning_lines
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
@@ -227,6 +228,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
         warnings=warning_lines(job),
+        notes=note_lines(job) or UNSET,
         energy_j=job.energy(),
         # A slot without data, as in reinforcement learning, can move to another node.
         slots_move=any(assignment.dataless_slot for assignment in job.assignments),

@@ -26,6 +26,7 @@ from fog_coordinator.security.rate_limit import RateLimit
 from fog_coordinator.state.counters import flatten_counters
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_notes import record_notes
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_coordinator.state.jobs.privacy_spent import record_noise
@@ -228,12 +229,9 @@ class HeartbeatHandler:
                 now, job, node.node, "the worker on {} restarts", "a newer one has run on another machine with this id"
             )
             fleet_state.desired_state.mark_changed(node.node, force=True)
-        # The report on the data's classes comes with notes on anything that was read differently than the user might
-        # expect. `job.warned` holds what has been logged, so that nothing is repeated.
-        for note in new.classes.notes if new.classes is not None else ():
-            if note not in job.warned and self._rate_limit.try_acquire(now, job.id, node.node):
-                job.warned.add(note)
-                fleet_state.effects.write(entry.node_messages.add(now, node.node, "{}", note))
+        for note in record_notes(job, node.node, new.classes.notes if new.classes is not None else ()):
+            self._log_node_message(now, job, node.node, "{}", note)
+            fleet_state.write_job_soon(now, job)
         for text in record_faults(entry, node.node, new):
             self._log_node_message(now, job, node.node, "{} contributed nothing to this round", text)
         if new.made_progress:

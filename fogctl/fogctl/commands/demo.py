@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
+from msgspec.structs import replace
 
 from fog_common.cli.extras import require_extra
 from fog_common.disclosure import RUN_CHECK_HINT
@@ -25,6 +26,7 @@ from fog_common.errors import ConfigError, FogError
 from fog_common.privacy.error_bar import names_with_error_bar
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import reply_to_json
+from fog_common.wire.text import group_nodes_by_text
 from fogctl.commands.serving import COMMAND_NAME
 from fogctl.commands.ui import WriteOption, require_web_packages, start_web_server
 from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
@@ -241,7 +243,7 @@ def run_demo(
             fleet.wait_for_nodes(client, agents + 1, math.inf, out.note)
             web_server = stack.enter_context(_serve_web_page(session, fleet, client.user, write)) if ui else None
             name = submit(client, with_local_weights(spec), log=out.note).job
-            status = follow_job(client, name, out)
+            status = follow_job(client, name, out, amend=lambda status: _with_withheld_notes(status, fleet))
             try:
                 require_finished(status)
             except FogError as error:
@@ -250,6 +252,8 @@ def run_demo(
         broker_bytes = {name: dict(counter.bytes) for name, counter in fleet.traffic_counters.items()}
         stray_bytes = sum(counter.stray_bytes for counter in fleet.traffic_counters.values())
         data = summary_json(status, broker_name, agents)
+        if notes := _with_withheld_notes(status, fleet).notes:
+            data["notes"] = list(notes)
         data["total_s"] = round(time.monotonic() - started_at, 3)
         lines = ["", *summary_lines(status, details, ("broker", broker_name)), *broker_traffic_lines(broker_bytes)]
         if broker_bytes:
@@ -264,6 +268,22 @@ def run_demo(
         yield fleet, data, lines
 
 
+def _with_withheld_notes(status: JobStatus, fleet: LocalFleet) -> JobStatus:
+    """Return the status with the full notes that the agents kept private, in place of their redacted forms."""
+    from fog_agent.shared.withheld_errors import NOTE_PREFIX, read_withheld_errors
+
+    sent_whole = tuple(note for note in status.notes or () if RUN_CHECK_HINT not in note)
+    if len(sent_whole) == len(status.notes or ()):
+        return status
+    withheld = group_nodes_by_text(
+        (node, record.error.removeprefix(NOTE_PREFIX))
+        for node in fleet.tiers_and_sites()
+        for record in read_withheld_errors(fleet.folder / node)
+        if record.is_note and record.job == status.job
+    )
+    return replace(status, notes=(*withheld, *sent_whole))
+
+
 def _with_withheld_details(error: FogError, fleet: LocalFleet) -> FogError:
     """Return the error with the details that the agents kept private, in place of the advice to look them up.
 
@@ -273,7 +293,10 @@ def _with_withheld_details(error: FogError, fleet: LocalFleet) -> FogError:
     from fog_agent.shared.withheld_errors import read_withheld_errors
 
     details = dict.fromkeys(
-        record.error for node in fleet.tiers_and_sites() for record in read_withheld_errors(fleet.folder / node)
+        record.error
+        for node in fleet.tiers_and_sites()
+        for record in read_withheld_errors(fleet.folder / node)
+        if not record.is_note
     )
     if RUN_CHECK_HINT not in str(error) or not details:
         return error

@@ -41,7 +41,7 @@ from fogctl.show.output import (
 from fogctl.show.progress import ProgressView
 from fogctl.show.radio import radio_cells, radio_json, radio_lines
 from fogctl.stopping import interrupt_on_signals
-from foglearn.job_warnings import WarningDeduplicator
+from foglearn.job_warnings import NoteDeduplicator, WarningDeduplicator
 
 if TYPE_CHECKING:
     from fog_sim.world import Simulation
@@ -210,7 +210,7 @@ def sim(
         show_progress = partial(view.show, spec["name"])
         with breakpoints_allowed(view.paused):
             if seeds == 1:
-                results = [_simulate(setting, show_progress, trace_file, out, simulations.append, _print_warning)]
+                results = [_simulate(setting, show_progress, trace_file, out, simulations.append, write_note)]
             else:
                 results = _simulate_seeds(setting, tuple(session.methods()), seeds, parallel, show_progress)
     heading = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
@@ -222,19 +222,18 @@ def sim(
         table = format_table(
             list(results[0].cells), [list(result.cells.values()) for result in results], optional_columns=("event log",)
         )
+        # The seeds read the same files, so their notes differ at most in numbers.
+        for note in max((result.data.get("notes", ()) for result in results), key=len):
+            write_note(f"note: {note}")
         all_warnings = dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))
         for warning in WarningDeduplicator().new_in_lines(all_warnings):
-            _print_warning(warning)
+            write_note(f"warning: {warning}")
         problems = [
             f"problem with seed {seed + k}: {text}"
             for k, result in enumerate(results)
             for text in result.data.get("problems", ())
         ]
         session.out.result({"runs": [result.data for result in results]}, [heading, *table, *problems])
-
-
-def _print_warning(text: str) -> None:
-    write_note(f"warning: {text}")
 
 
 def _serve_web_page(session: Session, simulation: Simulation, data: dict[str, Any], lines: list[str]) -> None:
@@ -295,27 +294,31 @@ def _simulate(
     trace: TextIO | None = None,
     out: Path | None = None,
     on_finished: Callable[[Simulation], None] = lambda simulation: None,
-    warn: Callable[[str], None] = lambda text: None,
+    print_remark: Callable[[str], None] = lambda line: None,
 ) -> SimResult:
     """Simulate the job once, and write its result to `out` if that is given.
 
-    `show_progress` is called with the fraction done and texts that describe it. The errors are those of
-    `foglearn.simulate`.
+    `show_progress` is called with the fraction done and texts that describe it, and `print_remark` with the line of
+    each note and warning. The errors are those of `foglearn.simulate`.
     """
+    from fog_coordinator.state.jobs.job_notes import note_lines
     from fog_coordinator.state.jobs.job_warnings import warning_lines
     from fogctl.show.contributions import contribution_lines
     from fogctl.show.result_files import result_file_lines
     from foglearn.result import write_result
     from foglearn.simulation import run_simulation, simulated_results
 
-    deduplicator = WarningDeduplicator()
+    notes = NoteDeduplicator()
+    warnings = WarningDeduplicator()
 
     def on_progress(simulation: Simulation, closed_rounds: int, rounds: int, ended: bool = False) -> None:
         core = simulation.coordinator.core  # the coordinator's state, or None before it has booted
         entry = core.job_table.get(setting.spec["name"]) if core is not None else None
         if entry and entry.job.started_at is not None:
-            for warning in deduplicator.new_in_lines(warning_lines(entry.job)):
-                warn(warning)
+            for note in notes.new_in_lines(note_lines(entry.job)):
+                print_remark(f"note: {note}")
+            for warning in warnings.new_in_lines(warning_lines(entry.job)):
+                print_remark(f"warning: {warning}")
         texts = [f"round {closed_rounds} of {rounds}"]
         if not setting.local:
             texts.append(f"{format_duration(simulation.kernel.now)} simulated")
@@ -335,6 +338,8 @@ def _simulate(
         result.lines.extend(f"problem: {problem}" for problem in status.problems)
     if status.warnings:
         result.data["warnings"] = list(status.warnings)
+    if status.notes:
+        result.data["notes"] = list(status.notes)
     result.lines.extend(_tree_lines(simulation, status.job))
     if status.contributions:  # what each node has contributed to the model
         result.data.setdefault("contributions", reply_to_json(status.contributions))

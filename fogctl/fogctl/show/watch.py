@@ -47,7 +47,7 @@ from fogctl.show.slots import (
 )
 from fogctl.show.sources import source_rows
 from fogctl.show.usage import byte_breakdown_rows, bytes_so_far, energy_rows, joules_text
-from foglearn.job_warnings import WarningDeduplicator
+from foglearn.job_warnings import NoteDeduplicator, WarningDeduplicator
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -73,7 +73,7 @@ _DURATION_PATTERN = re.compile(r"\b\d+(\.\d+)? (s|min|h)\b")
 class JobProgressView:
     """Shows the progress of one job. Use it as a context manager, and call `show` with each new status.
 
-    With --json it prints only warnings.
+    With --json it prints only warnings and notes.
     """
 
     def __init__(self, out: Output, initial_status: JobStatus | None = None) -> None:
@@ -90,6 +90,7 @@ class JobProgressView:
         self._printed_problems: set[str] = set()
         """The problems that have been printed, with their paths and numbers masked."""
         self._warnings = WarningDeduplicator()
+        self._notes = NoteDeduplicator()
         self._transfers_printed_at: float | None = None
 
     def __enter__(self) -> Self:
@@ -115,6 +116,8 @@ class JobProgressView:
         self._pending_rounds = [entry for entry in new_rounds if entry.counted == "pending"]
         new_rounds = [entry for entry in new_rounds if entry.counted != "pending"]
         self._history += new_rounds
+        for note in self._notes.new_in_status(status):
+            write_note(f"note: {note}")
         for warning in self._warnings.new_in_status(status):
             write_note(f"warning: {warning}")
         if self.out.json:
@@ -389,6 +392,7 @@ def job_status_lines(status: JobStatus) -> Iterator[str]:
     for problem in _unmentioned_problems(status, [heading, *(wait.what for wait in status.waits)]):
         yield f"  problem: {problem}"
     yield from (f"  warning: {warning}" for warning in status.warnings)
+    yield from (f"  note: {note}" for note in status.notes or ())
     if status.watching:  # nodes that joined late, and wait for a slot (a numbered part of the training data)
         yield f"  no slot is free for {', '.join(status.watching)}: they stand by for the next one"
     yield from (f"  {line}" if line else "" for line in summary_lines(status))

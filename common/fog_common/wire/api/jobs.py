@@ -371,6 +371,9 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     """Problems that nodes have found in the job's code although it continues, each with the nodes' names and a remedy.
     """
+    notes: tuple[str, ...] | UnsetType = UNSET
+    """The nodes' notes on how they have read their data, each with the nodes' names. Later ones are added at the end.
+    """
 
 
 class JobSubmitted(Struct, frozen=True, kw_only=True):

@@ -25,8 +25,8 @@ class ClassSet(Struct, frozen=True):
     names: Names = ()
     """The first few class names, for display."""
     notes: Texts = ()
-    """Notes for the user on data that was read differently than they might expect. The worker repeats them in its
-    reports until the job runs there, and the job's log shows each once.
+    """Notes for the user on data that was read differently than they might expect. The worker adds those that may
+    leave the node, and repeats them in its reports until the job runs there.
     """
     public_data_digest: ShortStr | UnsetType = field(default=UNSET, name="public")
     """The digest of the rows of the public data set that the job's `data.public` names."""

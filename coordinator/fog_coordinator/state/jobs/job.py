@@ -95,6 +95,15 @@ class WorkerCrashes(Struct, frozen=True):
     reason: LongText = field(default="", name="why")
 
 
+class JobNote(Struct):
+    """A note on how data was read, in the words of the first of the nodes that have made it."""
+
+    text: LongText
+    nodes: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)]
+    texts_differ: bool = False
+    """Whether other nodes have named other files or numbers."""
+
+
 class Job(Struct, dict=True):
     """The durable state of one job. Its history and log have separate tables, and its indexes are not stored.
 
@@ -220,7 +229,7 @@ class Job(Struct, dict=True):
     )
     """For each node, the last reading whose joules are included in these totals."""
     warned: Annotated[set[LongText], Meta(max_length=MAX_FLEET_ITEMS)] = set()
-    """The budget warnings and workers' notes that are in the log already, so that none is repeated."""
+    """The budget warnings that are in the log already, so that none is repeated."""
     overspending_node: IdOrNone = field(default="", name="spender")
     """A node with data that was removed because it alone exhausted a budget, and now counts towards none.
 
@@ -308,6 +317,8 @@ class Job(Struct, dict=True):
         dict[LongText, Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)]], Meta(max_length=MAX_ITEMS)
     ] = {}
     """Each warning with the nodes that have reported it. See `job_warnings`."""
+    notes: Annotated[list[JobNote], Meta(max_length=MAX_ITEMS)] = []
+    """The nodes' notes on their data. See `job_notes`."""
 
     def apply_job_file(self, file: JobFile, method: Method) -> None:
         """Set the fields that follow from the job file and its method, such as the roles' properties and the model."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from dataclasses import replace as replace_in_dataclass
 from itertools import pairwise
 from typing import Final
 
@@ -35,6 +34,7 @@ from fog_learning.core.op import resolve_function
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import DTYPE_NAMES
 from fog_learning.data import DataError, Dataset, NoData
+from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
 from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.data.splits.public import public_digest
 from fog_learning.data.tables.columns import UNSCALED_KINDS, vocabulary_size_problem
@@ -190,8 +190,6 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) ->
 
 MAX_REPORTED_NAMES: Final = 20
 """The maximum number of class or column names in a report."""
-MAX_NOTES: Final = 5
-MAX_NOTE_CHARS: Final = 300
 
 
 @dataclass(slots=True)
@@ -210,6 +208,11 @@ class PreflightFindings:
     """The sizes of a custom module's blocks (top-level layers). Only nodes without data slots measure them."""
     frozen_base: FrozenBase = NO_FROZEN_BASE
     """The tensors that training does not change. Every node has them, so they need not be sent."""
+    notes: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    """The notes on the files of each slot, or of slot -1 if this node only evaluates. A built-in data set has no entry.
+
+    They may quote values, so the worker decides what of them leaves the node.
+    """
 
 
 def run_preflight(
@@ -492,6 +495,7 @@ def _check_dataset(
                     f"or one for each of the {width} channels or columns of data set {dataset.name}"
                 )
             )
+    notes = dataset.notes
     if not problems:
         examples = _redact_examples(rows.examples(), job.data, owns_data=bool(slots))
         rows.retain_rows(slots, test=evaluates_here)
@@ -507,11 +511,13 @@ def _check_dataset(
             findings.examples = replace(findings.examples, other_datasets=(*findings.examples.other_datasets, examples))
         if slots and not job.retrain and (job.data.scale == "none" or isinstance(job.data.scale, FixedScale)):
             precision_notes, overflow_problems = _precision_problems(backend, dataset, slot)
-            dataset = replace_in_dataclass(dataset, notes=(*dataset.notes, *precision_notes))
+            notes = (*precision_notes, *notes)
             problems = overflow_problems
+    if notes or dataset.origin != str(BUILT_IN_ORIGIN):
+        findings.notes |= dict.fromkeys(slots or {-1}, notes)
     findings.classes = class_set(dataset, spec.classes)
     if job.privacy.dp:
-        findings.classes = replace(findings.classes, label_count=len(dataset.class_names) or spec.classes, notes=())
+        findings.classes = replace(findings.classes, label_count=len(dataset.class_names) or spec.classes)
         if findings.examples is not None:
             findings.examples = replace(findings.examples, moments=None, class_counts={})
     return problems
@@ -617,11 +623,11 @@ def _class_counts(job: JobFile, rows: FileRows, slots: set[int]) -> dict[int, tu
 
 
 def class_set(dataset: Dataset, outputs: int) -> ClassSet:
-    """Describe the data set's labels for the coordinator to compare across nodes, along with notes for the user."""
+    """Describe the data set's labels for the coordinator to compare across nodes."""
     digest = hashlib.sha256("\n".join(dataset.class_names).encode()).hexdigest()[:16] if dataset.has_class_names else ""
-    notes = tuple(note[:MAX_NOTE_CHARS] for note in dataset.notes[:MAX_NOTES])
     public_rows = UNSET if dataset.public_x is None else public_digest(dataset.public_x)
-    return ClassSet(outputs, dataset.classes, digest, dataset.class_names[:MAX_REPORTED_NAMES], notes, public_rows)
+    names = dataset.class_names[:MAX_REPORTED_NAMES]
+    return ClassSet(outputs, dataset.classes, digest, names, public_data_digest=public_rows)
 
 
 def describe_blocks(module: nn.Module, input_shape: tuple[int, ...], is_cut: bool) -> tuple[BlockReport, ...]:

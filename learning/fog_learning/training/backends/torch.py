@@ -158,6 +158,11 @@ class TorchBackend:
         return self._findings.classes
 
     @property
+    def notes(self) -> Mapping[int, tuple[str, ...]]:
+        """The notes on how this node's files were read. See `PreflightFindings.notes`."""
+        return self._findings.notes
+
+    @property
     def examples(self) -> ExampleSummary | None:
         """The shape and statistics of this node's data."""
         return self._findings.examples

@@ -47,6 +47,17 @@ def test_redacted_errors_are_replaced_by_their_full_texts_throughout_a_reply() -
     assert reply.error == "pi: finch is no number; and more"
 
 
+def test_the_first_notes_of_a_sealed_job_arrive_whole_and_the_others_keep_their_remedy() -> None:
+    notes = [f"column c{number} has the code -9999, {'which is odd, ' * 30}so ignore it" for number in range(7)]
+    error_filter = ErrorFilter(WorkerSetup("pi", "home", "edge", "main", BrokerConfig(), "", "ward", 1))
+    sent = error_filter.redact_notes(notes, JOB, PI)
+    assert all("-9999" not in text and "so ignore it; run `fog-agent check`" in text for text in sent)
+    table = ErrorDetailsTable()
+    state = WorkerState("ward", 1, "ready", submitted_at=5.0, error_details=error_filter.sealed_envelope)
+    table.receive(COORDINATOR, "pi", None, state)
+    assert table.with_full_texts(Reply("1", {"notes": sent})).body["notes"] == [*notes[:5], *sent[5:]]
+
+
 def test_the_reply_to_an_unsigned_request_keeps_the_short_text() -> None:
     state, callers = report("kestrel"), RequestAuthenticator("n", Credentials(COORDINATOR), WallClock())
     callers.error_details.receive(COORDINATOR, "pi", None, state)

@@ -37,6 +37,21 @@ def watched(*statuses: JobStatus | Exception, json: bool = False, **options: Any
     return follow_job(Coordinator(*statuses), "digits-1", Output(json=json), sleep=lambda seconds: None, **options)
 
 
+@pytest.mark.parametrize("json", [False, True])
+def test_each_note_is_printed_once_when_the_nodes_have_checked_their_data(
+    capsys: pytest.CaptureFixture[str], json: bool
+) -> None:
+    late_note = "pi-3: 7 lines are left out"
+    end = watched(
+        status_of("preparing", 0, notes=("pi-1: 2 lines are left out",)),
+        status_of("running", 1, notes=("pi-1, pi-2: 2 lines are left out",)),
+        status_of("finished", 3, notes=("pi-1, pi-2, pi-3: 2 lines are left out", late_note)),
+        json=json,
+    )
+    assert capsys.readouterr().err.splitlines() == ["note: pi-1, pi-2: 2 lines are left out", f"note: {late_note}"]
+    assert f"  note: {late_note}" in job_status_lines(end)
+
+
 def test_each_round_and_each_long_wait_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     update = "3 of 4 updates, waiting for pi-3, closes in"
     end = watched(

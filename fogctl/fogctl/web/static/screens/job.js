@@ -137,6 +137,7 @@ export function Job({ name }) {
     </div>
     ${status.problems.slice(0, 10).map((problem) => notice(problem))}
     ${status.warnings?.slice(0, 10).map((warning) => notice(warning))}
+    ${status.notes?.map((note) => notice(`Note from ${note}`, "plain"))}
     ${status.serving ? html`<${Serving} status=${status} />` : training(status)}
     <${Card} name="Log" tools=${readsWorkerLogs() && select("Whose log", node, setNode, logs)}>
       ${node ? html`<${WorkerLog} job=${name} node=${node} />` : html`<${JobLog} job=${name} />`}

@@ -127,7 +127,7 @@ def test_preflight_reports_precision_loss_and_overflow_from_data_scale(
     backend = TorchBackend(job, {"trainer-0": 0}, 1, {"log": str(tmp_path)}, env={})
     found = backend.preflight()
     assert backend.classes is not None
-    for texts, expected in ((backend.classes.notes, notes), (found, problems)):
+    for texts, expected in ((backend.notes[0], notes), (found, problems)):
         assert len(texts) == len(expected) and all(part in text for part, text in zip(expected, texts, strict=True)), (
             texts
         )
