@@ -21,10 +21,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
 
-import yaml
-
 from fog_common import config
 from fog_common.config.editing import replace_keys, to_flow_yaml
+from fog_common.config.yaml_tabs import load_yaml
 from fog_common.errors import ConfigError
 from fog_common.identity.interfaces import HolderKind
 from fog_common.ids import COORDINATOR
@@ -501,7 +500,7 @@ def _config_entry(member: Member) -> str:
 
 
 def _read_yaml(path: Path) -> dict[str, Any]:
-    return yaml.safe_load(path.read_text(encoding="utf-8")) or {}
+    return load_yaml(path.read_text(encoding="utf-8")) or {}
 
 
 def _write_broker_file(path: Path, text: str) -> None:

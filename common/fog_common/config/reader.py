@@ -280,9 +280,11 @@ class _Composer:
     def compose(self, text: str) -> Document:
         import yaml  # imported late: worker processes read no YAML, and use less memory without it
 
+        from fog_common.config.yaml_tabs import TabLoader
+
         try:
             text = _NO_BREAK_INDENT.sub(lambda match: match[0].replace("\xa0", " "), text)
-            events = yaml.parse(text, Loader=yaml.SafeLoader)
+            events = yaml.parse(text, Loader=TabLoader)
             root = self._read_document(events)
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark or error.context_mark

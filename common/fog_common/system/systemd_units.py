@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import yaml
-
+from fog_common.config.yaml_tabs import load_yaml
 from fog_common.errors import ConfigError, Refused
 from fog_common.system.credentials import write_text_atomically
 
@@ -172,7 +171,7 @@ def referenced_files(config_path: Path, keys: Iterable[str]) -> list[str]:
         ConfigError: A file is not beside the configuration. The exception is a certificate at an absolute path that
             services can see.
     """
-    document = yaml.safe_load(_read_text(config_path)) or {}
+    document = load_yaml(_read_text(config_path)) or {}
     names = set()
     for key in keys:
         section, _, leaf_key = key.rpartition(".")
