@@ -10,9 +10,8 @@ node with private data reports.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from math import isnan
 from typing import TYPE_CHECKING, Any, Final
 
 from fog_learning.data.arrays import check_fits_float32, float32_problem
@@ -26,6 +25,9 @@ if TYPE_CHECKING:
 CLASS_INDEX_LIMIT: Final = 10_000
 """Integer labels below this are class indices. Larger ones are treated as class names."""
 _INTEGER_PATTERN: Final = re.compile(r"-?[0-9]{1,100}")
+_NUMBER_PATTERN: Final = re.compile(r"[+-]?(?:(?:\d+\.\d*|\.\d+)(?:[eE][+-]?\d+)?|\d+(?:[eE][+-]\d+)?)")
+"""Matches a number as programs write it. `float` would also accept codes such as `1_12`, `2E5` and `inf`."""
+_MAX_MERGES_SHOWN: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,16 +39,39 @@ class Labels:
 
 
 def normalise_label(text: str) -> str:
-    """Return a label in its shortest form, so that 07 and 7.0 become 7. A missing label becomes an empty string."""
+    """Return a whole number in its shortest form, so that 07 and 7.0 become 7. Any other label stays as written."""
     text = " ".join(text.split())
     if _INTEGER_PATTERN.fullmatch(text):
         return str(int(text))
+    return _as_whole_number(text) if _NUMBER_PATTERN.fullmatch(text) else text
+
+
+def label_for_model(label: str, model_classes: Collection[str]) -> str:
+    """Return a normalised label as a trained model names it. A model of an earlier release knows `1_12` as 112."""
+    if label in model_classes:
+        return label
+    number = _as_whole_number(label)
+    return number if number in model_classes else label
+
+
+def merged_labels_note(location: object, written_labels: Iterable[str]) -> list[str]:
+    """Return a note about the labels that are written differently but are one class, or no note if there are none."""
+    spellings: dict[str, list[str]] = {}
+    for text in sorted({text.strip() for text in written_labels}):
+        spellings.setdefault(normalise_label(text), []).append(text)
+    merges = [" and ".join(repr(text[:20]) for text in texts[:3]) for texts in spellings.values() if len(texts) > 1]
+    if not merges:
+        return []
+    more = f", and {len(merges) - _MAX_MERGES_SHOWN} more" if len(merges) > _MAX_MERGES_SHOWN else ""
+    return [
+        f"{location}: labels that differ only in spaces or in how a number is written are one class "
+        f"({', '.join(merges[:_MAX_MERGES_SHOWN])}{more}); if they are different classes, put a letter into their names"
+    ]
+
+
+def _as_whole_number(text: str) -> str:
     number = _parse_float(text)
-    if number is None:
-        return text
-    if isnan(number):
-        return ""
-    return str(int(number)) if abs(number) < 1e15 and number.is_integer() else text
+    return str(int(number)) if number is not None and abs(number) < 1e15 and number.is_integer() else text
 
 
 def _parse_float(text: str) -> float | None:
@@ -81,14 +106,20 @@ def class_names(location: object, label_names: Iterable[str]) -> tuple[tuple[str
         if not values or (values[0] >= 0 and values[-1] < max(CLASS_INDEX_LIMIT, len(values))):
             return (), max(values, default=-1) + 1
         return tuple(map(str, values)), len(values)
-    if all(_parse_float(name) is not None for name in names):
-        non_integer_label = next(name for name in sorted(names) if not _INTEGER_PATTERN.fullmatch(name))
+    measurements = [name for name in sorted(names) if _is_measurement(name)]
+    if measurements and all(_parse_float(name) is not None and "_" not in name for name in names):
         raise AmbiguousDataError(
-            f"{location}: labels such as {non_integer_label[:40]!r} are measurements, not classes; set `loss: "
+            f"{location}: labels such as {measurements[0][:40]!r} are measurements, not classes; set `loss: "
             "mse` to learn numbers, or name classes by words",
             "the labels are measurements, not classes; set `loss: mse` to learn numbers, or name classes by words",
         )
     return tuple(sorted(names)), len(names)
+
+
+def _is_measurement(name: str) -> bool:
+    """Whether a normalised label is a number but not an integer."""
+    is_number = _NUMBER_PATTERN.fullmatch(name) or name.lower().lstrip("+-") in ("inf", "infinity")
+    return bool(is_number) and not _INTEGER_PATTERN.fullmatch(name)
 
 
 def labels_from_array(location: object, y: Array, regression: bool) -> Labels | Array:
@@ -125,6 +156,7 @@ def class_labels_from_array(location: object, y: Array) -> Labels:
         "".join(label_names).encode()  # raises for text that is not valid Unicode
     except (UnicodeError, ValueError) as error:
         raise DataError(f"{location} holds a word that is not text: {error}", "a label is not text") from None
+    label_names = tuple("" if name in ("nan", "NaN") else name for name in label_names)  # a NaN, also as text
     if "" in label_names:
         raise DataError(
             f"{location}: the label of row {int(np.flatnonzero(index == label_names.index(''))[0])} is missing; "
@@ -155,7 +187,7 @@ def labels_as_targets(location: object, labels: Labels) -> Array:
     import numpy as np
 
     for name in labels.names:
-        if reason := float32_problem(name):
+        if reason := "not a number" if "_" in name else float32_problem(name):
             raise DataError(
                 f"{location}: the class {name[:40]!r} is {reason}; `loss: mse` learns numbers",
                 "a class is not a usable number; `loss: mse` learns numbers",
