@@ -32,6 +32,8 @@ _COUNTING_WORD: Final = re.compile(
     r"|\b([kmg]?(wh|varh|vah)|m3|m³|sum|cum|acc|cnt|odo|seq|ticks?|t|ts|ms|s|secs?|seconds|hours|volume|lit(re|er)s)\b"
 )
 """Matches a part of a name that suggests a counter, if the values also move in one direction."""
+_MEASUREMENT_WORD: Final = re.compile(r"temp|speed|rpm|pressure|humid|level|volt|freq|setpoint|angle|weight|\bage\b")
+"""Matches a part of a name that suggests a measurement, which may have been ramped in even steps."""
 
 
 def find_counters(columns: Mapping[str, Array]) -> list[str]:
@@ -43,8 +45,8 @@ def find_counters(columns: Mapping[str, Array]) -> list[str]:
     for start in range(0, len(names), _COLUMNS_AT_ONCE):
         batch = names[start : start + _COLUMNS_AT_ONCE]
         with np.errstate(all="ignore"):  # values may be infinite
-            is_directed, are_distinct_integers = _screen([columns[name] for name in batch])
-            for name, directed, distinct in zip(batch, is_directed, are_distinct_integers, strict=True):
+            is_directed, may_number_rows = _screen([columns[name] for name in batch])
+            for name, directed, distinct in zip(batch, is_directed, may_number_rows, strict=True):
                 if _is_counter(_split_words(name), columns[name], directed, distinct):
                     counters.append(name)
     return counters
@@ -61,7 +63,7 @@ def _middle(values: Array, rows: int) -> Array:
 
 
 def _screen(columns: list[Array]) -> tuple[list[bool], list[bool]]:
-    """Return for each column whether its middle rows move in one direction, and whether they are distinct integers."""
+    """Return for each column whether its middle rows move in one direction, and whether they may number the rows."""
     sample = np.stack([_middle(values, _SCREENED_ROWS) for values in columns], axis=1)
     is_directed = np.zeros(len(columns), bool)
     for lag in _lags(len(sample)):
@@ -70,9 +72,14 @@ def _screen(columns: list[Array]) -> tuple[list[bool], list[bool]]:
         # A meter may stand still for all of these rows, so a column that does not move passes too.
         is_directed |= 8 * np.minimum(rises, falls) <= np.maximum(rises, falls)
     has_fractions = (sample > np.floor(sample)).any(0)
-    ordered = np.sort(sample, axis=0)
-    has_repeats = 10 * (ordered[1:] == ordered[:-1]).sum(0) > len(sample)
-    return is_directed.tolist(), (~has_fractions & ~has_repeats).tolist()
+    steps = np.diff(np.sort(sample, axis=0), axis=0)
+    has_repeats = 10 * (steps == 0).sum(0) > len(sample)
+    may_number_rows = ~has_fractions & ~has_repeats
+    # Distinct integers can number the rows only if they lie as close together as so many rows require.
+    whole_steps = np.nan_to_num(steps[:, may_number_rows]).astype(np.int64)
+    max_median_step = 2.0 * np.gcd.reduce(whole_steps, axis=0) * len(columns[0]) / len(sample)
+    may_number_rows[may_number_rows] = np.median(whole_steps, axis=0) <= max_median_step
+    return is_directed.tolist(), may_number_rows.tolist()
 
 
 def _lags(rows: int) -> range:
@@ -80,9 +87,12 @@ def _lags(rows: int) -> range:
     return range(1, min(_MAX_DEVICES, max(1, rows // _MIN_ROWS)) + 1)
 
 
-def _is_counter(words: str, values: Array, is_directed: bool, are_distinct_integers: bool) -> bool:
+def _is_counter(words: str, values: Array, is_directed: bool, may_number_rows: bool) -> bool:
     has_counter_name = _COUNTER_NAME.fullmatch(words) is not None
-    if not (is_directed or are_distinct_integers or has_counter_name) or _CALENDAR_NAME.fullmatch(words):
+    if not (is_directed or may_number_rows or has_counter_name) or _CALENDAR_NAME.fullmatch(words):
+        return False
+    has_hint = has_counter_name or _COUNTING_WORD.search(words) is not None
+    if not has_hint and _MEASUREMENT_WORD.search(words):
         return False
     spread_sample = _finite(values[:: max(1, len(values) // _EXAMINED_ROWS) | 1])
     distinct_count = len(np.unique(spread_sample))
@@ -92,18 +102,22 @@ def _is_counter(words: str, values: Array, is_directed: bool, are_distinct_integ
         is_whole = (spread_sample == np.floor(spread_sample)).all()
         if is_whole or spread_sample.min() > 1e9:  # seconds since 1970 may have fractions
             return True
-    if are_distinct_integers and _numbers_each_row(values, spread_sample):
+    if may_number_rows and _numbers_each_row(values, spread_sample):
         return True
     if not is_directed:
         return False
-    has_hint = has_counter_name or _COUNTING_WORD.search(words) is not None
     # Hours and minutes start again after at most 60 values, and are useful features.
-    if not has_hint and distinct_count <= 60 and 2 * distinct_count <= len(spread_sample):
+    steps = np.diff(spread_sample)
+    if not has_hint and distinct_count <= 60 and min((steps < 0).sum(), (steps > 0).sum()) >= 2:
         return False
     rows = _middle(values, _EXAMINED_ROWS)
-    if any(_steps_count(rows, lag, has_hint) for lag in _lags(len(rows))):
+    steps_by_lag = (_forward_steps(_finite(rows) if lag == 1 else rows, lag) for lag in _lags(len(rows)))
+    directed_steps = [steps for steps in steps_by_lag if steps is not None]
+    if has_hint:
+        return bool(directed_steps) or _forward_steps(spread_sample, 1) is not None
+    if any(_are_ticks(steps, spread_sample) for steps in directed_steps):
         return True
-    return has_hint and _steps_count(spread_sample, 1, has_hint)
+    return _are_amounts(_forward_steps(_finite(rows), 1))
 
 
 def _finite(values: Array) -> Array:
@@ -124,29 +138,30 @@ def _numbers_each_row(values: Array, sample: Array) -> bool:
     return bool((steps == 0).mean() <= 0.05 and is_usual.mean() >= min_share)
 
 
-def _steps_count(rows: Array, lag: int, has_hint: bool) -> bool:
-    """Whether the steps between rows that lie `lag` apart are those of a counter. It may be reset now and then."""
-    if lag == 1:
-        rows = _finite(rows)
+def _forward_steps(rows: Array, lag: int) -> Array | None:
+    """Return the steps between rows that lie `lag` apart, or None unless they go one way, apart from a few resets."""
     steps = _finite(rows[lag:] - rows[:-lag])
-    is_falling = (steps < 0).sum() > (steps > 0).sum()
-    if is_falling:  # the newest row may come first
+    if (steps < 0).sum() > (steps > 0).sum():  # the newest row may come first
         steps = -steps
-    rises = steps[steps > 0]
-    if len(rises) < _MIN_ROWS - 1 or (steps < 0).sum() > lag + len(rises) // 20:
+    rise_count = (steps > 0).sum()
+    return steps if rise_count >= _MIN_ROWS - 1 and (steps < 0).sum() <= lag + rise_count // 12 else None
+
+
+def _are_ticks(steps: Array, sample: Array) -> bool:
+    """Whether the steps are even, and the values are whole numbers, or seconds since the start or since 1970."""
+    usual_step = np.median(steps)
+    if usual_step <= 0 or (np.abs(steps - usual_step) <= 0.1 * usual_step).mean() < 0.7:
         return False
-    if has_hint:
-        return True
-    if len(rises) < 0.8 * len(steps):
+    starts_at_zero = 0 <= sample.min() <= 1.1 * usual_step and abs(usual_step - round(usual_step, 3)) < 1e-9
+    return bool((sample == np.floor(sample)).all() or starts_at_zero or sample.min() > 1e9)
+
+
+def _are_amounts(steps: Array | None) -> bool:
+    """Whether the steps are what a total adds in each row: less smooth than a ramp, more even than sorted values."""
+    if steps is None or len(steps) < 50 or (steps > 0).mean() < 0.95:
         return False
-    usual_step = np.median(rises)
-    if (np.abs(rises - usual_step) <= 0.1 * usual_step).mean() >= 0.7:
-        # Even steps with fractions are a ramp, unless they are seconds since the start or since 1970.
-        lowest = np.nanmin(rows)
-        return bool(not (rows > np.floor(rows)).any() or 0 <= lowest <= 1.1 * usual_step or lowest > 1e9)
-    # A total grows by uneven amounts, whereas a warm-up curve is smooth. The steps of a sorted measurement are more
-    # uneven still: about 4 in 10 are less than a third of the median or more than three times as much.
-    is_uneven = np.median(np.abs(np.diff(rises))) > 0.05 * usual_step
-    extreme_share = ((rises < usual_step / 3) | (rises > 3 * usual_step)).mean()
-    is_long_enough = len(rises) >= 50
-    return bool(is_long_enough and is_uneven and extreme_share < 0.2 and len(rises) >= 0.95 * len(steps))
+    usual_step = np.median(steps)
+    is_smooth = np.median(np.abs(np.diff(steps))) <= 0.05 * usual_step
+    # Of the steps of a sorted measurement, at least a third are this far from the median.
+    extreme_share = ((steps < usual_step / 3) | (steps > 3 * usual_step)).mean()
+    return bool(not is_smooth and extreme_share < 0.2)
