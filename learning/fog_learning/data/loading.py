@@ -32,6 +32,7 @@ from fog_learning.data.lazy import LazyRows
 from fog_learning.data.series.windows import load_windows
 from fog_learning.data.tables.dataset import load_table_dataset
 from fog_learning.data.tables.label_warnings import likely_label_mistakes
+from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
 from fog_learning.data.train_test import list_visible, placeholder_labels
 
 _READERS = (load_idx, load_npz, load_table_dataset, load_image_folders)
@@ -133,8 +134,8 @@ def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
     image_formats = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
     raise DataError(
         f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, "
-        f"{image_formats} ({contents_text})",
-        "it holds no idx or npz file, no table and no folder of images per class",
+        f"{image_formats} ({contents_text}); {TABLE_SUFFIXES_HINT}",
+        f"it holds no idx or npz file, no table and no folder of images per class; {TABLE_SUFFIXES_HINT}",
     )
 
 

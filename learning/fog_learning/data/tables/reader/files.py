@@ -16,6 +16,7 @@ from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.errors import UNREADABLE_MESSAGE, DataError
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.header_detection import Empty
+from fog_learning.data.tables.reader.logger_files import holds_json_lines, logger_suffix
 from fog_learning.data.tables.reader.source import TableSource
 from fog_learning.data.tables.reader.table import Table
 from fog_learning.job.table_format import TableFormat
@@ -33,6 +34,11 @@ TABLE_SUFFIXES: Final = (
     *_JSON_LINES_SUFFIXES,
 )
 """The suffixes that `open_table` reads. Some have two parts, so compare them with the end of a lower-case name."""
+TABLE_SUFFIXES_HINT: Final = (
+    "tables are read from .csv, .tsv, .txt, .jsonl, .ndjson, .parquet and .xlsx files, "
+    "and from .dat and .log files that hold rows of text with equal columns; text may be gzipped"
+)
+"""For a message that no table was found."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +123,7 @@ def _open_source(file: Path, format: TableFormat, expected_names: Collection[str
         return ParquetSource(file)
     if name.endswith(".xlsx"):
         return WorkbookSource(file, format, expected_names)
-    if name.endswith(_JSON_LINES_SUFFIXES):
+    if name.endswith(_JSON_LINES_SUFFIXES) or (logger_suffix(file) and holds_json_lines(file, format)):
         return JsonLinesSource(file, format)
     return DelimitedSource(file, format, expected_names)
 

@@ -11,6 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Final, NamedTuple
 from unicodedata import normalize
 
@@ -20,8 +21,15 @@ from fog_learning.data.tables.reader.field_values import detect_decimal_marks, i
 from fog_learning.job.table_format import TableFormat
 
 _COMMON_LABEL_NAMES: Final = frozenset({"label", "class", "target", "y"})
-_ANNOTATION: Final = re.compile(r"#(group|datatype|default)$")
-"""Matches the annotation rows of an InfluxDB export."""
+_ANNOTATION: Final = re.compile(r"#(group|datatype|default)( \S+)?$")
+"""Matches the first field of an annotation row of InfluxDB, which may hold the first annotation after a space."""
+_TOA5: Final = "TOA5"
+"""The first field of a file from a Campbell logger. Lines of names, of units and of words such as Avg follow."""
+_TYPE_SAMPLE_ROWS: Final = 20
+"""How many of the first rows show whether a column holds numbers. More would only slow down opening many files.
+
+A column that is empty in these rows is read as text, and its kind is then inferred from all rows.
+"""
 
 
 class Row(NamedTuple):
@@ -59,6 +67,10 @@ class Layout:
     """Remarks for the user about what was guessed or left out."""
     names_certain: bool
     """Whether the header cannot be a data row, regardless of the job's settings."""
+    header_fields: frozenset[str]
+    """The fields of `header`, for a quick test of each row."""
+    units_rows: tuple[list[str], ...]
+    """The rows between the header and the values, without empty fields. They recur where files were joined."""
 
     def should_skip_row(self, location: str, row: Row, skipped_counts: Counter[str]) -> bool:
         """Whether a row is empty, a comment or a repeated header. Skipped rows are tallied in `skipped_counts`.
@@ -77,7 +89,7 @@ class Layout:
             skipped_counts["comment"] += 1
             return True
         # A cheap test on the first field comes before the comparison of the whole row.
-        if self.header and first_field.strip('"') in self.header[:20]:
+        if first_field.strip('"') in self.header_fields:
             row_fields = (first_field.strip('"'), *(field.strip() for field in fields[1:count]))
             if row_fields == self.header[:count] and not all(map(is_number, row_fields)):
                 skipped_counts["repeated header"] += 1
@@ -88,6 +100,14 @@ class Layout:
                     "split the file there",
                     "the header is repeated with its columns in another order; split the file there",
                 )
+            if not first_field and fields[1:3] == ["result", "table"]:
+                raise DataError(
+                    f"{location}, line {row.line}: an InfluxDB table with other columns begins here; "
+                    "export one measurement at a time, or keep() the same columns of each",
+                    "it holds InfluxDB tables with different columns; export one measurement at a time",
+                )
+        if self.units_rows and (first_field.strip('"') == _TOA5 or _filled_fields(fields) in self.units_rows):
+            return True
         # Extra fields are tolerated if they are empty, or lie under an unnamed end of the header.
         if len(fields) < count or (len(fields) > count and "".join(fields[max(count, len(self.header)) :]).strip()):
             first_row = "the header" if self.header else "the table"
@@ -113,6 +133,10 @@ class Layout:
             and fields[0].startswith("# ")
             and not any(is_number(text) or is_missing(text) for text in texts)
         )
+
+
+def _filled_fields(fields: list[str]) -> list[str]:
+    return [text for field in fields if (text := field.strip())]
 
 
 def is_comment(first_field: str) -> bool:
@@ -153,6 +177,7 @@ def find_layout(
     rows = [row for row in non_empty_rows(first_rows) if not _ANNOTATION.match(row.fields[0])]
     if not rows:
         raise Empty(f"{location} is empty; its first line must be the names of the columns", "a file is empty")
+    is_toa5, rows, units_rows = _split_toa5_header(rows, format)
     # Refuse a table that is too wide. The last argument is the remedy that the error suggests.
     source.check_limit(
         location, max(len(row.fields) for row in rows), source.MAX_COLUMNS, "columns", "put the rows into an npz file"
@@ -177,6 +202,8 @@ def find_layout(
     notes: list[str] = []
     if format.header is False:
         header_index = None
+    elif is_toa5:
+        header_index = 0
     elif format.skip_rows is not None:
         starts_with_header = (
             format.header
@@ -209,12 +236,13 @@ def find_layout(
         top_line = rows[header_index].line
         header_line_breaks = next("".join(row.fields).count("\n") for row in first_rows if row.line == top_line)
         first_data_line = top_line + 1 + header_line_breaks
-        for min_units in (2, 1):  # Campbell data loggers write a second row, with words such as Avg
+        for min_units in () if is_toa5 else (2, 1):  # some loggers write a second row, with words such as Avg
             if len(body) < 2 or not _is_units_row(body[0].fields, body[1:], width, typed_columns, min_units):
                 break
-            notes.append(f"line {body[0].line} is taken as the units of the columns, and is left out")
-            body = body[1:]
-            first_data_line = body[0].line
+            units_rows.append(body.pop(0))
+        if units_rows:
+            first_data_line = body[0].line if body else units_rows[-1].line + 1
+        notes += [f"line {row.line} is taken as the units of the columns, and is left out" for row in units_rows]
     # Drop the last columns if they have neither a name nor values.
     min_columns = 1 if header else max(1, len(expected_names))
     while (
@@ -233,14 +261,14 @@ def find_layout(
     body = [row for row in body if len(row.fields) >= len(names) and row.fields != header]
     columns = [[row.fields[index] for row in body] for index in range(len(names))]
     numeric_positions = frozenset(
-        index for index, texts in enumerate(columns) if _holds_for_most(is_number, texts[:20])
+        index for index, texts in enumerate(columns) if _holds_for_most(is_number, texts[:_TYPE_SAMPLE_ROWS])
     )
     punctuated_positions = frozenset(
         index for index in numeric_positions if any("." in text or "," in text for text in columns[index])
     )
     comma_positions = frozenset(index for index in punctuated_positions if any("," in text for text in columns[index]))
     decimal_marks = frozenset(detect_decimal_marks(text for index in punctuated_positions for text in columns[index]))
-    certain = _names_certain(names, columns, expected_names, at_top=not format.skip_rows)
+    certain = is_toa5 or _names_certain(names, columns, expected_names, at_top=not format.skip_rows)
     return Layout(
         tuple(names),
         tuple(header),
@@ -252,7 +280,29 @@ def find_layout(
         decimal_marks,
         tuple(notes),
         certain,
+        frozenset(header),
+        tuple(_filled_fields(row.fields) for row in units_rows),
     )
+
+
+def _split_toa5_header(rows: list[Row], format: TableFormat) -> tuple[bool, list[Row], list[Row]]:
+    """Return whether the rows are in Campbell's format TOA5, the names with the values, and the rows in between.
+
+    The rows of any other format are returned as they are.
+    """
+    has_first_line = len(rows) > 1 and rows[0].fields[0] == _TOA5
+    table = rows[1:] if has_first_line else rows
+    has_campbell_units = len(table) > 1 and table[1].fields[:2] == ["TS", "RN"]
+    if format.header is False or not (has_first_line or has_campbell_units) or any(map(is_number, table[0].fields)):
+        return False, rows, []
+
+    def holds_values(fields: list[str]) -> bool:
+        filled = _filled_fields(fields)
+        return is_typed_value(fields[0]) or all(is_number(field) or is_missing(field) for field in filled[1:] or filled)
+
+    # Either line may be empty, or may have been removed.
+    units_rows = list(takewhile(lambda row: row.fields[0] == "TS" or not holds_values(row.fields), table[1:3]))
+    return True, [table[0], *table[1 + len(units_rows) :]], units_rows
 
 
 def _names_certain(names: list[str], columns: list[list[str]], expected_names: Collection[str], at_top: bool) -> bool:
@@ -260,7 +310,9 @@ def _names_certain(names: list[str], columns: list[list[str]], expected_names: C
 
     `400,410,y` is an example of the latter. `at_top` is true if the job has not skipped any rows.
     """
-    typed_columns = [index for index, texts in enumerate(columns) if _holds_for_most(is_typed_value, texts[:20])]
+    typed_columns = [
+        index for index, texts in enumerate(columns) if _holds_for_most(is_typed_value, texts[:_TYPE_SAMPLE_ROWS])
+    ]
     if any(not is_missing(names[index]) for index in typed_columns) and not any(map(is_typed_value, names)):
         return True
     for index, name in enumerate(names):
@@ -276,7 +328,7 @@ def _names_certain(names: list[str], columns: list[list[str]], expected_names: C
                 and name not in distinct_values
                 and 2 * len(distinct_values) <= len(columns[index])
             )
-            if above_classes or _holds_for_most(is_number, columns[index][:20]):
+            if above_classes or _holds_for_most(is_number, columns[index][:_TYPE_SAMPLE_ROWS]):
                 return True
     return False
 
