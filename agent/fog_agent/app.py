@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import logging
 import secrets
+import shlex
 import sys
 import time
 import warnings
@@ -222,13 +223,13 @@ def _run_join_command(arguments: argparse.Namespace) -> int:
     if answer.insecure:
         print("the fleet does not seal its jobs, so the file says `insecure: true`")  # noqa: T201
     if not arguments.install:
-        print(f"next: fog-agent run --config {path}")  # noqa: T201
+        print(f"next: fog-agent run --config {shlex.quote(str(path))}")  # noqa: T201
         return 0
     try:
         return install.install(path, prefix=prefix, start=not arguments.no_start)
     except FogError as error:
         raise type(error)(
-            f"{error}; the node has joined, so continue with `fog-agent install --config {path}`"
+            f"{error}; the node has joined, so continue with `fog-agent install --config {shlex.quote(str(path))}`"
         ) from None
 
 

@@ -8,6 +8,7 @@ local include file.
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
@@ -51,7 +52,7 @@ class Profile:
     @property
     def remedy(self) -> str:
         """The end of a sentence that tells the user where to add rules and how to load them."""
-        return f"to {self.local_rules_file}, and run `sudo apparmor_parser -r {self.file}`"
+        return f"to {self.local_rules_file}, and run `sudo apparmor_parser -r {shlex.quote(str(self.file))}`"
 
     def check(self, rules: list[str]) -> None:
         """Raise ConfigError if `allow` would have to edit the profile itself, which a package or the admin owns."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import shlex
 from pathlib import Path
 from typing import Final
 
@@ -105,7 +106,7 @@ def install_operator_files(operator_file: Path) -> str:
     ):
         return (
             f"{config} belongs to another fleet or operator, and was kept; for this fleet: "
-            f"sudo fogctl --config {operator_file} …"
+            f"sudo fogctl --config {shlex.quote(str(operator_file))} …"
         )
     root_uid, root_gid = os.geteuid(), os.getegid()
     # Write as the user, so that a symlink in their folder cannot redirect a write by root.

@@ -38,7 +38,7 @@ class TabLoader(yaml.SafeLoader):
         super().__init__(text)
 
     def peek(self, index: int = 0) -> str:
-        character: str = super().peek(index)  # type: ignore[no-untyped-call]
+        character: str = super().peek(index)
         if character != "\t" or self._in_quotes:
             return character
         limit = self._leading_tabs.get(self.index + index)
@@ -48,13 +48,13 @@ class TabLoader(yaml.SafeLoader):
 
     def scan_flow_scalar(self, style: str) -> Any:
         self._in_quotes = True
-        token = super().scan_flow_scalar(style)  # type: ignore[no-untyped-call]
+        token = super().scan_flow_scalar(style)
         self._in_quotes = False
         return token
 
     def scan_block_scalar(self, style: str) -> Any:
         self._in_block_text = True
-        token = super().scan_block_scalar(style)  # type: ignore[no-untyped-call]
+        token = super().scan_block_scalar(style)
         self._in_block_text = False
         return token
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -37,4 +38,5 @@ def examples(
             "these differ from the bundled files and were kept; --force replaces them:",
             *(f"  {path}" for path in data["kept"]),
         ]
-    session.out.result(data, [*lines, f"try: fogctl sim {folder / 'examples' / 'digits.yaml'}"], wrap=False)
+    command = shlex.join(["fogctl", "sim", str(folder / "examples" / "digits.yaml")])
+    session.out.result(data, [*lines, f"try: {command}"], wrap=False)

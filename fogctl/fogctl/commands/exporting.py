@@ -8,6 +8,7 @@ training class, whose folder of code is its "project". A version's `card` descri
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -198,7 +199,10 @@ def _export_file(
             session.out.note(f"warning: {text}")
     session.out.result(
         {"files": [*map(str, written_files)]},
-        [f"wrote {file}; `fogctl model push {file}` adds it to the registry" for file in written_files],
+        [
+            f"wrote {file}; `fogctl model push {shlex.quote(str(file))}` adds it to the registry"
+            for file in written_files
+        ],
     )
 
 
