@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 BLOCK_ROWS: Final = 1024
 """Rows that are copied at a time."""
+ROW_BYTES: Final = 52
+"""What a row takes beside its values: its label, and the indices by which rows are held out, divided and shuffled."""
 TORCH_DTYPE_PROMOTIONS: Final = {
     "uint16": "int32",
     "uint32": "int64",
@@ -49,15 +51,24 @@ def check_fits_in_memory(location: object, size: int, *, remedy: str = "divide i
         size: The bytes that are about to be allocated, including any copies that follow.
         remedy: What makes the input smaller. It leaves the node, so it must quote no data.
     """
-    if size <= memory_bytes():
-        return
-    return_freed_memory()  # freed pages count as used until they go back to the system
-    if size > (free := memory_bytes()):
-        advice = f"{remedy}, or give it more memory (a larger machine, or a higher memory_mb or container limit)"
-        raise DataError(
-            f"{location} needs {_format_size(size)} of memory, but only {_format_size(free)} are free; {advice}",
-            f"it needs more memory than is free; {advice}",
-        )
+    if size > memory_bytes() and size > (free := reclaimed_memory_bytes()):
+        raise out_of_memory_error(location, size, free, remedy)
+
+
+def reclaimed_memory_bytes() -> int:
+    """Return `memory_bytes()` after giving freed pages back to the system, since they count as used until then."""
+    return_freed_memory()
+    return memory_bytes()
+
+
+def out_of_memory_error(location: object, size: int, free: int, remedy: str) -> DataError:
+    """Return the error for an input that needs at least `size` bytes where `free` are left."""
+    advice = f"{remedy}, or give it more memory (a larger machine, or a higher memory_mb or container limit)"
+    if size < 1.05 * free:  # a reader stops counting as soon as it is too much, so the size says nothing
+        problem = f"needs more than the {_format_size(free)} of memory that are free"
+    else:
+        problem = f"needs at least {_format_size(size)} of memory, but only {_format_size(free)} are free"
+    return DataError(f"{location} {problem}; {advice}", f"it needs more memory than is free; {advice}")
 
 
 def _format_size(size: int) -> str:

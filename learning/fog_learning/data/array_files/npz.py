@@ -15,7 +15,14 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.data.arrays import check_fits_in_memory, check_numeric_dtype, to_torch_compatible, transpose_in_place
+from fog_learning.data.arrays import (
+    ROW_BYTES,
+    TORCH_DTYPE_PROMOTIONS,
+    check_fits_in_memory,
+    check_numeric_dtype,
+    to_torch_compatible,
+    transpose_in_place,
+)
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN, id_texts, parse_ids
 from fog_learning.data.labels import labels_from_array
@@ -208,7 +215,7 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
             check_numeric_dtype(location, dtype)
         size = prod(shape) * dtype.itemsize
         lazy = read_mode != "whole" and size > LARGE_BYTES and (not fortran_order or read_mode == "headers")
-        check_fits_in_memory(location, size // shape[0] if lazy else size)
+        check_fits_in_memory(location, _needed_bytes(shape, dtype, lazy))
         if not 0 <= size <= member.file_size or min(shape, default=0) < 0:
             raise DataError(
                 f"{location} declares shape {shape} = {size} B but holds {member.file_size} B; write it again",
@@ -220,7 +227,6 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
             reader = DiskRowReader(
                 location, shape, dtype, lambda rows: channels_first(to_torch_compatible(location, rows))
             )
-            check_fits_in_memory(location, 8 * shape[0])  # `LazyRows` keeps an int64 index per row
             if read_mode == "lazy":
                 reader.open(archive, member, header_bytes)
             return lazy_rows(reader, shape[0])
@@ -228,6 +234,19 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
             return np.lib.format.read_array(content, allow_pickle=False)
 
     return _with_archive(file, read)
+
+
+def _needed_bytes(shape: tuple[int, ...], dtype: np.dtype[Any], lazy: bool) -> int:
+    """Return the memory that an array takes until it is part of a data set. Of a lazy one, one row at a time is read."""
+    rows = shape[0] if shape else 1
+    value_bytes = dtype.itemsize
+    promoted_name = TORCH_DTYPE_PROMOTIONS.get(dtype.name)
+    if promoted_name or not dtype.isnative:  # `to_torch_compatible` makes a copy
+        value_bytes += np.dtype(promoted_name or dtype).itemsize
+    if lazy:
+        return prod(shape[1:]) * value_bytes + rows * ROW_BYTES
+    size = prod(shape) * value_bytes
+    return size + size // 5 + rows * ROW_BYTES  # a fifth is copied when it is held out
 
 
 def channels_first(x: Array) -> Array:

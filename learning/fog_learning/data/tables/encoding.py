@@ -15,20 +15,36 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.data.inputs import TIME_PERIODS_S, InputColumn
+from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.tables.columns import UNSCALED_KINDS
 from fog_learning.data.tables.reader.table import Column
 
 Array = np.ndarray[Any, Any]
 
-BLOCK_ROWS: Final = 16_384
-"""How many rows are encoded at a time, so that no temporary copy of the entire table is needed."""
+BLOCK_VALUES: Final = 1 << 20
+"""How many encoded values are made at a time, so that no temporary copy of the entire table is needed."""
 
 
 def encode_columns(inputs: Sequence[InputColumn], columns: Sequence[Column]) -> Array:
     """Encode one column for each of `inputs`, and concatenate the results as float64 (rows, total width).
 
-    A missing number stays NaN if its column has no `fill`.
+    A missing number stays NaN if its column has no `fill`. Raise `DataError` if the result does not fit into memory.
     """
+    _check_encoded_rows_fit(inputs, len(columns[0].values), value_bytes=2 * 8)  # the columns, and their concatenation
+    return _encode_columns(inputs, columns)
+
+
+def _check_encoded_rows_fit(inputs: Sequence[InputColumn], rows: int, value_bytes: int) -> None:
+    width = sum(input_column.width for input_column in inputs)
+    if rows * width > BLOCK_VALUES:
+        check_fits_in_memory(
+            f"a table of {rows:,} rows and {width:,} inputs (one for each word of a column)",
+            rows * width * value_bytes,
+            remedy="leave columns with many words out with data.ignore, or use a part of the rows",
+        )
+
+
+def _encode_columns(inputs: Sequence[InputColumn], columns: Sequence[Column]) -> Array:
     return np.concatenate(
         [_encode_column(input_column, column) for input_column, column in zip(inputs, columns, strict=True)], axis=1
     )
@@ -61,10 +77,13 @@ def encode_raw_rows(
             return Column("word", np.nan_to_num(rows[:, index], nan=-1).astype(np.int32), raw_columns[index].words)
         return Column(inputs[index].kind, rows[:, index].astype(np.float64))
 
-    encoded_values = np.empty((len(x), sum(input_column.width for input_column in inputs)), dtype)
-    for first in range(0, len(x), BLOCK_ROWS):
-        block = slice(first, first + BLOCK_ROWS)
-        encoded_values[block] = encode_columns(inputs, [to_column(x[block], index) for index in range(len(inputs))])
+    _check_encoded_rows_fit(inputs, len(x), np.dtype(dtype).itemsize)
+    width = sum(input_column.width for input_column in inputs)
+    encoded_values = np.empty((len(x), width), dtype)
+    block_rows = max(256, BLOCK_VALUES // max(1, width))
+    for first in range(0, len(x), block_rows):
+        block = slice(first, first + block_rows)
+        encoded_values[block] = _encode_columns(inputs, [to_column(x[block], index) for index in range(len(inputs))])
     return encoded_values
 
 

@@ -24,6 +24,7 @@ import pyarrow as pa
 from pyarrow import compute
 from pyarrow import csv as arrow_csv
 
+from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.arrays import ARROW_NULL_VALUES, to_arrow_strings
@@ -35,8 +36,8 @@ from fog_learning.data.tables.reader.header_detection import (
     most_common_width,
     non_empty_rows,
 )
-from fog_learning.data.tables.reader.source import Batch, ReadReport, TableSource
-from fog_learning.data.tables.reader.text import read_text_blocks
+from fog_learning.data.tables.reader.source import Batch, ReadReport, Size, TableSource
+from fog_learning.data.tables.reader.text import measure_lines, read_text_blocks
 from fog_learning.job.table_format import TableFormat
 
 SPACE: Final = " "
@@ -153,9 +154,22 @@ def find_separator(lines: list[str], expected_names: Collection[str]) -> str:
 BLOCK_CHARS: int = source.MAX_LINE_CHARS
 """Characters that are parsed at once."""
 _HEAD_CHARS: Final = 1 << 16
+_MAX_HEAD_LINES: Final = 1_000_000
+"""How far the first rows are looked for among empty lines."""
+_MAX_NUMBER_BYTES: Final = 32
+"""The most that a number usually takes in a line, with its quotes, padding and separator."""
+_MANY_COLUMNS: Final = 500
+_MARKER_BYTES: Final = 700
+"""What Arrow's table of missing-value markers takes for each marker. It builds one such table for each column."""
 _SEP_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t]*', re.IGNORECASE)
 """Matches a first line such as `sep=;`, with which Excel declares the separator."""
 _NAMED_SEPARATORS: Final = {"tab": "\t", "space": SPACE}
+
+
+def _markers_in(text: str, markers: Sequence[str]) -> list[str]:
+    """Return the markers that may occur in the text. Looking for single characters is much faster than for words."""
+    present_chars = {char for char in set("".join(markers)) if char in text}
+    return [marker for marker in markers if present_chars.issuperset(marker)]
 
 
 class DelimitedSource(TableSource):
@@ -223,11 +237,18 @@ class DelimitedSource(TableSource):
     def _read_head_lines(self, skip_rows: int) -> list[str]:
         lines: list[str] = []
         with closing(read_text_blocks(self.file, self._encoding, _HEAD_CHARS, [])) as texts:
-            for _, text in texts:
-                lines += [line.strip("\0\x1a") for line in text.removesuffix("\n").split("\n")]
-                if sum(map(bool, lines[skip_rows:])) >= 8:
+            for first_line, text in texts:
+                block_lines = text.removesuffix("\n").split("\n")[max(0, skip_rows + 1 - first_line) :]
+                lines += [line.strip("\0\x1a") for line in block_lines]
+                if sum(map(bool, lines)) >= 8 or (len(lines) > _MAX_HEAD_LINES and any(lines)):
                     break
-        return lines[skip_rows:]
+                source.check_limit(self.file, len(lines), _MAX_HEAD_LINES, "empty lines at its start", "remove them")
+        return lines
+
+    def measure(self, positions: Sequence[int]) -> Iterator[Size]:
+        width = len(self.names)
+        keeps_all_text = len({*positions, *self.numeric_positions}) == width
+        return measure_lines(self.file, max(2, width), width * _MAX_NUMBER_BYTES if keeps_all_text else None)
 
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
@@ -292,6 +313,11 @@ class DelimitedSource(TableSource):
             str(position): pa.float64() if position in numeric_positions else pa.string() for position in positions
         }
         types |= {str(position): pa.null() for position in range(len(self.names), layout.width)}
+        null_values = ARROW_NULL_VALUES if layout.width == len(self.names) else [""]
+        if len(types) > _MANY_COLUMNS:
+            null_values = _markers_in(text, null_values)
+            markers_bytes = len(types) * len(null_values) * _MARKER_BYTES
+            check_fits_in_memory(self.file, markers_bytes, remedy="put the rows into an npz file")
         data = text.encode()
         try:
             table = arrow_csv.read_csv(
@@ -305,7 +331,7 @@ class DelimitedSource(TableSource):
                 arrow_csv.ConvertOptions(
                     column_types=types,
                     include_columns=list(types),
-                    null_values=ARROW_NULL_VALUES if layout.width == len(self.names) else [""],
+                    null_values=null_values,
                     decimal_point=self.default_decimal,
                     check_utf8=False,
                 ),

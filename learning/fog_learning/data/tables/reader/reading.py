@@ -18,6 +18,7 @@ from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import typed
 from fog_learning.data.tables.reader.arrays import parse_plain_numbers
+from fog_learning.data.tables.reader.size import REMEDY, MemoryBudget, check_distinct_texts_fit
 from fog_learning.data.tables.reader.source import ArrowArray, ReadReport, TableSource
 from fog_learning.data.tables.reader.table import Column, Table
 from fog_learning.job.table_format import TableFormat
@@ -34,7 +35,7 @@ class _FileColumns:
     A column is kept in `numbers`, as the bytes of float64 values, as long as all its values are plain numbers that the
     fast parser accepts, and in `texts` otherwise. If a later batch turns out not to be numeric, the column is read
     again as text. `source` is the file's reader, `positions` maps the table's column positions to those of this file,
-    and `lines` has the line numbers of each batch's rows.
+    and `lines` has the line numbers of each batch's rows. `budget` counts what is kept.
     """
 
     def __init__(
@@ -43,7 +44,9 @@ class _FileColumns:
         positions: Sequence[int],
         selected_positions: Collection[int],
         numeric_candidates: Collection[int],
+        budget: MemoryBudget,
     ) -> None:
+        self._budget = budget
         self.source = source
         self.positions = positions
         self.report = ReadReport()
@@ -57,6 +60,7 @@ class _FileColumns:
         positions_to_reread = []
         file_positions = [positions[position] for position in selected_positions]
         for batch in source.batches(file_positions, numeric_positions, self.report):
+            kept_texts = []
             for position, array in zip(selected_positions, batch.columns, strict=True):
                 if position in self.numbers:
                     if (values := parse_plain_numbers(array, source.default_decimal)) is not None:
@@ -66,14 +70,19 @@ class _FileColumns:
                     if self.numbers.pop(position):  # earlier batches were kept only as numbers
                         positions_to_reread.append(position)
                 self.texts.setdefault(position, []).append(array)
+                kept_texts.append(array)
             self.lines.append(batch.lines)
+            budget.add(len(batch.lines), kept_texts)
         self.rows = sum(map(len, self.lines))
         if positions_to_reread:
             self._read_texts(positions_to_reread)
 
     def _read_texts(self, selected_positions: list[int]) -> None:
         file_positions = [self.positions[position] for position in selected_positions]
-        batches = list(self.source.batches(file_positions, (), ReadReport()))
+        batches = []
+        for batch in self.source.batches(file_positions, (), ReadReport()):
+            self._budget.add(0, batch.columns)
+            batches.append(batch)
         if sum(len(batch.lines) for batch in batches) != self.rows:
             raise DataError(
                 f"{self.source.location} changed while it was read; try again",
@@ -112,6 +121,26 @@ def read_table(
     notes: Sequence[str],
 ) -> Table:
     """Implement `TableFiles.read`. Each file is paired with the positions that the table's columns have in it."""
+    location = files[0][0].location + (f" with {len(files) - 1} more files" if len(files) > 1 else "")
+    try:
+        budget = MemoryBudget(location, len(kinds))
+        budget.check_before_reading(
+            [(source, [positions[position] for position in kinds]) for source, positions in files]
+        )
+        return _read_table(files, kinds, format, notes, budget)
+    except MemoryError:
+        raise DataError(
+            f"{location} needs more memory than is free; {REMEDY}", f"it needs more memory than is free; {REMEDY}"
+        ) from None
+
+
+def _read_table(
+    files: Sequence[tuple[TableSource, Sequence[int]]],
+    kinds: Mapping[int, ColumnKind | None],
+    format: TableFormat,
+    notes: Sequence[str],
+    budget: MemoryBudget,
+) -> Table:
     numeric_candidates = [
         position
         for position, kind in kinds.items()
@@ -125,6 +154,7 @@ def read_table(
             positions,
             list(kinds),
             numeric_candidates,
+            budget,
         )
         for source, positions in files
     ]
@@ -143,6 +173,8 @@ def read_table(
     for position, kind in kinds.items():
         first_source, _ = files[0]
         name = first_source.names[position] or position + 1
+        texts = [chunk for file in loaded_files for chunk in file.texts.get(position, ())]
+        check_distinct_texts_fit(f"{first_source.location}, column {name},", texts)
         try:
             columns[position], column_notes = _build_column(loaded_files, position, kind, format)
             _check_not_truncated(loaded_files, position, columns[position])

@@ -8,12 +8,12 @@ two texts: the full one, and one without values or file names, which a node with
 from __future__ import annotations
 
 import json
-import re
 import zipfile
 import zlib
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,16 +25,19 @@ from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.arrays import to_arrow_strings
 from fog_learning.data.tables.reader.field_values import detect_decimal_marks
 from fog_learning.data.tables.reader.header_detection import Empty, Row, find_layout
-from fog_learning.data.tables.reader.source import ArrowArray, Batch, ReadReport, TableSource
-from fog_learning.data.tables.reader.text import read_text_blocks
+from fog_learning.data.tables.reader.source import ArrowArray, Batch, ReadReport, Size, TableSource
+from fog_learning.data.tables.reader.text import measure_lines, read_text_blocks
+from fog_learning.data.tables.reader.workbook_size import check_workbook_size
 from fog_learning.job.table_format import TableFormat
 
 _BLOCK_CHARS: Final = 1 << 20
 _SAMPLE_ROWS: Final = 300
 """The number of a sheet's first rows from which its layout and decimal mark are detected."""
 _SHEET_BATCH_ROWS: Final = 10_000
-_XLSX_CELL_PATTERN: Final = re.compile(rb'<(?:\w+:)?c [^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>]*(?<!/)>')
-"""Matches a non-empty cell in a sheet's XML, and captures its column letters and row number."""
+_PARQUET_BATCH_ROWS: Final = 1 << 16
+_PARQUET_BATCH_VALUES: Final = 1 << 22
+_MAX_KEY_PREFIX_CHARS: Final = 500
+"""The limit on the joined keys of an inner object or list, which are repeated in the name of each of its values."""
 
 
 class ParquetSource(TableSource):
@@ -51,6 +54,7 @@ class ParquetSource(TableSource):
         source.check_limit(file, len(schema), source.MAX_COLUMNS, "columns", "put the rows into an npz file")
         source.check_limit(file, len(schema) * self._row_count, source.MAX_PARQUET_VALUES, "values")
         self._stored_names = schema.names
+        self._types = schema.types
         if len(set(self._stored_names)) < len(schema):
             raise DataError(
                 f"{file} has several columns of one name; give each a unique name",
@@ -67,16 +71,67 @@ class ParquetSource(TableSource):
         }
 
     @contextmanager
-    def _open_file(self) -> Iterator[Any]:
+    def _open_file(self, **options: Any) -> Iterator[Any]:
         from pyarrow import parquet
 
         try:
-            with parquet.ParquetFile(self.file) as parquet_file:
+            with parquet.ParquetFile(self.file, **options) as parquet_file:
                 yield parquet_file
+        except MemoryError:  # Arrow's is an `ArrowException` too, but the file is not at fault
+            raise
         except (OSError, pa.ArrowException, UnicodeError) as error:
             raise DataError(
                 f"{self.file} cannot be read as Parquet: {str(error)[:200]}", "a file cannot be read as Parquet"
             ) from None
+
+    def measure(self, positions: Sequence[int]) -> Iterator[Size]:
+        yield Size(rows=self._row_count)
+        for position in positions:
+            if pa.types.is_nested(self._types[position]):  # one row of it may have any size
+                raise self._unusable_type_error(position)
+        names = {self._stored_names[position] for position in positions}
+        repeated_bytes = 0
+        with self._open_file() as parquet:
+            metadata = parquet.metadata
+        for index in range(metadata.num_columns):
+            column = metadata.schema.column(index)
+            if column.path not in names or not column.physical_type.endswith("BYTE_ARRAY"):
+                continue
+            if column.physical_type == "FIXED_LEN_BYTE_ARRAY":
+                yield Size(text_bytes=column.length * self._row_count)
+                continue
+            chunks = [metadata.row_group(group).column(index) for group in range(metadata.num_row_groups)]
+            stored_bytes = sum(chunk.total_uncompressed_size for chunk in chunks)
+            yield Size(text_bytes=stored_bytes)
+            encodings = {encoding for chunk in chunks for encoding in chunk.encodings}
+            for text_bytes in self._text_sizes(column.path, metadata, encodings):
+                growth = max(0, text_bytes - stored_bytes)
+                stored_bytes = max(0, stored_bytes - text_bytes)  # the rest, which was counted already
+                repeated_bytes += growth
+                source.check_repeated_text(
+                    self.file,
+                    repeated_bytes,
+                    self._row_count * len(positions),
+                    "leave the column with long texts out with data.ignore",
+                )
+                yield Size(text_bytes=growth)
+
+    def _text_sizes(self, name: str, metadata: Any, encodings: Collection[str]) -> Iterator[int]:
+        """Yield the bytes of a text column batch by batch, if it is stored in a way that shortens repeated text."""
+        if any(encoding.startswith("DELTA") for encoding in encodings):  # Arrow cannot read these as a dictionary
+            as_dictionary, batch_rows = [], 256
+        elif any(encoding.endswith("DICTIONARY") for encoding in encodings):
+            as_dictionary, batch_rows = [name], 1 << 20
+        else:
+            return
+        with self._open_file(metadata=metadata, read_dictionary=as_dictionary) as parquet:
+            for batch in parquet.iter_batches(batch_rows, columns=[name], use_threads=False):
+                texts = batch.column(name)
+                if pa.types.is_dictionary(texts.type):
+                    lengths = compute.binary_length(texts.dictionary).take(texts.indices)
+                    yield compute.sum(lengths).as_py() or 0
+                else:
+                    yield texts.nbytes
 
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport
@@ -87,7 +142,9 @@ class ParquetSource(TableSource):
         row = 1
         with self._open_file() as parquet:
             for batch in parquet.iter_batches(
-                columns=[self._stored_names[position] for position in positions], use_threads=False
+                min(_PARQUET_BATCH_ROWS, _PARQUET_BATCH_VALUES // len(positions)),
+                columns=[self._stored_names[position] for position in positions],
+                use_threads=False,
             ):
                 columns = [batch.column(self._stored_names[position]) for position in positions]
                 converted_columns = [
@@ -115,11 +172,14 @@ class ParquetSource(TableSource):
         try:
             return compute.coalesce(column.cast(pa.string()), to_arrow_strings([""])[0])
         except (pa.ArrowNotImplementedError, pa.ArrowInvalid):
-            raise DataError(
-                f"{self.file}, column {self.names[position]}: values of type {column.type} cannot be used; "
-                "leave it out with data.ignore",
-                f"column {self.names[position]} has a type that cannot be used; leave it out with data.ignore",
-            ) from None
+            raise self._unusable_type_error(position) from None
+
+    def _unusable_type_error(self, position: int) -> DataError:
+        return DataError(
+            f"{self.file}, column {self.names[position]}: values of type {self._types[position]} cannot be used; "
+            "leave it out with data.ignore",
+            f"column {self.names[position]} has a type that cannot be used; leave it out with data.ignore",
+        )
 
 
 class JsonLinesSource(TableSource):
@@ -134,6 +194,8 @@ class JsonLinesSource(TableSource):
         # Notes on the text are discarded here, because `batches` reads it again and collects them.
         with closing(read_text_blocks(file, self._encoding, _BLOCK_CHARS, [])) as texts:
             for line, text in texts:
+                if text.isspace():
+                    continue
                 names.update((name, None) for _, record in self._parse_records(line, text) for name in record)
                 if names:
                     break
@@ -142,6 +204,22 @@ class JsonLinesSource(TableSource):
         source.check_limit(file, len(names), source.MAX_COLUMNS, "columns", "put the rows into an npz file")
         self.names = tuple(names)
         self.numeric_positions = range(len(names))
+
+    def measure(self, positions: Sequence[int]) -> Iterator[Size]:
+        """Yield the sizes of the file's blocks. Refuse a large table in which nearly all values would be missing."""
+        values = unpacked_bytes = 0
+        for size in measure_lines(self.file, min_row_bytes=len("{}\n")):
+            values += size.rows * len(positions)
+            unpacked_bytes += size.unpacked_bytes
+            if values > 10 * unpacked_bytes:
+                source.check_limit(
+                    self.file,
+                    values,
+                    source.MAX_SPARSE_VALUES,
+                    "values, nearly all of them missing",
+                    "give all lines the same keys, or choose some with data.features",
+                )
+            yield size
 
     def _parse_records(self, first: int, text: str) -> Iterator[tuple[int, dict[str, str]]]:
         # Numbers stay text, written with the file's decimal mark, because the caller parses them.
@@ -152,7 +230,11 @@ class JsonLinesSource(TableSource):
             if raw_text := raw_text.strip(" \t\0\ufeff"):
                 try:
                     record = decode(raw_text)
-                    fields = dict(_flatten_record(record, "")) if isinstance(record, dict) else None
+                    is_object = isinstance(record, dict)
+                    fields = dict(islice(_flatten_record(record, ""), source.MAX_COLUMNS + 1)) if is_object else None
+                except _LongKey:
+                    problem = f"the keys above a value have more than {_MAX_KEY_PREFIX_CHARS} characters; shorten them"
+                    raise DataError(f"{self.file}, line {line}: {problem}", problem) from None
                 except (ValueError, RecursionError) as error:
                     raise DataError(
                         f"{self.file}, line {line}: not JSON ({getattr(error, 'msg', 'too deep')}); "
@@ -165,6 +247,9 @@ class JsonLinesSource(TableSource):
                         'such as {"speed": 12, "label": "idle"}',
                         "a line is not a JSON object; correct or remove it",
                     )
+                source.check_limit(
+                    self.file, len(fields), source.MAX_COLUMNS, "columns", "put the rows into an npz file"
+                )
                 yield line, fields
 
     def batches(
@@ -175,13 +260,12 @@ class JsonLinesSource(TableSource):
         for first, text in read_text_blocks(self.file, self._encoding, _BLOCK_CHARS, report.notes):
             rows = list(self._parse_records(first, text))
             for line, record in rows:
-                if new_keys := record.keys() - known_keys:
+                if len(report.notes) < 5 and (new_keys := record.keys() - known_keys):
                     known_keys |= new_keys
-                    if len(report.notes) < 5:
-                        report.notes.append(
-                            f"the key {min(new_keys)[:40]!r} first stands in line {line}, "
-                            "too late to be a column, and is left out"
-                        )
+                    report.notes.append(
+                        f"the key {min(new_keys)[:40]!r} first stands in line {line}, "
+                        "too late to be a column, and is left out"
+                    )
             yield Batch(
                 [line for line, _ in rows],
                 [
@@ -191,13 +275,17 @@ class JsonLinesSource(TableSource):
             )
 
 
-def _flatten_record(record: dict[str, Any], prefix: str) -> Iterator[tuple[str, str]]:
-    for key, value in record.items():
-        name = prefix + " ".join(key.split())
-        if isinstance(value, dict):
+class _LongKey(Exception):
+    """The joined keys of an inner object or list are too long."""
+
+
+def _flatten_record(record: dict[str, Any] | list[Any], prefix: str) -> Iterator[tuple[str, str]]:
+    if len(prefix) > _MAX_KEY_PREFIX_CHARS:
+        raise _LongKey
+    for key, value in record.items() if isinstance(record, dict) else enumerate(record):
+        name = prefix + " ".join(str(key).split())
+        if isinstance(value, dict | list):
             yield from _flatten_record(value, name + ".")
-        elif isinstance(value, list):
-            yield from _flatten_record({str(position): item for position, item in enumerate(value)}, name + ".")
         elif isinstance(value, str):
             yield name, value
         elif value is None:
@@ -233,6 +321,9 @@ class WorkbookSource(TableSource):
                 f"the sheet {skipped_sheets[0]} holds no table, and is left out (data.format.sheet overrides this)",
                 *self.notes,
             )
+
+    def measure(self, positions: Sequence[int]) -> Iterator[Size]:
+        yield Size(rows=len(self._cells))
 
     def _read_rows(self, first: int, count: int) -> list[Row]:
         return [
@@ -270,7 +361,7 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
     from python_calamine import CalamineError, CalamineWorkbook, SheetVisibleEnum
 
     try:
-        _check_workbook_size(file)
+        check_workbook_size(file, loads_one_sheet=bool(sheet_name))
         with file.open("rb") as stream:
             workbook = CalamineWorkbook.from_filelike(stream)
         if sheet_name is not None and sheet_name not in workbook.sheet_names:
@@ -311,32 +402,3 @@ def _read_sheet(file: Path, sheet_name: str | None) -> tuple[str, list[list[Any]
             f"{file} cannot be read as a workbook ({str(error)[:200]}); save it as xlsx without a password, or as CSV",
             "a file cannot be read as a workbook; save it as xlsx without a password, or as CSV",
         ) from None
-
-
-def _column_number(letters: bytes) -> int:
-    """Convert a spreadsheet's column letters to a number, so that A is 1 and AA is 27."""
-    return sum((letter - ord("A") + 1) * 26**power for power, letter in enumerate(letters[::-1]))
-
-
-def _check_workbook_size(file: Path) -> None:
-    """Raise `DataError` if the workbook would exhaust memory. A sheet is loaded as a rectangle, however sparse."""
-    with zipfile.ZipFile(file) as archive:
-        unpacked_bytes = sum(entry.file_size for entry in archive.infolist())
-        source.check_limit(
-            file, unpacked_bytes, source.MAX_WORKBOOK_BYTES, "bytes when it is unpacked", "save the sheet as CSV"
-        )
-        for name in archive.namelist():
-            if "worksheets/" in name and name.endswith(".xml"):
-                rows = 0
-                column_letters = set()
-                for cell in _XLSX_CELL_PATTERN.finditer(archive.read(name)):
-                    rows = max(rows, int(cell[2]))
-                    column_letters.add(cell[1])
-                width = max(map(_column_number, column_letters), default=0)
-                source.check_limit(
-                    file,
-                    rows * width,
-                    source.MAX_SHEET_CELLS,
-                    "cells in a sheet",
-                    "delete stray cells, or save the sheet as CSV",
-                )

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from fog_common.system.memory import has_resource_limit
 from fog_learning.data.errors import DataError
 
+if has_resource_limit():  # Arrow's own allocator reserves 1 GB at once. This must precede the import of pyarrow.
+    os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
+
 MAX_TABLE_BYTES: Final = 2_000_000_000
-"""The limit on all files of a table together, and on one compressed file after unpacking."""
+"""The limit on all files of a table together, both on disk and after unpacking gzip."""
+MAX_ROWS: Final = 100_000_000
 MAX_COLUMNS: Final = 100_000
 MAX_LINE_CHARS: Final = 4_000_000
 """The maximum number of characters in a row."""
@@ -20,6 +26,12 @@ MAX_WORKBOOK_BYTES: Final = 300_000_000
 """The limit on the unpacked size of a workbook."""
 MAX_SHEET_CELLS: Final = 20_000_000
 """The limit on the size of the rectangle that encloses all cells of a sheet."""
+MAX_REPEATED_TEXT_BYTES: Final = 500_000_000
+"""The limit on what a file grows by when a text that it stores once is copied into every row that has it."""
+SHORT_TEXT_BYTES: Final = 100
+"""That limit rises to this much for each value, so that it never refuses a large table of ordinary words."""
+MAX_SPARSE_VALUES: Final = 20_000_000
+"""The limit on rows times columns in JSON Lines whose rows each have very few of the keys."""
 
 
 def check_limit(location: object, actual: int, limit: int, unit: str, remedy: str = "use a part of the rows") -> None:
@@ -29,6 +41,12 @@ def check_limit(location: object, actual: int, limit: int, unit: str, remedy: st
             f"{location} has more than {limit:,} {unit}, which is the limit; {remedy} (see `fogctl docs tables`)",
             f"it has more than {limit:,} {unit}, which is the limit; {remedy}",
         )
+
+
+def check_repeated_text(location: object, repeated_bytes: int, values: int, remedy: str) -> None:
+    """Raise `DataError` if a Parquet file or workbook with this many values grows too much by repeating long texts."""
+    if repeated_bytes > SHORT_TEXT_BYTES * values:
+        check_limit(location, repeated_bytes, MAX_REPEATED_TEXT_BYTES, "bytes of repeated text", remedy)
 
 
 ArrowArray = Any
@@ -43,6 +61,17 @@ class Batch:
     """The line or row number at which each row begins."""
     columns: list[ArrowArray]
     """Arrays of strings, or of float64 for columns that were requested as numbers."""
+
+
+@dataclass(frozen=True, slots=True)
+class Size:
+    """The size of a part of a file, as far as it is known without parsing the rows."""
+
+    rows: int = 0
+    text_bytes: int = 0
+    """The texts in the requested columns."""
+    unpacked_bytes: int = 0
+    """The bytes of a text file."""
 
 
 @dataclass(slots=True)
@@ -78,6 +107,10 @@ class TableSource:
     def for_value_columns(self, positions: Collection[int]) -> TableSource:
         """Return a source that assumes that only the columns at these positions may hold numbers."""
         return self
+
+    def measure(self, positions: Sequence[int]) -> Iterator[Size]:
+        """Yield sizes that add up to that of the columns at these positions. The caller stops once it is too large."""
+        raise NotImplementedError
 
     def batches(
         self, positions: Sequence[int], numeric_positions: Collection[int], report: ReadReport

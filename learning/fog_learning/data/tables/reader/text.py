@@ -12,7 +12,7 @@ import gzip
 import io
 import re
 import zlib
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import IO, Final, cast
 
@@ -36,6 +36,7 @@ _OTHER_FORMATS: Final = {
     b"PAR1\x15": "a Parquet file",
     b"\xd0\xcf\x11\xe0": "an old Excel workbook",
 }
+_MEASURED_BLOCK_BYTES: Final = 1 << 18
 _NULS: Final = re.compile("\0+")
 
 
@@ -49,7 +50,6 @@ def read_text_blocks(
     """
     line = 1
     incomplete_line = ""
-    chars_read = 0
     try:
         with open_maybe_gzip(file) as stream:
             codec = _detect_encoding(file, stream.read(1024), encoding, notes)
@@ -57,8 +57,7 @@ def read_text_blocks(
             may_be_cp1252 = codec == "utf-8-sig" or (encoding is None and codec == "utf-8")
             lines = io.TextIOWrapper(stream, codec, "surrogateescape" if may_be_cp1252 else "strict")
             while chunk := lines.read(size):
-                chars_read += len(chunk)
-                source.check_limit(file, chars_read, source.MAX_TABLE_BYTES, "bytes when it is unpacked")
+                source.check_limit(file, stream.tell(), source.MAX_TABLE_BYTES, "bytes when it is unpacked")
                 needs_repair = may_be_cp1252 and not chunk.isascii()
                 text = incomplete_line + (_repair_as_cp1252(chunk, notes) if needs_repair else chunk)
                 if "\0" in text:
@@ -85,9 +84,34 @@ def read_text_blocks(
             "a file has another encoding than expected; set data.format.encoding, or save it as UTF-8",
         ) from None
     except (OSError, EOFError, zlib.error) as error:
-        raise DataError(
-            f"{file} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE_MESSAGE
-        ) from None
+        raise _unreadable_error(file, error) from None
+
+
+def measure_lines(file: Path, min_row_bytes: int, max_other_bytes: int | None = None) -> Iterator[source.Size]:
+    """Yield the size of each block of a text file, without decoding it.
+
+    Every line counts as a row, unless the block is too short for so many, as it is if most of its lines are empty.
+    Whatever a row has beyond `max_other_bytes` counts as text that will be kept. With None, nothing does.
+    """
+    import numpy as np
+
+    try:
+        with open_maybe_gzip(file) as stream:
+            while block := stream.read(_MEASURED_BLOCK_BYTES):
+                line_end = ord("\n") if b"\n" in block else ord("\r")
+                codes = np.frombuffer(block, np.uint8)
+                lines = int(np.count_nonzero(codes == line_end))
+                text_bytes = 0
+                if max_other_bytes is not None and len(block) > lines * max_other_bytes:
+                    # The zero bytes of UTF-16, and those that a power loss leaves, are not kept.
+                    text_bytes = max(0, int(np.count_nonzero(codes)) - (lines + 1) * max_other_bytes)
+                yield source.Size(min(lines, len(block) // min_row_bytes + 1), text_bytes, len(block))
+    except (OSError, EOFError, zlib.error) as error:
+        raise _unreadable_error(file, error) from None
+
+
+def _unreadable_error(file: Path, error: Exception) -> DataError:
+    return DataError(f"{file} cannot be read: {getattr(error, 'strerror', None) or error}", UNREADABLE_MESSAGE)
 
 
 def open_maybe_gzip(file: Path) -> IO[bytes]:
