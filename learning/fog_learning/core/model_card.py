@@ -274,7 +274,10 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     if not section.pinned.image:  # `pinned` is the base model as fixed at submission, which takes images or text
         text = TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
     full_spec = full_network_spec(section, spec.classes)
-    return full_spec, replace(inputs, shape=section.raw_shape, image=section.pinned.image or msgspec.UNSET, text=text)
+    image = section.pinned.image
+    if image and inputs.image:  # the bits come from the data, and not from the base
+        image = replace(image, bits=inputs.image.bits)
+    return full_spec, replace(inputs, shape=section.raw_shape, image=image or msgspec.UNSET, text=text)
 
 
 def needs_float64(scale: Inputs | Scale) -> bool:

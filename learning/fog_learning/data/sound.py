@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
+from fog_common.system.headroom import memory_shortage
 from fog_common.wire.data.media import MAX_SAMPLE_RATE, SoundInput
 from fog_learning.data.errors import DataError
 
@@ -38,7 +39,7 @@ MAX_PHASES: Final = 1024
 fewer, and others use the nearest position.
 """
 BLOCK_VALUES: Final = 1 << 18
-"""The number of filter weights that are applied at a time, which bounds the memory of resampling."""
+"""The number of samples that are mixed, or of filter weights that are applied, at a time. It bounds the memory."""
 
 _OTHER_FORMATS: Final = {
     b"fLaC": "FLAC",
@@ -92,7 +93,11 @@ def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
         )
     frames_in_clip = ceil(sound_input.length * recording.rate / sound_input.rate)
     needed_frames = frames_in_clip + _filter_radius(recording.rate, sound_input.rate) + 1
-    samples = _mix_to_mono(recording, min(needed_frames, recording.frames))
+    frames = min(needed_frames, recording.frames)
+    # The samples are float32, and are copied once to pad them, before and after resampling.
+    if shortage := memory_shortage(2 * 4 * (frames + sound_input.length)):
+        raise BadSound(f"takes {shortage}; resample it to {sound_input.rate} samples a second")
+    samples = _mix_to_mono(recording, frames)
     if recording.rate != sound_input.rate:
         samples = _resample(samples, recording.rate, sound_input.rate, sound_input.length)
     return np.pad(samples[: sound_input.length], (0, max(0, sound_input.length - len(samples))))
@@ -163,6 +168,16 @@ def _parse_recording(header: bytes, data: memoryview) -> Recording:
 
 def _mix_to_mono(recording: Recording, frames: int) -> Array:
     """Return the mean over the channels for the first `frames` frames, as float32."""
+    mono = np.empty(frames, np.float32)
+    frame_bytes = recording.channels * recording.sample_bytes
+    step = max(1, BLOCK_VALUES // recording.channels)
+    for first in range(0, frames, step):
+        block = recording._replace(data=recording.data[first * frame_bytes :])
+        mono[first : first + step] = _mix_block(block, min(step, frames - first))
+    return mono
+
+
+def _mix_block(recording: Recording, frames: int) -> Array:
     width = recording.sample_bytes
     count = frames * recording.channels
     if recording.is_float:

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.wire.data.media import FitMode, ImageSide
+from fog_common.wire.data.media import FitMode, ImageSide, PixelBits
 
 
 class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -32,6 +32,10 @@ class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_default
     cache_mb: Annotated[int, Meta(ge=0, le=1 << 20)] = 100
     """The memory, in MB, in which a worker keeps resized images. The others are decoded again whenever a batch needs
     them.
+    """
+    bits: PixelBits | None = None
+    """How many bits the camera uses in files of 16 bits, such as 12. If it is left out, each node takes the fewest of
+    10, 12, 14 and 16 that hold the brightest pixel of its data set, and the nodes must agree.
     """
 
     @property

@@ -15,6 +15,7 @@ from starlette.types import Receive
 
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.request_errors import HttpError
+from fog_common.system.headroom import memory_shortage
 
 BUDGET_IN_MAX_BODIES: Final = 4
 """The shared budget, as a multiple of the size limit of one body."""
@@ -139,6 +140,7 @@ class RequestBody:
             while budget.held_bytes + remaining_bytes > half_budget_bytes and not self._is_oldest_large_request():
                 await budget.freed.wait()
             self._is_waiting_for_budget = False
+            require_memory("the request", 2 * size_bytes)  # a growing body is copied
         self._add_held_bytes(len(chunk))
         body += chunk
 
@@ -152,6 +154,12 @@ class RequestBody:
                 f"the body is longer than {self._config.max_body_mb:g} MB (http.max_body_mb); "
                 "send fewer samples at a time, or a smaller image",
             )
+
+
+def require_memory(subject: str, needed_bytes: int) -> None:
+    """Raise HttpError (413) if the worker has too little memory left for a step on a request or on its answer."""
+    if shortage := memory_shortage(needed_bytes):
+        raise HttpError("too_large", f"{subject} takes {shortage}; send fewer samples or requests at a time")
 
 
 def _budget_exhausted_error() -> HttpError:

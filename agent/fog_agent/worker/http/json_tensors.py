@@ -17,6 +17,8 @@ from fog_common.wire.serving.deployment import Datatype
 from fog_learning.serving.inference.messages import InferTensor, unpack_texts
 
 CHUNK_BYTES: Final = 65_536
+MAX_NESTED_ARRAYS: Final = 400_000
+"""The limit on the arrays inside `data` that become Python lists, at about 90 bytes each."""
 _FLOATS: Final = msgspec.json.Decoder(list[float])
 _FLOATS_OR_NULL: Final = msgspec.json.Decoder(list[float | None])
 _INTEGERS: Final = msgspec.json.Decoder(list[int])
@@ -35,7 +37,14 @@ _FORMATS: Final[dict[Datatype, tuple[str, msgspec.json.Decoder[Any]]]] = {
 }
 """For each datatype, its `struct` code and a decoder for a flat array. FP16 cannot be sent as JSON."""
 _NON_STRUCTURAL_BYTES: Final = bytes(set(range(256)) - set(b"[],"))
-_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
+_STRING: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+")')
+
+
+def nan_as_null(text: bytes) -> bytes:
+    """Replace each NaN outside strings by null. It is not JSON, but Python writes it for a missing value."""
+    parts = _STRING.split(text)  # the strings are at the odd positions
+    parts[::2] = [part.replace(b"NaN", b"null") for part in parts[::2]]
+    return b"".join(parts)
 
 
 def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan: bool = False) -> bytes:
@@ -88,9 +97,11 @@ def json_values(text: bytes, shape: Sequence[int]) -> list[Any]:
     # Count the brackets and commas first, so that an oversized array is rejected before it becomes Python objects.
     # Each value needs at most one comma, and two brackets for each axis. The 1000 is slack, so that an array that
     # is only a little too long gets the more exact error below.
-    structure_length = len(_STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES))
-    if structure_length > (2 * len(shape) + 1) * count + 1000:
+    structure = _STRING.sub(b"", text).translate(None, _NON_STRUCTURAL_BYTES)
+    if len(structure) > (2 * len(shape) + 1) * count + 1000:
         raise ValueError(f"`data` has more values than the {count} that the shape {list(shape)} needs")
+    if structure.count(b"[") > MAX_NESTED_ARRAYS:
+        raise ValueError(f"`data` has more than {MAX_NESTED_ARRAYS} nested arrays; send it as one flat array")
     try:
         values: list[Any] = msgspec.json.decode(text)
     except (msgspec.MsgspecError, RecursionError, UnicodeError):
@@ -122,12 +133,24 @@ def to_json(tensor: InferTensor) -> msgspec.Raw:
     if tensor.datatype == "BYTES":
         return msgspec.Raw(msgspec.json.encode(unpack_texts(tensor.data, prod(tensor.shape))))
     code, _ = _FORMATS[tensor.datatype]
-    chunks = []
+    text = bytearray(b"[")
     for start in range(0, len(tensor.data), CHUNK_BYTES):
         chunk = tensor.data[start : start + CHUNK_BYTES]
         chunk_format = f"<{len(chunk) // struct.calcsize(code)}{code}"
-        chunks.append(msgspec.json.encode(struct.unpack(chunk_format, chunk))[1:-1])  # without the brackets
-    return msgspec.Raw(b"[%b]" % b",".join(chunks))
+        if start:
+            text += b","
+        text += msgspec.json.encode(struct.unpack(chunk_format, chunk))[1:-1]  # without the brackets
+    text += b"]"
+    return msgspec.Raw(text)
+
+
+def json_bytes(tensor: InferTensor) -> int:
+    """Return an upper bound on the size of `to_json(tensor)`."""
+    if tensor.datatype == "BYTES":
+        return 6 * len(tensor.data)  # a control character is written as \u0001
+    if tensor.datatype.startswith("FP"):
+        return len("-0.000012345678901234567,") * prod(tensor.shape)
+    return len("false,") * len(tensor.data)
 
 
 def argmax_rows(scores: InferTensor) -> list[int]:

@@ -23,7 +23,8 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 from msgspec import Meta, Raw, Struct, field
 
-from fog_agent.worker.http.json_tensors import binary_values, from_json, json_values, struct_code
+from fog_agent.worker.http.body import require_memory
+from fog_agent.worker.http.json_tensors import binary_values, from_json, json_values, nan_as_null, struct_code
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER, Dims, NonNegativeInt, ShortStr
@@ -121,6 +122,10 @@ Together with MAX_SHAPE_BYTES, it bounds the objects that decoding creates. The 
 it has created them.
 """
 MAX_SHAPE_BYTES: Final = 2000
+BODY_COPIES: Final = 4
+"""The copies of a body that exist while it is parsed and checked."""
+STRING_COPIES: Final = 10
+"""The same for a body with strings, in which one wide character makes all others take four bytes."""
 HttpParameters = Annotated[
     dict[ShortStr, bool | int | float | Annotated[str, Meta(max_length=4096)] | None], Meta(max_length=100)
 ]
@@ -204,6 +209,10 @@ def parse_request(
     Raises:
         HttpError: The request is invalid (400) or too large (413). The message never quotes a tensor's value.
     """
+    takes_strings = signature is not None and (
+        signature.text or any(spec.datatype == "BYTES" for spec in signature.inputs)
+    )
+    require_memory("the request", len(body) * (STRING_COPIES if takes_strings else BODY_COPIES))
     if (
         json_length is None
         and signature is not None
@@ -222,7 +231,8 @@ def parse_request(
             f"{JSON_LENGTH_HEADER} must be the length of the JSON with which the body of {len(body)} bytes begins"
         )
     offset = len(body) if json_length is None else int(json_length)
-    request = _decode_request(body[:offset])
+    allows_missing = signature is not None and bool(signature.columns)
+    request = _decode_request(body[:offset], allows_missing)
     column_names = _named_columns(request, signature)
     inputs: list[InferTensor] = []
     columns: dict[str, RequestColumn] = {}
@@ -239,6 +249,7 @@ def parse_request(
                     "too_large",
                     f"the shapes of the inputs need more than {limit_bytes} bytes; send fewer samples at a time",
                 )
+            require_memory("the request", 2 * size)  # as chunks, and joined
             data = None
             declared_bytes = _binary_data_size(request_input, size, len(body) - offset)
             if declared_bytes is not None:
@@ -260,7 +271,6 @@ def parse_request(
                     values = binary_values(data, datatype, prod(shape))
                 columns[request_input.name] = RequestColumn(shape, values)
             elif signature is None or not column_names or _is_input_without_columns(request_input.name, signature):
-                allows_missing = signature is not None and bool(signature.columns)
                 if data is None:
                     data = _json_data(request_input, datatype, shape, allows_missing)
                 inputs.append(InferTensor(request_input.name, datatype, shape, data))
@@ -362,7 +372,7 @@ def _json_data(request_input: _Input, datatype: Datatype, shape: tuple[int, ...]
     return pack_texts(texts)
 
 
-def _decode_request(text: bytes) -> _Request:
+def _decode_request(text: bytes, allows_missing: bool) -> _Request:
     if len(text) > 2 * MAX_STRINGS and text.count(b'"') > 2 * MAX_STRINGS:
         raise _bad_input_error(
             f"the request has more than {MAX_STRINGS} keys and strings; "
@@ -377,6 +387,8 @@ def _decode_request(text: bytes) -> _Request:
     except (RecursionError, UnicodeError):
         raise _bad_input_error("the JSON is nested too deeply, or is not UTF-8") from None
     except msgspec.DecodeError as error:
+        if allows_missing and b"NaN" in text:
+            return _decode_request(nan_as_null(text), allows_missing=False)
         if b"NaN" in text or b"Infinity" in text:
             raise _bad_input_error("JSON has no NaN or infinity; a model that takes them needs binary data") from None
         if b"binary_data_size" in text:

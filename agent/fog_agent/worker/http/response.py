@@ -8,11 +8,13 @@ hold lists. `request.py` lists the specifications.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import prod
 from typing import Any, Final
 
 import msgspec
 
-from fog_agent.worker.http.json_tensors import argmax_rows, to_json
+from fog_agent.worker.http.body import require_memory
+from fog_agent.worker.http.json_tensors import argmax_rows, json_bytes, to_json
 from fog_agent.worker.http.request import ParsedRequest
 from fog_agent.worker.request_errors import HttpError
 from fog_common.runtime.serving_events import ServedVersions
@@ -24,6 +26,10 @@ from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pa
 CLASS_OUTPUT: Final = "class"
 COLUMN_ORDER_PARAMETER: Final = "column_order"
 """The response parameter that tells a client that sent unnamed values which column order was assumed."""
+RESPONSE_COPIES: Final = 3
+"""The copies of a response while it is encoded and sent."""
+CLASS_ROW_BYTES: Final = 40
+"""The Python objects for one row of CLASS_OUTPUT."""
 
 
 def model_metadata(served_versions: ServedVersions, signature: Signature) -> dict[str, Any]:
@@ -78,12 +84,15 @@ def encode_answer(
     """Return the JSON of a response, and the binary data that follows it.
 
     `signature` belongs to the model version that answered. A caller that has numpy can pass a faster `argmax`.
+    Raise HttpError if the response does not fit into the memory.
     """
     tensors = {tensor.name: tensor for tensor in answer.outputs}
     # Maps each output's name to whether it is wanted as binary data. If the request names none, all are returned.
     requested_outputs = request.outputs or dict.fromkeys(
         [*tensors, CLASS_OUTPUT] if _has_class_output(signature) else tensors, request.binary
     )
+    subject = "the answer" if all(requested_outputs.values()) else "the answer, as JSON and not as binary data,"
+    require_memory(subject, RESPONSE_COPIES * _response_bytes(signature, tensors, requested_outputs))
     outputs = []
     binary_parts = []
     for name, binary in requested_outputs.items():
@@ -117,6 +126,21 @@ def encode_answer(
     elif request.parameters:
         response["parameters"] = request.parameters
     return msgspec.json.encode(response), binary_parts
+
+
+def _response_bytes(signature: Signature, tensors: dict[str, InferTensor], requested_outputs: dict[str, bool]) -> int:
+    """Return about how large the response is at most."""
+    size_bytes = 0
+    for name, binary in requested_outputs.items():
+        if (tensor := tensors.get(name)) is not None:
+            size_bytes += len(tensor.data) if binary else json_bytes(tensor)
+        else:  # the extra output CLASS_OUTPUT
+            source = tensors[signature.label.output if signature.label else signature.outputs[0].name]
+            rows = prod(source.shape[:1])
+            # A single row cannot matter, and need not wait for a pass over thousands of names.
+            longest_name = max(len(name.encode()) for name in signature.classes) if rows > 1 else 0
+            size_bytes += rows * (CLASS_ROW_BYTES + longest_name)
+    return size_bytes
 
 
 def _is_requested_as_json(request: ParsedRequest, output_name: str) -> bool:

@@ -209,11 +209,11 @@ class InferenceApp:
         refused the request, in which case it has also counted it.
         """
         _, signature = _resolve_version(self._worker.served_versions, path_params)
-        takes_images = signature.image
         content_type = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
-        if content_type not in MEDIA_TYPES and not (takes_images and content_type.startswith(b"image/")):
-            if takes_images:
-                hint = "send an image as the whole body: curl --data-binary @FILE"
+        is_file_type = content_type.startswith(b"audio/" if signature.sound else b"image/")
+        if content_type not in MEDIA_TYPES and not (signature.takes_files and is_file_type):
+            if signature.takes_files:
+                hint = f"send the {signature.media_noun} as the whole body: curl --data-binary @FILE"
             else:
                 hint = "`fogctl infer` sends files"
             raise HttpError(

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.wire.types import Finite, Text
 
 ImageSide = Annotated[int, Meta(ge=1, le=65_535)]
+PixelBits = Annotated[int, Meta(ge=8, le=16)]
 FitMode = Literal["crop", "pad", "stretch"]
 Resample = Literal["nearest", "lanczos", "bilinear", "bicubic", "box", "hamming"]
 """The resampling filters, in the order in which Pillow numbers them."""
@@ -24,7 +25,14 @@ PADDING_TOKEN: Final = -1
 """Pads a row of token ids after the end of its text."""
 
 
-class ImageInput(Struct, frozen=True):
+class _BitDepth(Struct, frozen=True, kw_only=True):
+    """A field of `ImageInput` that is given by keyword, and so leaves the positions of a subclass's fields alone."""
+
+    bits: PixelBits | UnsetType = UNSET
+    """How many bits of a 16-bit file are in use, if not all. Their largest value becomes 255."""
+
+
+class ImageInput(_BitDepth, frozen=True):
     """How an image of any size and mode becomes an array of `shape` with values from 0 to 255.
 
     `fog_learning.data.images.pixels` does the conversion.

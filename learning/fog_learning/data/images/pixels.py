@@ -19,8 +19,11 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, get_args
 import numpy as np
 
 from fog_common.disclosure import public
+from fog_common.system.headroom import memory_shortage
 from fog_common.wire.data.media import DeclaredImage, ImageInput, Resample
 from fog_learning.data.errors import DataError
+from fog_learning.data.images.bit_depth import is_deep, reduce_to_bytes, strips
+from fog_learning.data.images.decode_memory import decoding_bytes, opening_bytes
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -38,6 +41,10 @@ MAX_EXACT_PIXELS: Final = 4_000_000
 """Up to this size, JPEGs are fully decoded for a model with a `DeclaredImage`, as they were in its training."""
 GREY_MODES: Final = ("1", "L", "I", "F", "I;16", "I;16B", "I;16L", "I;16N")
 """Pillow's modes of images with one channel."""
+EXIF_ORIENTATION_TAG: Final = 0x0112
+"""For orientations of 5 and above, width and height are swapped."""
+MAX_CLIPPED_FRACTION: Final = 0.5
+"""An image with more of its values above the model's bits is not overexposed, but comes from another camera."""
 _JPEG_SCAN_MARKER: Final = b"\xff\xda"
 _HEIF_BRANDS: Final = (b"heic", b"heix", b"hevc", b"heim", b"heis", b"mif1", b"msf1")
 
@@ -53,12 +60,63 @@ def decode_image(
 
     `formats` lists Pillow's names of the accepted formats. Raise `BadImage` if the image cannot be used.
     """
+    if isinstance(source, bytes) and (shortage := memory_shortage(opening_bytes(source))):
+        raise BadImage(f"has metadata or an animation that may take {shortage}; save it without them")
     with open_image(source, formats) as image:
         is_progressive = image.info.get("progressive")
         if isinstance(source, bytes) and is_progressive and source.count(_JPEG_SCAN_MARKER) > MAX_JPEG_SCANS:
             raise BadImage(f"has more than {MAX_JPEG_SCANS} progressive scans; save it again")
-        upright, _ = orient_and_flatten(request_reduced_decode(image, image_input, max_pixels))
+        upright, _ = load_upright(image, image_input, max_pixels)
         return fit_image(upright, image_input)
+
+
+def load_upright(
+    image: Image, image_input: ImageInput, max_pixels: int = MAX_PIXELS, high_bit_depth: bool = False
+) -> tuple[Image, bool]:
+    """Decode an opened image, apply its EXIF orientation and make it opaque. Also return whether it had transparency.
+
+    An image of 16 bits is reduced to 8, unless `high_bit_depth` is set. Raise `BadImage` if it is too large.
+    """
+    from PIL import ImageOps
+
+    prepare_decode(image, image_input, max_pixels)
+    if is_deep(image) and not high_bit_depth:
+        bits = image_input.bits or 16
+        reduced, clipped_fraction = reduce_to_bytes(image, bits)
+        if clipped_fraction > MAX_CLIPPED_FRACTION:
+            raise BadImage(
+                f"uses more than the {bits} bits that the model takes from 16-bit files; "
+                "save it with 8 bits, or train with a higher data.image.bits"
+            )
+        reduced.info = image.info  # with the orientation
+        image = reduced
+    image.load()
+    with ignore_exif_errors():  # Pillow turns the image before it rewrites the other tags
+        ImageOps.exif_transpose(image, in_place=True)
+    return _flatten(image)
+
+
+def prepare_decode(image: Image, image_input: ImageInput, max_pixels: int = MAX_PIXELS) -> None:
+    """Choose the size at which an opened image is decoded. Raise `BadImage` if the memory does not suffice for it."""
+    width, height = image.size
+    request_reduced_decode(image, image_input, max_pixels)
+    # A PNG may state its orientation after its pixels.
+    may_be_rotated = image.format == "PNG" or exif_orientation(image) != 1
+    needed_bytes = decoding_bytes(image, (width, height), max(image_input.size), may_be_rotated)
+    if shortage := memory_shortage(needed_bytes):
+        raise BadImage(
+            f"has {width} x {height} pixels, which take {shortage}; scale it down, or save it as a plain JPEG"
+        )
+
+
+def exif_orientation(image: Image) -> object:
+    """Return the orientation in the header of an image, where 1 is upright."""
+    from PIL.Image import Image
+
+    with ignore_exif_errors():
+        # Call the base class's getexif, since the PNG override would decode the image.
+        return Image.getexif(image).get(EXIF_ORIENTATION_TAG, 1)
+    return 1
 
 
 def request_reduced_decode(image: Image, image_input: ImageInput, max_pixels: int = MAX_PIXELS) -> Image:
@@ -144,28 +202,26 @@ def ignore_exif_errors() -> Iterator[None]:
         return
 
 
-def orient_and_flatten(image: Image) -> tuple[Image, bool]:
-    """Decode an image, apply its EXIF orientation and make it opaque. Also return whether it had transparency.
+def _flatten(image: Image) -> tuple[Image, bool]:
+    """Make an image opaque, and also return whether it had transparency.
 
     Transparent parts become white, or black if the whole image would otherwise be white.
     """
-    from PIL import Image, ImageOps
+    from PIL import Image
 
-    image.load()
-    with ignore_exif_errors():  # Pillow turns the image before it rewrites the other tags
-        ImageOps.exif_transpose(image, in_place=True)
     if image.mode in GREY_MODES or not image.has_transparency_data:
         return image, False
-    image = image.convert("RGBA")
-    alpha = image.getchannel("A")
-    min_alpha, _ = alpha.getextrema()
-    if min_alpha == 255:
-        return image, False
-    on_white = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
-    is_all_white = on_white.getextrema() == ((255, 255),) * 4 and alpha.getbbox()
-    if is_all_white:
-        return Image.alpha_composite(Image.new("RGBA", image.size, "black"), image), True
-    return on_white, True
+    opaque = Image.new("RGB", image.size)
+    min_alpha, max_alpha = 255, 0
+    for background in ("white", "black"):
+        for box in strips(image):
+            strip = image.crop(box).convert("RGBA")
+            alpha = np.asarray(strip.getchannel("A"))
+            min_alpha, max_alpha = min(min_alpha, int(alpha.min())), max(max_alpha, int(alpha.max()))
+            opaque.paste(Image.alpha_composite(Image.new("RGBA", strip.size, background), strip).convert("RGB"), box)
+        if min_alpha == 255 or max_alpha == 0 or opaque.getextrema() != ((255, 255),) * 3:
+            break
+    return opaque, min_alpha < 255
 
 
 def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = False) -> Array:
@@ -180,11 +236,11 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
         image = Image.fromarray(np.asarray(image).astype(np.float32))
     elif image.mode == "F":
         raise BadImage("holds floats, whose range is unknown; save it with 8 or 16 bits")
-    elif image.mode.startswith("I"):  # Pillow would clip 16 bits at 255
-        image = Image.fromarray((np.asarray(image).clip(0, 65_535) >> 8).astype(np.uint8))
     mode = "RGB" if image_input.channels == 3 else "L"
     if high_bit_depth:
         mode = "F"
+    if image.mode == "L":  # it gets its three channels once it is small
+        mode = "L"
     if image.mode != mode:
         image = image.convert(mode)
     height, width = image_input.size
@@ -214,4 +270,6 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
             (top + height) * image.height / resized_height,
         )
         image = image.resize((width, height), resample, box)
+    if image_input.channels == 3:
+        image = image.convert("RGB")
     return np.asarray(image).reshape(height, width, -1).transpose(2, 0, 1)

@@ -10,25 +10,30 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from math import prod
 from pathlib import Path
 from random import Random
 from typing import Any, Final
 
 import numpy as np
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from fog_common.wire.data.media import ImageInput
 from fog_learning.data.arrays import check_fits_in_memory, fits_float32, memory_bytes
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.images.augment import augment_image
+from fog_learning.data.images.bit_depth import MEASURE_BITS, is_deep, used_bits
 from fog_learning.data.images.pixels import (
     GREY_MODES,
     MAX_PIXELS,
     BadImage,
+    exif_orientation,
     fit_image,
-    ignore_exif_errors,
+    load_upright,
     open_image,
-    orient_and_flatten,
+    prepare_decode,
     request_reduced_decode,
 )
 from fog_learning.data.lazy import LARGE_BYTES, LazyRows
@@ -39,8 +44,6 @@ DEFAULT_SIZE: Final = (224, 224)
 LARGE_IMAGE_PIXELS: Final = 1_000_000
 """For larger images the user is advised to set a size, since hardly any model is meant for them."""
 HIGH_BIT_DEPTH_MODES: Final = frozenset(GREY_MODES) - {"1", "L"}
-EXIF_ORIENTATION_TAG: Final = 0x0112
-"""For orientations of 5 and above, width and height are swapped."""
 
 
 class ImageRowReader:
@@ -62,16 +65,18 @@ class ImageRowReader:
         """Maps the row of each broken file to what is wrong with it."""
         self._notes: list[str] = []
         self._transparent_files: set[Path] = set()
+        self._deep_rows: list[int] = []
+        """The rows whose files have whole numbers of more than 8 bits."""
         headers = {header for row in range(len(files)) if (header := self._read_header(row))}
         sizes = {size for size, _ in headers}
         modes = {mode for _, mode in headers}
         channels = 3 if colour or modes - {*GREY_MODES} else 1
         self._image_input = options.image_input or self._choose_image_input(sizes, channels)
-        high_bit_depth = (
-            modes <= HIGH_BIT_DEPTH_MODES and options.image_input is None and self._image_input.channels == 1
-        )
-        if modes & HIGH_BIT_DEPTH_MODES and not high_bit_depth:
-            self._notes.append(f"{folder}: images of 16 bits are read with their upper 8")
+        may_keep_values = options.image_input is None and options.image.bits is None
+        high_bit_depth = may_keep_values and modes <= HIGH_BIT_DEPTH_MODES and self._image_input.channels == 1
+        if self._image_input.bits == MEASURE_BITS:
+            bits = 16 if high_bit_depth else options.image.bits or self._measure_bits()
+            self._image_input = replace(self._image_input, bits=UNSET if bits == 16 else bits)
         self.image = None if high_bit_depth else self._image_input
         """The size, channels and cropping with which files become rows, or None for rows of more than 8 bits."""
         self.row_shape: tuple[int, ...] = self._image_input.shape
@@ -125,22 +130,37 @@ class ImageRowReader:
         """Return the upright (height, width) and Pillow's mode, or None for a broken file."""
         try:
             with open_image(self._files[row]) as image:
-                from PIL.Image import Image
-
                 width, height = image.size
                 # This raises BadImage if the image is too large even for decoding at a reduced size.
                 request_reduced_decode(image, ImageInput(DEFAULT_SIZE))
-                is_rotated = False
-                with ignore_exif_errors():
-                    # Call the base class's getexif, since the PNG override would decode the image.
-                    is_rotated = Image.getexif(image).get(EXIF_ORIENTATION_TAG) in (5, 6, 7, 8)
-                if is_rotated:
-                    # Some releases of Pillow rotate a TIFF themselves, so its size is only known after decoding.
-                    width, height = orient_and_flatten(image)[0].size if image.format == "TIFF" else (height, width)
+                if is_deep(image):
+                    self._deep_rows.append(row)
+                if exif_orientation(image) in (5, 6, 7, 8):
+                    width, height = height, width
+                    if image.format == "TIFF":  # some releases of Pillow turn it themselves, which only decoding shows
+                        width, height = load_upright(image, ImageInput(DEFAULT_SIZE), high_bit_depth=True)[0].size
                 return (height, width), image.mode
         except BadImage as error:
             self._record_broken(row, error)
             return None
+
+    def _measure_bits(self) -> int:
+        """Return how many bits the data set's 16-bit files use, judging by the brightest pixel in any of them."""
+        if not self._deep_rows or self._options.read_mode == "headers":
+            return 16
+        bits = 0
+        for row in self._deep_rows:
+            with suppress(BadImage), open_image(self._files[row]) as image:  # `_decode_all` reports broken files
+                prepare_decode(image, self._image_input)
+                bits = max(bits, used_bits(image))
+            if bits == 16:
+                break
+        bits = bits or 16
+        self._notes.append(
+            f"{self._folder}: the 16-bit images are read as {bits} bits, so that {2**bits - 1} is white; "
+            "if the camera has another depth, set data.image.bits"
+        )
+        return bits
 
     def _choose_image_input(self, sizes: set[tuple[int, int]], channels: int) -> ImageInput:
         """Choose the size and channels of the rows from the job's settings, the model's shape or the files' sizes.
@@ -171,7 +191,7 @@ class ImageRowReader:
             ):
                 raise AmbiguousDataError(advice, "the images are large; set data.image.size to what the model needs")
             self._notes.append(advice)
-        return ImageInput(size or min(sizes), 1 if channels == 1 else 3, settings.fit or "crop")
+        return ImageInput(size or min(sizes), 1 if channels == 1 else 3, settings.fit or "crop", bits=MEASURE_BITS)
 
     def _decode_all(self) -> None:
         count = len(self._files)
@@ -222,7 +242,7 @@ class ImageRowReader:
     def _decode_file(self, file: Path) -> Array:
         with open_image(file) as raw_image:
             # Decode a large JPEG at a reduced size, turn the image upright, and fill its transparent parts.
-            image, transparent = orient_and_flatten(request_reduced_decode(raw_image, self._image_input))
+            image, transparent = load_upright(raw_image, self._image_input, high_bit_depth=self.image is None)
             if transparent:
                 self._transparent_files.add(file)
             if self.image is not None:

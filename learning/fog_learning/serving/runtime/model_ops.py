@@ -13,12 +13,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate, pairwise
+from math import prod
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fog_common.files.store import load_file
+from fog_common.system.headroom import memory_shortage
 from fog_common.wire.serving.deployment import Release, Signature
 from fog_common.wire.text import printable
 from fog_learning.core.backend import OpResult
@@ -26,7 +28,7 @@ from fog_learning.core.op import Arguments
 from fog_learning.data.errors import DataError
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.arrays import array_tensor, has_nan, values_problem
-from fog_learning.serving.inference.checks import request_problem
+from fog_learning.serving.inference.checks import ITEM_BYTES, request_problem
 from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
 from fog_learning.serving.inference.op_table import ShadowRequest, ShadowResult
@@ -34,6 +36,8 @@ from fog_learning.serving.inference.session import BadRun, Feed, ModelSession, T
 from fog_learning.serving.providers.choice import GraphSource
 from fog_learning.serving.runtime.backend import SessionBackend
 
+ANSWER_COPIES: Final = 4
+"""The copies of an answer's tensors on its way to the client."""
 MAX_TIMED_PAIRS: Final = 9
 TIMING_BUDGET_S: Final = 0.02
 """Timing a shadow request stops after these CPU seconds or MAX_TIMED_PAIRS pairs, but not before two pairs."""
@@ -151,14 +155,34 @@ def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> Infer
     The input values are checked after the run. The check releases the GIL, and before the run it would have to wait to
     get it back, because the server is then still busy with the previous answers.
     """
+    if refusal := _refusal_for_memory(_expected_output_bytes(session.signature, feed)):
+        return refusal
+    result: InferTensors | InferRefusal
     try:
-        result: InferTensors | InferRefusal = _output_tensors(session.signature, session.run(feed, options))
+        outputs = session.run(feed, options)
+        output_bytes = sum(output.nbytes for output in outputs)
+        result = _refusal_for_memory(output_bytes) or _output_tensors(session.signature, outputs)
     except Exception as error:
         cause = str(error) if isinstance(error, BadRun) else type(error).__name__
         result = InferRefusal("failed", f"the model failed on this request: {cause}")
     if problem := _feed_problem(session.signature, feed):
         return InferRefusal("bad_input", problem)
     return result
+
+
+def _expected_output_bytes(signature: Signature, feed: Feed) -> int:
+    """Return the least size of the outputs for a feed of many rows. It is 0 for a single row."""
+    rows = len(next(iter(feed.values()))) if signature.batches else 1
+    if rows == 1:
+        return 0
+    return sum(prod(spec.concrete_shape(rows, 1)) * ITEM_BYTES[spec.datatype] for spec in signature.outputs)
+
+
+def _refusal_for_memory(output_bytes: int) -> InferRefusal | None:
+    """Refuse outputs that do not fit into the memory, in which the answers of a whole batch wait until they are sent."""
+    if shortage := memory_shortage(ANSWER_COPIES * output_bytes):
+        return InferRefusal("too_large", f"the answer takes {shortage}; send fewer samples at a time")
+    return None
 
 
 def _feed_problem(signature: Signature, feed: Feed) -> str | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.errors import OpError
+from fog_common.system.headroom import usable_bytes
 from fog_common.wire.serving.deployment import Export
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.serving.inference.checks import has_varying_cost
@@ -32,11 +33,14 @@ class OnnxBackend(SessionBackend):
         """Load an ONNX file, and check its inputs against the signature in `export`, the file's description.
 
         If the memory of an inference depends on more than its number of rows, as with dynamic axes, the session is
-        limited to the export's estimated memory plus `run_bytes`.
+        limited to the export's estimated memory plus `run_bytes`, or plus half of the worker's free memory if that is
+        less. The other half is for the requests, and for the copies of the outputs.
 
         `export.whole` is the stored file, whose size stands in for the FLOPs if those are unknown.
         """
-        memory_limit = export.memory_bytes + run_bytes if has_varying_cost(export.signature) else 0
+        memory_limit = 0
+        if has_varying_cost(export.signature):
+            memory_limit = export.memory_bytes + max(1, min(run_bytes, usable_bytes() // 2))
         options = session_options(self._threads, memory_limit)
         if export.memory and export.memory.row_bytes > MEM_PATTERN_MAX_ROW_BYTES:
             options.enable_mem_pattern = False

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace
 
 from fog_common.disclosure import public
 from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
@@ -17,6 +18,7 @@ from fog_learning.data import NoData
 from fog_learning.data.base import DataError, Dataset
 from fog_learning.data.requests.served_columns import format_names
 from fog_learning.data.tokens import TextTokenizer
+from fog_learning.job.images import ImageSection
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.models.pretrained.base_file import find_base, read_description
@@ -114,6 +116,10 @@ def read_captured_only(dataset: Dataset | None, *_: Any) -> Dataset:
 def read_matching_version(inputs: Inputs, read: Callable[[Data], Dataset], data: Data) -> Dataset:
     """Read the old rows, and raise DataError unless their columns, shape and classes match the version's."""
     dataset = read(data)
+    if dataset.image and inputs.image and dataset.image.bits != inputs.image.bits:
+        # The version knows 16-bit images at the brightness of its own training.
+        image_settings = replace(data.image or ImageSection(), bits=inputs.image.bits or 16)
+        dataset = read(replace(data, image=image_settings))
     for aspect, actual, expected in (
         ("columns", dataset.features, inputs.features),
         ("shape", dataset.input_shape, inputs.raw_shape),

@@ -16,6 +16,7 @@ from msgspec.structs import replace as replace_keys
 from fog_common.disclosure import public
 from fog_common.wire.data.media import ImageInput, TextInput
 from fog_learning.data import DataError, Dataset, LoadOptions
+from fog_learning.data.images.bit_depth import MEASURE_BITS
 from fog_learning.data.images.pixels import fit_image
 from fog_learning.data.lazy import lazy_rows
 from fog_learning.data.scaling import IDENTITY_SCALE
@@ -44,7 +45,7 @@ def wrap_reader_for_pretrained(
     def wrapped(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
         if (image := section.pinned.image) is not None:
             image_settings = replace_keys(columns.image, size=None, fit=None)  # the model decides these
-            image_options = replace(columns, image=image_settings, image_input=image)
+            image_options = replace(columns, image=image_settings, image_input=replace_keys(image, bits=MEASURE_BITS))
             dataset = _as_pixels(read(name, paths, env, image_options), image, section.source)
         else:
             # The "base" is the file of the pretrained model.
@@ -60,7 +61,7 @@ def wrap_reader_for_pretrained(
 
 
 def _as_pixels(dataset: Dataset, image: ImageInput, source: str) -> Dataset:
-    if dataset.image == image:
+    if dataset.image and replace_keys(dataset.image, bits=image.bits) == image:
         return dataset
     shape, dtype = dataset.input_shape, dataset.train_x.dtype
     if dtype != np.uint8 or len(shape) != 3 or shape[0] not in (1, 3):

@@ -53,9 +53,7 @@ def test_sixteen_bit_images_keep_their_range(tmp_path: Path):
     }
     picture(tmp_path / "a" / "8bit.png")
     mixed = read(tmp_path)
-    assert max(mixed.train_x.max(), mixed.test_x.max()) == 54_000 >> 8 and "read with their upper 8" in " ".join(
-        mixed.notes
-    )
+    assert max(mixed.train_x.max(), mixed.test_x.max()) == 54_000 >> 8 and "read as 16 bits" in " ".join(mixed.notes)
 
 
 def test_images_are_rotated_by_their_exif_orientation(tmp_path: Path):
@@ -128,7 +126,7 @@ def test_colour_images_that_exceed_the_memory_are_refused_before_decoding(
     for number in range(10):
         picture(tmp_path / "ab"[number % 2] / f"{number}.png", size=(10, 10), mode="RGB")
     monkeypatch.setattr(arrays, "memory_bytes", lambda: 2000)
-    with pytest.raises(DataError, match=r"10 images of 10 x 10 unpacks to .* this machine has"):
+    with pytest.raises(DataError, match=r"10 images of 10 x 10 needs at least"):
         read(tmp_path)
 
 

@@ -10,10 +10,13 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
 from fog_agent.worker.request_errors import HttpError
 from fog_common.runtime.serving_events import ServedVersions
+from fog_common.wire.data.media import DeclaredImage, SoundInput
+from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from support.echo_server import INFER_PATH, echo_server, fetch, request_body
 from support.few import example_count
 
@@ -216,3 +219,28 @@ def test_values_are_accepted_only_if_flat_or_nested_as_the_shape(data, shape):
     except HttpError:
         values = None
     assert values == (bytes(list(array.flat)) if good else None)
+
+
+@pytest.mark.parametrize(
+    ("declared", "accepted", "refused"),
+    [
+        ({"declared_image": DeclaredImage((1, 2), 1)}, "image/jpeg", "audio/wav"),
+        ({"sound": SoundInput(16_000, 2)}, "audio/wav", "image/jpeg"),
+    ],
+)
+def test_a_file_may_come_with_its_own_content_type(served, monkeypatch, declared, accepted, refused):
+    versions = served.served_versions
+    signatures = {number: replace(signature, **declared) for number, signature in versions.signatures.items()}
+    monkeypatch.setattr(served, "served_versions", replace(versions, signatures=signatures))
+    assert fetch(served.url, INFER_PATH, request_body(), {"Content-Type": accepted})[0] == 200
+    assert fetch(served.url, INFER_PATH, request_body(), {"Content-Type": refused})[0] == 415
+
+
+def test_nan_in_json_is_a_missing_value_for_a_table_but_stays_a_word_in_a_string():
+    columns = (ServedColumn("a", optional=True), ServedColumn("b"))
+    spec = TensorSpec("x", "FP32", (-1, 2))
+    signature = Signature((spec,), (spec,), features=("a", "b"), columns=columns)
+    tensor = {"name": "x", "datatype": "FP32", "shape": [1, 2], "data": [float("nan"), 2]}
+    parsed = parse_request(json.dumps({"id": 'a "NaN"', "inputs": [tensor]}).encode(), signature=signature)
+    assert parsed.id == 'a "NaN"'
+    assert np.array_equal(np.frombuffer(parsed.inputs[0].data, "<f4"), [np.nan, 2], equal_nan=True)
