@@ -15,14 +15,13 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.clocks import format_utc
+from fog_common.wire.data.notes import NOTE_PREFIX
 from fog_common.wire.text import printable
 
 FOLDER: Final = "errors"
 MAX_JOBS: Final = 10
 MAX_PER_JOB: Final = 3
 MAX_NOTES_PER_JOB: Final = 100
-NOTE_PREFIX: Final = "note: "
-"""The start of a text that is no error, but a note on how the data was read."""
 
 
 class WithheldError(Struct, frozen=True):

@@ -25,7 +25,6 @@ from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.shared.policy import is_private
-from fog_agent.shared.withheld_errors import NOTE_PREFIX
 from fog_agent.worker import hosting
 from fog_agent.worker.checkpoint_queue import CheckpointQueue
 from fog_agent.worker.counters import UsageCounter, WorkerMetrics
@@ -57,6 +56,7 @@ from fog_common.wire import topics
 from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.fragments import min_known_limit
 from fog_common.wire.control.messages import DesiredJob, WorkerState
+from fog_common.wire.data.notes import NOTE_PREFIX
 from fog_common.wire.security.privacy import EPSILON_SPENT
 from fog_learning.core.op import Op, no_step
 from fog_learning.core.registry import method_of

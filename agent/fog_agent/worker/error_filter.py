@@ -9,11 +9,11 @@ from msgspec import UNSET, UnsetType
 
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.shared.policy import is_private
-from fog_common.data_notes import MAX_NOTE_CHARS, MAX_NOTES, with_unsealed_form
 from fog_common.disclosure import RUN_CHECK_HINT, as_problem
 from fog_common.identity.interfaces import IdentityKeys
 from fog_common.sealing.error_details import MAX_ERRORS, MAX_LENGTH, new_reference, seal_error_details
 from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.data.notes import MAX_NOTE_CHARS, MAX_NOTES, with_unsealed_form
 from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.text import printable
 

@@ -26,6 +26,7 @@ from fog_common.errors import ConfigError, FogError
 from fog_common.privacy.error_bar import names_with_error_bar
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import reply_to_json
+from fog_common.wire.data.notes import NOTE_PREFIX
 from fog_common.wire.text import group_nodes_by_text
 from fogctl.commands.serving import COMMAND_NAME
 from fogctl.commands.ui import WriteOption, require_web_packages, start_web_server
@@ -270,7 +271,7 @@ def run_demo(
 
 def _with_withheld_notes(status: JobStatus, fleet: LocalFleet) -> JobStatus:
     """Return the status with the full notes that the agents kept private, in place of their redacted forms."""
-    from fog_agent.shared.withheld_errors import NOTE_PREFIX, read_withheld_errors
+    from fog_agent.shared.withheld_errors import read_withheld_errors
 
     sent_whole = tuple(note for note in status.notes or () if RUN_CHECK_HINT not in note)
     if len(sent_whole) == len(status.notes or ()):

@@ -17,12 +17,12 @@ from fog_agent.worker.core import WorkerCore
 from fog_agent.worker.effects import RecordWithheldError
 from fog_agent.worker.hosting import PreparedJob
 from fog_common.bus.base import BrokerConfig
-from fog_common.data_notes import MAX_NOTES
 from fog_common.disclosure import RUN_CHECK_HINT
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.runtime.checkpoints.index import CheckpointIndex
 from fog_common.wire.control.messages import DesiredJob, Placement, WorkerState
 from fog_common.wire.control.preflight_findings import ClassSet
+from fog_common.wire.data.notes import MAX_NOTES
 from fog_coordinator.state.jobs.job_notes import TOO_MANY_NOTES
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from

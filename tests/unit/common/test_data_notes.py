@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fog_common.data_notes import MAX_NOTE_CHARS, gist_of, with_unsealed_form
 from fog_common.disclosure import Problem
+from fog_common.wire.data.notes import MAX_NOTE_CHARS, gist_of, with_unsealed_form
 
 
 @pytest.mark.parametrize(

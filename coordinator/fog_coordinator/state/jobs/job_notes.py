@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from fog_common.data_notes import MAX_NOTES, gist_of
 from fog_common.disclosure import RUN_CHECK_HINT
+from fog_common.wire.data.notes import MAX_NOTES, gist_of
 from fog_common.wire.text import format_list, printable
 from fog_coordinator.state.jobs.job import Job, JobNote
 

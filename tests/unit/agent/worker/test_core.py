@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import MappingProxyType
 from typing import Any
 
 import msgspec
@@ -119,7 +120,8 @@ class BackendWithData(StandinBackend):
     """A backend with rows of two columns."""
 
     examples = ExampleSummary((2,), ("a", "b"))
-    classes = ClassSet(2, 2, notes=("the label is a guess",))
+    classes = ClassSet(2, 2)
+    notes = MappingProxyType({0: ("the label is a guess",)})
 
 
 def test_example_summary_and_notes_are_reported_only_until_the_tasks_are_live():
@@ -129,7 +131,10 @@ def test_example_summary_and_notes_are_reported_only_until_the_tasks_are_live():
     core.on_prepared(0.0, replace(prepared(), backend=BackendWithData(JOB, {"trainer-0": 0}, 1)))
     for now in (2.0, 4.0):
         state = report(core, now)
-        assert (state.examples, state.classes) == (BackendWithData.examples, BackendWithData.classes)
+        assert (state.examples, state.classes) == (
+            BackendWithData.examples,
+            ClassSet(2, 2, notes=("the label is a guess",)),
+        )
     core.on_assign(5.0, placed(live=True))
     state = report(core, 6.0)
     assert (state.examples, state.classes) == (None, ClassSet(2, 2))

@@ -17,6 +17,8 @@ MAX_NOTES: Final = 20
 """The most notes of one node in one job."""
 MAX_NOTE_CHARS: Final = 900
 """With the advice to look it up, a note must fit into the sealed details of an error."""
+NOTE_PREFIX: Final = "note: "
+"""Marks a note among the errors that a node has withheld."""
 
 _WORD: Final = re.compile(r"[\w/.+-]+(?:[,:]\d[\w/.+-]*)*")
 _VALUE: Final = re.compile(r"[+-]?\.?\d(?!.*/|.*\.[A-Za-z]{2})")
