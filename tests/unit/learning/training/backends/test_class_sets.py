@@ -108,7 +108,7 @@ def test_large_integer_labels_are_compared_as_class_names(tmp_path: Path):
 def test_notes_of_the_table_reader_appear_once_in_the_job_log(tmp_path: Path):
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "pets.csv").write_text(
-        ",a,b,label\n" + "".join(f"{row},{row},3,{'cat' if row % 2 else 'dog'}\n" for row in range(20))
+        ",a,b,label\n" + "".join(f"{row},{row * 7 % 11},3,{'cat' if row % 2 else 'dog'}\n" for row in range(20))
     )
     job = job_from({"name": "pets", **JOB})
     backend = TorchBackend(job, {"trainer-0": 0}, 2, {"pets": str(tmp_path / "a")}, env={})
