@@ -119,7 +119,7 @@ def test_a_node_without_data_tasks_needs_no_data_unless_it_evaluates():
 def test_preflight_reports_precision_loss_and_overflow_from_data_scale(
     scale: Any, notes: list[str], problems: list[str], tmp_path: Path
 ):
-    rows = "".join(f"{1_700_000_000_000 + row * 7 % 40},{row * 11 % 40},{row % 2}\n" for row in range(40))
+    rows = "".join(f"{1_700_000_000_000 + row * 7 % 11},{row * 5 % 13},{row % 2}\n" for row in range(40))
     (tmp_path / "log.csv").write_text("ms,number,label\n" + rows)
     job = msgspec.structs.replace(
         JOB, data=Data(name="log", local=True, scale=scale), model={"name": "mlp", "classes": 2, "input_shape": [2]}
