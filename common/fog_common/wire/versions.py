@@ -17,6 +17,8 @@ MIN_VERSION_FOR_STRINGS: Final = "0.2.0"
 """The oldest agent that can serve a model whose inputs include strings."""
 MIN_VERSION_FOR_SEALING: Final = "0.2.0"
 """The oldest agent that can join a sealed job, which encrypts its messages end to end."""
+MIN_VERSION_FOR_NEW_DATA_RULES: Final = "0.3.0"
+"""The oldest agent that knows `DesiredJob.new_data_rules`."""
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 

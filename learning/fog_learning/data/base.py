@@ -8,6 +8,7 @@ of the first.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -146,6 +147,8 @@ class Dataset:
     """How the texts were tokenised, or None for other data."""
     conventions: TableConventions = field(default=TableConventions())
     """How the table's times and missing values were written, which the model remembers."""
+    groups: Array | None = None
+    """The person, such as a subject or a writer, from whom each training row comes, or None if that is unknown."""
     input_shape: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -205,7 +208,10 @@ class Dataset:
         """Return a copy with only these training rows. Raise `DataError` if there are none."""
         ids = None if self.ids is None else self.ids[rows]
         spans = None if self.train_spans is None else self.train_spans[rows]
-        return replace(self, train_x=self.train_x[rows], train_y=self.train_y[rows], ids=ids, train_spans=spans)
+        groups = None if self.groups is None else self.groups[rows]
+        return replace(
+            self, train_x=self.train_x[rows], train_y=self.train_y[rows], ids=ids, train_spans=spans, groups=groups
+        )
 
     def limit_rows(self, train_limit: int | None, test_limit: int | None, seed: int) -> Dataset:
         """Return a copy in which each part is cut to its limit, after a seeded shuffle.
@@ -240,11 +246,17 @@ def stratified_split(
     """
     import numpy as np
 
-    rng = stream(*stream_key)
-    held_out = []
-    for label in np.unique(labels):
-        rows = np.flatnonzero(labels == label)
-        ordered_rows = rng.permutation(rows) if order is None else rows[np.argsort(order[rows], kind="stable")]
-        held_out.append(ordered_rows[: round(fraction * len(rows))])
+    rows_by_class = shuffled_rows_by_class(labels, *stream_key, order=order)
+    held_out = [rows[: round(fraction * len(rows))] for rows in rows_by_class]
     test = np.sort(np.concatenate(held_out)) if held_out else np.empty(0, dtype=np.int64)
     return np.setdiff1d(np.arange(len(labels)), test, assume_unique=True), test
+
+
+def shuffled_rows_by_class(labels: Array, *stream_key: int | str, order: Array | None = None) -> Iterator[Array]:
+    """Yield the row indices of each class in the order in which they are held out. See `stratified_split`."""
+    import numpy as np
+
+    rng = stream(*stream_key)
+    for label in np.unique(labels):
+        rows = np.flatnonzero(labels == label)
+        yield rng.permutation(rows) if order is None else rows[np.argsort(order[rows], kind="stable")]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import reduce
 from operator import and_
@@ -19,7 +20,7 @@ import numpy as np
 
 from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data.arrays import check_fits_float32, split_rows_in_place
-from fog_learning.data.base import DataError, Dataset, LoadOptions, stratified_split
+from fog_learning.data.base import DataError, Dataset, LoadOptions, shuffled_rows_by_class, stratified_split
 from fog_learning.data.ids import splitmix64
 from fog_learning.data.labels import Labels, encode_labels
 from fog_learning.data.lazy import LazyRows
@@ -30,6 +31,9 @@ Array = np.ndarray[Any, Any]
 HOLDOUT_FRACTION: Final = 0.2
 UCI_HAR_TEST_SUBJECTS: Final = (2, 4, 9, 10, 12, 13, 18, 20, 24)
 """The persons, out of 30, in the official test part of the UCI Human Activity Recognition (HAR) data set."""
+VALIDATION_NAMES: Final = ("val", "valid", "validation", "dev")
+"""Names of a validation part, which serves as the test part of a data set that has none."""
+_VALIDATION_WORD: Final = re.compile(f"({'|'.join(VALIDATION_NAMES)})(set|data)?")
 SYSTEM_FOLDER_NAMES: Final = {"lost+found", "@eadir", "$recycle.bin", "system volume information"}
 """Folders that operating systems put beside people's files."""
 
@@ -44,8 +48,10 @@ def list_visible(folder: Path) -> list[Path]:
     return [folder / name for name in names]
 
 
-def group_by_train_test(entries: list[Path]) -> tuple[list[Path], list[Path], list[Path]]:
-    """Sort paths by their names into training data, test data and others.
+def group_by_train_test(
+    entries: list[Path], as_test: Collection[Path] = ()
+) -> tuple[list[Path], list[Path], list[Path]]:
+    """Sort paths by their names into training data, test data and others. Those in `as_test` are test data.
 
     A word that appears in every name, such as `test` in `test-rig-1` and `test-rig-2`, is ignored.
     """
@@ -56,36 +62,55 @@ def group_by_train_test(entries: list[Path]) -> tuple[list[Path], list[Path], li
         )
         if len(train) == len(test) == 1 and train != test:
             return train, test, []
-    word_counts = [
-        Counter(map(str.lower, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", entry.stem))) for entry in entries
-    ]
-    common_words = reduce(and_, word_counts) if len(word_counts) > 1 else Counter[str]()
     parts: dict[str, list[Path]] = {"train": [], "test": [], "other": []}
-    for entry, entry_words in zip(entries, word_counts, strict=True):
-        matches = (re.fullmatch(r"(train|test)(ing)?(s|set|data)?", word) for word in entry_words - common_words)
+    for entry, words in _distinguishing_words(entries).items():
+        matches = (re.fullmatch(r"(train|test)(ing)?(s|set|data)?", word) for word in words)
         named_parts = {match[1] for match in matches if match}
         part_name = named_parts.pop() if len(named_parts) == 1 else "other"
-        parts[part_name].append(entry)
+        parts["test" if entry in as_test else part_name].append(entry)
     return parts["train"], parts["test"], parts["other"]
+
+
+def validation_entries(entries: list[Path]) -> list[Path]:
+    """Return the paths that are named as validation data, provided that another is named as training data."""
+    train, _, others = group_by_train_test(entries)
+    words = _distinguishing_words(entries)
+    return [entry for entry in others if train and any(map(_VALIDATION_WORD.fullmatch, words[entry]))]
+
+
+def unused_validation_note(location: object, name: str) -> str:
+    """Return the note for a data set that has a validation part as well as a test part."""
+    return f"{location}: {name} is not used, because there is a test part; add it to the training part to train on it"
+
+
+def _distinguishing_words(entries: list[Path]) -> dict[Path, Counter[str]]:
+    """Return the lower-case words of each path's name, without those that all the names have."""
+    words = {
+        entry: Counter(map(str.lower, re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", entry.stem))) for entry in entries
+    }
+    common_words = reduce(and_, words.values()) if len(words) > 1 else Counter[str]()
+    return {entry: entry_words - common_words for entry, entry_words in words.items()}
 
 
 def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] | None:
     """Find the files with this suffix at `path`.
 
     Returns:
-        The training file and the test file, `(file, None)` if there is only one file, or None if there is none.
+        The training file and the test file, `(file, None)` if there is only one file, or None if there is none. A
+            validation file is the test file if there is no other.
 
     Raises:
         DataError: There are several files, and they are not one training and one test file.
     """
-    candidates = [path] if path.is_file() else list_visible(path)
-    files = [file for file in candidates if file.suffix.lower() == suffix and file.is_file()]
+    files = files_with_suffix(path, suffix)
     if not files:
         return None
     if len(files) == 1:
         return files[0], None
-    train, test, _ = group_by_train_test(files)
-    if len(files) == 2 and train and test:
+    train, test, others = group_by_train_test(files)
+    validation = validation_entries(files)
+    test = test or validation
+    if len(train) == len(test) == 1 and others == validation:
         return train[0], test[0]
     names = ", ".join(file.name for file in files[:5])
     raise DataError(
@@ -93,6 +118,12 @@ def find_train_test_files(path: Path, suffix: str) -> tuple[Path, Path | None] |
         f"one, or one *train*{suffix} and one *test*{suffix}",
         f"its folder holds too many {suffix[1:]} files; needed: one, or one *train*{suffix} and one *test*{suffix}",
     )
+
+
+def files_with_suffix(path: Path, suffix: str) -> list[Path]:
+    """Return the files with this suffix in the folder `path`, or `path` itself if it is such a file."""
+    candidates = [path] if path.is_file() else list_visible(path)
+    return [file for file in candidates if file.suffix.lower() == suffix and file.is_file()]
 
 
 def refuse_column_options(location: object, options: LoadOptions) -> None:
@@ -170,16 +201,17 @@ def assemble_dataset(
         names = ()
         outputs = labels[0].shape[1] if labels[0].ndim == 2 else 1
     train_x, train_y = train.x, labels[0]
-    ids = train.ids
+    ids, groups = train.ids, train.groups
     test_ids = None if test is None else test.ids
     if test is None:
         if hold_out_test:
-            rows, held_out = _split_train_test(name, train_y, train.groups, ids)
+            rows, held_out = _split_train_test(name, train_y, groups, ids)
         else:  # a fraction of 0 leaves all rows for training
             rows, held_out = stratified_split(placeholder_labels(len(train_y)), 0.0, "split")
         train_x, test_x = split_rows_in_place(train_x, rows, held_out)
         train_y, test_y = train_y[rows], train_y[held_out]
         ids, test_ids = (None, None) if ids is None else (ids[rows], ids[held_out])
+        groups = None if groups is None else groups[rows]
     else:
         test_x, test_y = test.x, labels[1]
     return Dataset(
@@ -197,6 +229,7 @@ def assemble_dataset(
         features=features,
         notes=notes,
         columns=(test or train).columns,
+        groups=groups,
     )
 
 
@@ -205,16 +238,48 @@ def placeholder_labels(rows: int) -> Array:
     return np.zeros(rows, np.int64)
 
 
+def split_for_evaluation(dataset: Dataset, fraction: float) -> tuple[Array, Array]:
+    """Divide the training rows of a data set without a test part, and return the sorted indices of both parts.
+
+    The rows are chosen as `assemble_dataset` chooses a test part, so that an export or a central evaluation tests on
+    rows that were not trained on. Here the total is rounded instead of each class, and neither part is left empty
+    unless there is only one row.
+    """
+    if (by_group := _split_by_group(dataset.name, dataset.groups, fraction)) is not None:
+        return by_group
+    classes = _classes_of(dataset.train_y)
+    order = None if dataset.ids is None else splitmix64(dataset.ids)
+    position_in_class = np.empty(len(classes))  # from 0 to 1
+    for rows in shuffled_rows_by_class(classes, "split", dataset.name, order=order):
+        position_in_class[rows] = (np.arange(len(rows)) + 0.5) / len(rows)
+    count = min(len(classes) - 1, max(1, round(fraction * len(classes))))
+    rows = np.argsort(position_in_class, kind="stable")
+    return np.sort(rows[count:]), np.sort(rows[:count])
+
+
 def _split_train_test(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:
     """Return the sorted indices of the training rows and of the test rows."""
-    if groups is not None and len(group_ids := np.unique(groups)) > 1:
-        is_uci_har = "har" in name and group_ids.tolist() == list(range(1, 31))
-        if is_uci_har:
-            held_out = np.array(UCI_HAR_TEST_SUBJECTS)
-        else:
-            # `stream` is a random generator that is seeded by its arguments.
-            held_out = stream("split", name).permutation(group_ids)[: max(1, len(group_ids) // 5)]
-        is_test = np.isin(groups, held_out)
-        return np.flatnonzero(~is_test), np.flatnonzero(is_test)
-    classes = y if y.dtype.kind == "i" else np.zeros(len(y), dtype=np.int64)
-    return stratified_split(classes, HOLDOUT_FRACTION, "split", name, order=None if ids is None else splitmix64(ids))
+    if (by_group := _split_by_group(name, groups, HOLDOUT_FRACTION)) is not None:
+        return by_group
+    order = None if ids is None else splitmix64(ids)
+    return stratified_split(_classes_of(y), HOLDOUT_FRACTION, "split", name, order=order)
+
+
+def _split_by_group(name: str, groups: Array | None, fraction: float) -> tuple[Array, Array] | None:
+    """Hold out entire groups, and return the indices of both parts. Return None without at least two groups."""
+    if groups is None or len(group_ids := np.unique(groups)) < 2:
+        return None
+    is_uci_har = "har" in name and group_ids.tolist() == list(range(1, 31))
+    if is_uci_har and fraction == HOLDOUT_FRACTION:
+        held_out = np.array(UCI_HAR_TEST_SUBJECTS)
+    else:
+        count = int(fraction * len(group_ids) + 1e-9)  # 1e-9 keeps a whole number from being rounded down
+        # `stream` is a random generator that is seeded by its arguments.
+        held_out = stream("split", name).permutation(group_ids)[: min(len(group_ids) - 1, max(1, count))]
+    is_test = np.isin(groups, held_out)
+    return np.flatnonzero(~is_test), np.flatnonzero(is_test)
+
+
+def _classes_of(y: Array) -> Array:
+    """Return the class of each row. The rows of a regression are all of one class."""
+    return y if y.dtype.kind == "i" else placeholder_labels(len(y))

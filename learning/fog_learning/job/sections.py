@@ -23,7 +23,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import ColumnKind
@@ -445,8 +445,8 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
 
     where: Literal["central", "federated", "none"] = "central"
     """`central` evaluates the model on the test part of the data set, which the evaluating node must have. `federated`
-    has each node evaluate it on a held-out part of its own data. Under `privacy.dp` that gives a noisy accuracy with an
-    error bar. `none` turns evaluation off.
+    has each node evaluate it on a held-out part of its own data, or with `data.local` on the test part of its files if
+    they have one. Under `privacy.dp` that gives a noisy accuracy with an error bar. `none` turns evaluation off.
     """
     every: Count = 1
     """The number of rounds between evaluations. The last round is always evaluated. With `federated` under
@@ -461,7 +461,9 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     be a multiple of `every`. Fetch one with `fogctl job result JOB --round N`.
     """
     holdout: Annotated[float, Meta(gt=0, lt=1)] = 0.2
-    """For `federated`, the fraction of each node's data that is held out for evaluation."""
+    """For `federated`, the fraction of each node's data that is held out for evaluation. It does not apply to a
+    node that evaluates on the test part of its files.
+    """
     by: Literal["root", "data_node"] = "root"
     """For `central`, which task evaluates. `root` is the job's root. `data_node` is a task with the role `rater` on one
     of the nodes with data, so that the root does not need torch. That sends one more model for each evaluation, and
@@ -813,6 +815,28 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         return bool(self.privacy.dp) and self.evaluation.where == "federated"
 
     @property
+    def legacy_rules(self) -> bool:
+        """Whether the job began under a release that read data by the older rules. See `LegacyJobFile`."""
+        return False
+
+    @property
+    def uses_all_local_rows(self) -> bool:
+        """Whether each node reads its own files without holding out a test part, which no task would read.
+
+        Differential privacy has its own rules for holding out rows (`fog_learning.data.private_sets`).
+        """
+        return self.data.local and self.evaluation.where != "central" and not (self.privacy.dp or self.legacy_rules)
+
+    @property
+    def evaluates_on_local_test_part(self) -> bool:
+        """Whether a node whose files have a test part evaluates on it, and trains on all other rows.
+
+        The threshold for anomalies needs normal examples, and a test part usually holds anomalies too.
+        """
+        is_federated = self.evaluation.where == "federated"
+        return self.uses_all_local_rows and is_federated and not (self.data.views or self.finds_anomalies)
+
+    @property
     def regression(self) -> bool:
         """Whether the job predicts numbers instead of classes."""
         return self.loss == "mse"
@@ -827,6 +851,21 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         """Whether the job states the shape of its model. A regression has one output unless it states more."""
         has_input_shape = "input_shape" in self.model or self.model.get("name") == "pretrained"
         return has_input_shape and (self.regression or self.finds_anomalies or "classes" in self.model)
+
+
+class LegacyJobFile(JobFile, frozen=True, forbid_unknown_fields=True):
+    """A job that reads and divides its data as release 0.2.0 did, so that an upgrade does not change its rows.
+
+    It is a class and not a key, because older agents refuse a job file with a key that they do not know.
+    """
+
+    @property
+    def legacy_rules(self) -> bool:
+        return True
+
+
+def with_legacy_rules(job: JobFile) -> JobFile:
+    return LegacyJobFile(*astuple(job))
 
 
 NEWER_SECTIONS: Final = ("models", "compression", "rounds", "adaptation", "own_models")

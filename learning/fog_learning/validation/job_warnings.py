@@ -79,7 +79,7 @@ def _ineffective_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
         yield IneffectiveKeys("nodes.select", ("tier",), "nodes.select.names chooses the nodes, whatever their tier")
     # With `data.views`, each node sees its own features of all examples, and evaluates on those of the test set.
     evaluates_on_views = job.evaluation.where == "federated" and job.data.views and not job.data.local
-    if job.evaluation.where != "central" and not evaluates_on_views:
+    if job.evaluation.where != "central" and not (evaluates_on_views or job.evaluates_on_local_test_part):
         yield IneffectiveKeys(
             "data",
             ("test_limit",),

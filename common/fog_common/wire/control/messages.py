@@ -423,6 +423,11 @@ class DesiredJob(Struct, frozen=True):
     """The job's encryption key for this node, or None if the job is not sealed."""
     pause: PauseRecord | UnsetType = UNSET
     """Set if the job is paused, so that no worker starts."""
+    new_data_rules: bool | UnsetType = UNSET
+    """Set if the job reads and divides its data by the rules of release 0.3.0. Otherwise it keeps the older ones.
+
+    A grant's signature does not cover it, because an older agent drops the field and would then refuse the table.
+    """
 
     @property
     def all_files(self) -> tuple[StoredFile, ...]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -19,7 +20,7 @@ from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in
 from fog_learning.data.labels import natural_sort_key
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS, format_column_names
 from fog_learning.data.tables.reader import TABLE_SUFFIXES
-from fog_learning.data.train_test import group_by_train_test, list_visible
+from fog_learning.data.train_test import group_by_train_test, list_visible, unused_validation_note, validation_entries
 
 _DOCUMENTATION_NAME_PATTERN: Final = re.compile(
     r"(read_?me|licen[cs]e|copying|notice|notes|changelog|citation|requirements|(md5|sha\d+)sums?)(\b|_).*",
@@ -41,6 +42,7 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
     """Find the tables at `path`. Return None if there are none, or if they only describe folders of images.
 
     Only files of one format are used, preferably CSV. The files of a part may also lie in a subfolder, such as `train`.
+    Validation files beside the training files are the test part if there is no other, and are otherwise left out.
 
     Raises:
         DataError: Some files are named as training files, and others neither as training nor as test files.
@@ -54,16 +56,23 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
         folders = []
     direct_files = _keep_preferred_format(files)
     tables_by_folder = {folder: found for folder in folders if (found := _keep_preferred_format(_list_tables(folder)))}
-    train, test, others = group_by_train_test([*direct_files, *tables_by_folder])
+    skipped_names = [file.name for file in files if file not in direct_files]
+    suffix = table_suffix(direct_files[0]) if direct_files else ""
+    entries = [*direct_files, *tables_by_folder]
+    validation = [] if options.legacy_rules else validation_entries(entries)
+    if _has_train_and_test(entries):
+        direct_files = [file for file in direct_files if file not in validation]
+        entries = [entry for entry in entries if entry not in validation]
+    train, test, others = group_by_train_test(entries, as_test=validation)
     has_unassigned_files = not set(others).isdisjoint(direct_files)
     no_direct_file_names_a_part = bool(direct_files) and set(direct_files).isdisjoint([*train, *test])
     if test and not train and not has_unassigned_files:
         # Only the test part is named, so the other subfolders hold the training part.
         train, others = others, []
-    elif not (train and test) or _has_train_and_test(direct_files) or no_direct_file_names_a_part:
+    elif not (train and test) or _has_train_and_test(direct_files, validation) or no_direct_file_names_a_part:
         # The subfolders do not complete a pair of parts, or the files directly in `path` are a table by themselves.
         # Use only those files.
-        train, test, others = group_by_train_test(direct_files)
+        train, test, others = group_by_train_test(direct_files, as_test=validation)
     others = [entry for entry in others if entry not in tables_by_folder]
     if train and others:
         raise DataError(
@@ -85,11 +94,10 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
         for part in (train_files, test_files)
         if len(part) > 1
     ]
-    if skipped_names := [file.name for file in files if file not in direct_files]:
-        notes.append(
-            f"{path}: only the {table_suffix(direct_files[0])} files are read, "
-            f"not {format_column_names(skipped_names, 3)}"
-        )
+    if skipped_names:
+        notes.append(f"{path}: only the {suffix} files are read, not {format_column_names(skipped_names, 3)}")
+    if test and (unused_names := [entry.name for entry in validation if entry not in test]):
+        notes.append(unused_validation_note(path, format_column_names(unused_names, 3)))
     return TrainTestFiles(train_files, test_files, tuple(notes))
 
 
@@ -130,8 +138,8 @@ def _format_rank(suffix: str) -> tuple[bool, bool, str]:
     return suffix != ".csv", suffix == ".txt", suffix
 
 
-def _has_train_and_test(files: list[Path]) -> bool:
-    train, test, _ = group_by_train_test(files)
+def _has_train_and_test(files: list[Path], as_test: Collection[Path] = ()) -> bool:
+    train, test, _ = group_by_train_test(files, as_test)
     return bool(train and test)
 
 

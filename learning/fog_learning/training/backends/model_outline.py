@@ -7,6 +7,7 @@ and a slot is one node's numbered part of it. With `data.views`, each slot inste
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final, Literal
 
 from msgspec import UNSET
@@ -83,12 +84,18 @@ def full_dataset(
         image=(data.name == job.data.name and data.image) or ImageSection(),
         input_shape=() if data.views else tuple(job.model.get("input_shape") or ()),
         read_mode="whole" if is_live else "lazy",
+        hold_out_test=not job.uses_all_local_rows,
         private=bool(job.privacy.dp),
+        legacy_rules=job.legacy_rules,
     )
     dataset = read_dataset(data.name, paths, env, options)
     # With `data.local`, each node has its own files. Otherwise all have the same data set, and each uses a part of it.
     if job.privacy.dp and data.local and not job.regression:
         dataset = with_declared_classes(dataset, job.privacy.dp.classes)
+    sets_threshold_on_node = job.finds_anomalies and job.uses_all_local_rows and job.evaluation.where == "federated"
+    if sets_threshold_on_node and len(dataset.test_y):
+        note = f"the test part of {data.name} is not used, because the threshold for anomalies needs normal examples"
+        dataset = replace(dataset, notes=(*dataset.notes, note))
     return dataset if data.local else dataset.with_row_ids()
 
 

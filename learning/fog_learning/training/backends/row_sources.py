@@ -28,6 +28,7 @@ from fog_learning.data.scaling import derive_model_inputs, local_scale
 from fog_learning.data.series.holdout import split_slot_by_time
 from fog_learning.data.splits.views import apply_view
 from fog_learning.data.tables.encoding import dry_run_rows, encode_raw_rows
+from fog_learning.data.train_test import split_for_evaluation
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import describe_shape_mismatch
 from fog_learning.models.layers import Shape
@@ -243,7 +244,8 @@ class FileRows:
     def held_out(self, slot: int) -> Examples:
         """Return the slot's held-out rows, which are empty unless evaluation is federated.
 
-        With views, they are the data set's test part in the slot's view.
+        With views, they are the data set's test part in the slot's view. A node with its own files also evaluates on
+        their test part, if they have one.
         """
         return self._get_part("held", slot)
 
@@ -365,6 +367,8 @@ class FileRows:
                 x = lazy_if_large(x)
             if has_shared_views:
                 parts = {"train": (x, y), "held": (test_x_by_slot[slot], dataset.test_y)}
+            elif self._evaluates_on_test_part(dataset):
+                parts = {"train": (x[train], y[train]), "held": (dataset.test_x, dataset.test_y)}
             else:
                 parts = {"train": (x[train], y[train]), "held": (x[held_out], y[held_out])}
             for part, (part_x, part_y) in parts.items():
@@ -437,6 +441,11 @@ class FileRows:
         # The last three arguments seed the view's random transform.
         return apply_view(x, ids, self._job.data.view(slot), "view", self._job.seed, list(self._job.data.views)[slot])
 
+    def _evaluates_on_test_part(self, dataset: Dataset) -> bool:
+        """Whether the test part of this node's files takes the place of held-out rows."""
+        splits_rows = self._holds_out_rows and not self.custom_split
+        return splits_rows and self._job.evaluates_on_local_test_part and len(dataset.test_y) > 0
+
     def _split_train_holdout(self, slot: int, dataset: Dataset) -> tuple[Index, Index]:
         """Return the indices of a slot's training rows and held-out rows. At least one row is left for training."""
         if self.custom_split:
@@ -445,10 +454,16 @@ class FileRows:
         if parts is not None and slot >= len(parts):
             raise OpError(f"slot {slot} is not in the job's roster of {len(parts)}")
         rows = np.arange(len(dataset.train_y)) if self._partition is None else self._partition[slot]
-        if not self._holds_out_rows:
+        if not self._holds_out_rows or self._evaluates_on_test_part(dataset):
             return rows, rows[:0]
         if dataset.train_spans is not None:  # the examples are windows of time series
-            return split_slot_by_time(dataset, rows, self._job.evaluation.holdout)
+            train, held_out = split_slot_by_time(dataset, rows, self._job.evaluation.holdout)
+            if self._job.uses_all_local_rows and not len(held_out):
+                reason = "all windows overlap, so none can be held out; lower data.windows.length"
+                raise DataError(public(f"data set {dataset.name}: {reason}"))
+            return train, held_out
+        if self._job.uses_all_local_rows:
+            return split_for_evaluation(dataset, self._job.evaluation.holdout)
         holdout_count = min(len(rows) - 1, max(1, round(self._job.evaluation.holdout * len(rows))))
         # Under differential privacy, no row may influence which others are held out. The rows were therefore loaded
         # in the order of their hashes (`load_in_hash_order`), and the first ones are taken.

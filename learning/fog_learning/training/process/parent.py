@@ -307,6 +307,7 @@ class LearnerProcess(UserCodeProcess):
         device: str = "cpu",
         threads: int = 1,
         secret_seeds: bool = False,
+        legacy_rules: bool = False,
     ) -> None:
         if (
             project is None
@@ -338,6 +339,7 @@ class LearnerProcess(UserCodeProcess):
             "rounds": rounds,
             "device": device,
             "secret_seeds": secret_seeds,
+            "legacy_rules": legacy_rules,
         }
         super().__init__("learner", setup, project, env, threads, section.timeout_s)
 

@@ -214,7 +214,7 @@ def test_two_files_are_the_training_and_the_test_part(tmp_path: Path, train: str
     assert (len(dataset.train_y), len(dataset.test_y)) == (40, 20)
 
 
-@pytest.mark.parametrize("other", ["latest", "val"])
+@pytest.mark.parametrize("other", ["latest", "valve"])
 def test_a_file_of_neither_part_beside_a_training_file_is_refused(tmp_path: Path, other: str):
     with pytest.raises(DataError, match=rf"holds {other}\.csv beside train\.csv; put `train` or `test` into the name"):
         read(tmp_path, {"train.csv": PUMP, f"{other}.csv": PUMP})

@@ -189,7 +189,7 @@ def test_sources_with_local_data_evaluate_the_branches_that_they_keep_training(
     reported, full_model = inline.closed_rounds[2].numbers, inline.weights()
     junction = inline.machines["junction"]
     rows = inline._value("junction", junction.held_out_examples)  # type: ignore[attr-defined]
-    assert len(rows["ids"]) == 28, "a quarter of 112; the files have no test part, so a fifth is left out"
+    assert len(rows["ids"]) == 35, "a quarter of all 140"
     parts: dict[str, Any] = {
         "rows": rows,
         "segment0": Weights({name: value for name, value in full_model.items() if not name.startswith("branches.")}),
