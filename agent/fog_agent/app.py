@@ -130,7 +130,7 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
         measure_profile=measure_profile,
     )
     if dataset_paths:
-        dataset_contents.inspect_in_background(dataset_paths, inbox.put)
+        dataset_contents.inspect_in_background(dataset_paths, inbox.put, config.memory_mb)
     return daemon.run()
 
 

@@ -123,7 +123,7 @@ def _check_datasets(config: AgentConfig, problems: list[FogError]) -> list[Datas
     missing = [f"{name} ({path})" for name, path in datasets(config).items() if not Path(path).exists()]
     if missing:
         raise ConfigError(f"datasets: not found: {', '.join(missing)}; correct the paths")
-    contents = inspect_datasets(datasets(config))
+    contents = inspect_datasets(datasets(config), memory_mb=config.memory_mb)
     for dataset in contents:
         # `open` means that the files are only ambiguous, which does not affect a job that says how to read them.
         if dataset.problem and not dataset.open and dataset.name in config.datasets:

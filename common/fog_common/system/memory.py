@@ -33,7 +33,12 @@ def available_bytes(root: Path = Path("/")) -> int:
 
 def set_memory_limit(limit_bytes: int) -> None:
     """Declare how much this process may hold, together with a child, as an agent's `memory_mb` does. 0 lifts it."""
-    os.environ[_LIMIT_ENV_VAR] = f"{os.getpid()}:{limit_bytes}"
+    os.environ.update(memory_limit_variables(limit_bytes))
+
+
+def memory_limit_variables(limit_bytes: int) -> dict[str, str]:
+    """Return the environment variables that put a child under that limit, without changing this process."""
+    return {_LIMIT_ENV_VAR: f"{os.getpid()}:{limit_bytes}"}
 
 
 def has_resource_limit() -> bool:

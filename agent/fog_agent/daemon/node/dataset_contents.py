@@ -23,33 +23,37 @@ class DatasetsInspected(Struct, frozen=True):
     contents: tuple[DatasetContents, ...]
 
 
-def inspect_in_background(dataset_paths: Mapping[str, str], on_event: Callable[[DatasetsInspected], None]) -> None:
+def inspect_in_background(
+    dataset_paths: Mapping[str, str], on_event: Callable[[DatasetsInspected], None], memory_mb: int
+) -> None:
     """Inspect the data sets, given as paths by name, on another thread, and pass the result to `on_event`."""
 
     def inspect_and_report() -> None:
-        contents = inspect_datasets(dataset_paths, headers_only=True)
+        contents = inspect_datasets(dataset_paths, headers_only=True, memory_mb=memory_mb)
         on_event(DatasetsInspected(tuple(contents)))
 
     threading.Thread(target=inspect_and_report, name="data sets", daemon=True).start()
 
 
-def inspect_datasets(dataset_paths: Mapping[str, str], headers_only: bool = False) -> list[DatasetContents]:
+def inspect_datasets(
+    dataset_paths: Mapping[str, str], headers_only: bool = False, memory_mb: int = 0
+) -> list[DatasetContents]:
     """Return the contents of the data sets, sorted by name. Without numpy, only the names are returned.
 
     With `headers_only`, only the headers of images and large arrays are read, and errors quote no values. That form is
-    safe to announce to the coordinator.
+    safe to announce to the coordinator. A data set that needs more than the agent's `memory_mb` gets a problem.
     """
     has_numpy = importlib.util.find_spec("numpy") is not None
     return [
-        _inspect_dataset(name, dataset_paths[name], headers_only) if has_numpy else DatasetContents(name)
+        _inspect_dataset(name, dataset_paths[name], headers_only, memory_mb) if has_numpy else DatasetContents(name)
         for name in sorted(dataset_paths)
     ]
 
 
-def _inspect_dataset(name: str, path: str, headers_only: bool) -> DatasetContents:
+def _inspect_dataset(name: str, path: str, headers_only: bool, memory_mb: int) -> DatasetContents:
     """Inspect one data set in its own process, so that running out of memory affects no other."""
     options = ["headers"] if headers_only else []
-    output, failure = run_module("fog_learning.data.contents", name, path, *options)
+    output, failure = run_module("fog_learning.data.contents", name, path, *options, memory_mb=memory_mb)
     if not failure:
         return msgspec.json.decode(output, type=DatasetContents)
     # `unsealed` is the form of the error that quotes no data, and so may travel unencrypted.

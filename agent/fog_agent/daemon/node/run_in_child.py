@@ -9,18 +9,22 @@ from fog_agent.daemon.supervised_job import exit_reason
 from fog_common.disclosure import Problem, public
 from fog_common.system.child_process import child_environment
 from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.system.memory import memory_limit_variables
 
 
-def run_module(module: str, *arguments: str, stdin: bytes = b"") -> tuple[bytes, Problem | None]:
+def run_module(module: str, *arguments: str, stdin: bytes = b"", memory_mb: int = 0) -> tuple[bytes, Problem | None]:
     """Run `python -m MODULE` and wait for it. The child is killed if this process dies.
+
+    Unless `memory_mb` is 0, the child refuses data that would need more memory than that.
 
     Returns:
         Its standard output, and the reason why it failed or None. The reason is a `Problem`: a string that also has a
         public form, which may leave the node. That form lacks the child's error output, which could quote private data.
     """
     command = command_tied_to_parent(sys.executable, "-m", module, *arguments)
+    env = child_environment(**memory_limit_variables(memory_mb * 1_000_000))
     try:
-        completed = subprocess.run(command, input=stdin, capture_output=True, check=False, env=child_environment())
+        completed = subprocess.run(command, input=stdin, capture_output=True, check=False, env=env)
     except OSError as error:
         return b"", public(f"cannot start a process: {error.strerror or error}")
     stderr_lines = completed.stderr.decode(errors="replace").strip().splitlines()

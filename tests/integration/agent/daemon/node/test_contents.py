@@ -32,3 +32,9 @@ def test_class_counts_that_the_policy_withholds_are_not_announced():
     core = new_core(policy=Policy(withhold=("class_counts",)))
     core.on_dataset_contents((DatasetContents("pets", 16, 4, (1,), 2, {"cat": 10, "dog": 10}),), 2.0)
     assert core.profile.contents[0].text == "pets: 16 training and 4 test samples, shape [1], 2 classes"
+
+
+def test_a_table_that_exceeds_the_agents_memory_limit_is_reported(tmp_path):
+    (file := tmp_path / "t.csv").write_text("a,label\n" + "1,0\n" * 1000)
+    (found,) = inspect_datasets({"t": str(file)}, memory_mb=1)
+    assert "of memory" in found.problem and "memory_mb" in found.problem
