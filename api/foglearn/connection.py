@@ -11,6 +11,7 @@ import contextlib
 import math
 import os
 import tempfile
+import warnings
 from collections.abc import Iterable, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -300,7 +301,7 @@ class Fleet:
             timeout: Seconds for each request including retries. A request has at most 256 samples.
 
         Returns:
-            The outputs for all samples.
+            The outputs for all samples. Its `warnings`, such as of an unknown word, are also issued as Python warnings.
 
         Raises:
             ConfigError: No job serves the model, or the samples do not fit it.
@@ -310,7 +311,7 @@ class Fleet:
         if find_spec("numpy") is None:
             raise ConfigError("infer needs numpy: pip install numpy")
         from foglearn.inference import InferenceClient
-        from foglearn.prediction import input_arrays, predict
+        from foglearn.prediction import input_arrays, names_its_columns, predict
 
         timeout = convert(timeout, _Seconds, key="timeout")
         inference_client = InferenceClient(self._client, model, node=node)
@@ -320,8 +321,12 @@ class Fleet:
                 f"{model} scales its inputs differently on each node (data.scale: per_node); "
                 "pass node= to name the node that these samples come from"
             )
-        # The empty string is the optional id of the request.
-        return predict(inference_client, input_arrays(rows, inference_client.signature), "", timeout)
+        arrays = input_arrays(rows, inference_client.signature)
+        by_name = names_its_columns(rows, inference_client.signature)
+        prediction = predict(inference_client, arrays, id="", deadline_s=timeout, by_name=by_name)
+        for text in prediction.warnings:
+            warnings.warn(f"{model}: {text}", stacklevel=2)
+        return prediction
 
 
 def connect(

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 import numpy as np
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, WireError
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
@@ -28,7 +29,8 @@ from fog_learning.data.requests.served_columns import (
 )
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
 from fog_learning.serving.inference.checks import DTYPES, HOW_TO_DECLARE
-from fog_learning.serving.inference.messages import InferAnswer, InferTensor
+from fog_learning.serving.inference.input_warnings import warning_texts
+from fog_learning.serving.inference.messages import InferAnswer, InferTensor, InputWarning
 from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.media import media_array, media_requests
 
@@ -74,6 +76,8 @@ class Prediction:
         nodes: The nodes that answered.
         id: The id of the first request.
         signature: That version's inputs and outputs.
+        warnings: Signs that the model has misread the samples, such as a word that it does not know, or values without
+            names that seem to be in the wrong order.
     """
 
     outputs: dict[str, Array]
@@ -83,6 +87,7 @@ class Prediction:
     nodes: tuple[str, ...]
     id: str
     signature: Signature | None = field(default=None, repr=False)
+    warnings: tuple[str, ...] = ()
 
     @property
     def output(self) -> Array:
@@ -125,6 +130,13 @@ class Prediction:
         return output.reshape(len(output), len(self.classes))
 
 
+def names_its_columns(rows: Any, signature: Signature) -> bool:
+    """Whether `rows`, as `input_arrays` takes it, gives the model's columns by name."""
+    if isinstance(rows, Mapping):
+        return is_keyed_by_column(rows, signature)
+    return bool(signature.features) and hasattr(rows, "columns")
+
+
 def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     """Convert `rows` into one array for each input of the model, or raise ConfigError if they do not fit.
 
@@ -134,11 +146,7 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
     if (media := media_array(rows, signature)) is not None:
         return [media]
     names = [spec.name for spec in signature.inputs]
-    if isinstance(rows, Mapping):
-        has_named_columns = is_keyed_by_column(rows, signature)
-    else:
-        has_named_columns = bool(signature.features) and hasattr(rows, "columns")
-    if has_named_columns:
+    if names_its_columns(rows, signature):
         rows = _from_columns(rows, signature)
     elif inputs_are_columns(signature) and hasattr(rows, "columns"):  # the model has a separate input for each column
         rows = {name: rows[[name]] for name in names if name in rows.columns}
@@ -149,12 +157,11 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
             f"rows: expected a dict with an array for each of the model's inputs: {', '.join(names)}" + or_columns
         )
     arrays = []
-    takes_single_rows = signature.takes_single_rows
-    for spec in signature.inputs:
+    for spec, allowed in zip(signature.inputs, signature.request_inputs, strict=True):
         value = inputs_by_name[spec.name]
         argument_name = f"rows[{spec.name!r}]" if inputs_by_name is rows else "rows"
         # A DataFrame's columns may be in any order.
-        if hasattr(value, "columns") and (columns := dict(column_inputs(signature)).get(spec)):
+        if hasattr(value, "columns") and (columns := dict(column_inputs(signature)).get(allowed)):
             if missing := [column.name for column in columns if column.name not in value.columns]:
                 raise ConfigError(f"{argument_name} has no column {format_names(missing)}, which the model takes")
             value = _stack_columns(value, spec, columns)
@@ -162,16 +169,16 @@ def input_arrays(rows: Any, signature: Signature) -> list[Array]:
         has_fixed_row_shape = min(spec.shape[1:], default=0) > 0
         if x.ndim == 2 and has_fixed_row_shape and x.shape[1] == np.prod(spec.shape[1:]):
             x = x.reshape(len(x), *spec.shape[1:])  # the rows came flattened, as images do in a CSV file
-        # A model that takes single rows gets a request for each, so the caller may give any number.
-        allowed_shape = (-1, *spec.shape[1:]) if takes_single_rows else spec.shape
-        if not shape_matches(x.shape, allowed_shape) or not x.size:
+        if not shape_matches(x.shape, allowed.shape) or not x.size:
             raise ConfigError(
                 f"{argument_name} has shape {x.shape}, the model takes {spec.shape}; "
                 "-1 stands for any length above 0, such as the number of rows"
             )
         arrays.append(cast_to_input_type(argument_name, x, spec))
         # Check the values here, because a node's error would number the rows within a single request.
-        if signature.columns and (problem := values_problem(signature, spec.name, arrays[-1])):
+        if (signature.columns or signature.missing_numbers) and (
+            problem := values_problem(signature, spec.name, arrays[-1])
+        ):
             raise ConfigError(f"rows: {problem}")
     if signature.batches and len({len(x) for x in arrays}) > 1:
         raise ConfigError(f"rows: the inputs have different numbers of rows: {', '.join(str(len(x)) for x in arrays)}")
@@ -250,13 +257,18 @@ def _string_array(argument_name: str, value: Any) -> Array:
     return x
 
 
-def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float, version: int = 0) -> Prediction:
+def predict(
+    model: ServedModel, arrays: list[Array], id: str, deadline_s: float, version: int = 0, by_name: bool = False
+) -> Prediction:
     """Send the input arrays to the model in as many requests as necessary, and join the answers.
 
     `deadline_s` applies to each request. If `version` is 0, the version that answers the first request is used for all.
+    `by_name` says that the arrays were made of named columns, so that their order is beyond doubt.
     Raises the errors of `InferenceClient.infer`.
     """
     replies: list[tuple[str, InferAnswer]] = []
+    warnings: list[InputWarning] = []
+    sent_rows = 0
     expected_signature = model.signature_of(version) if version else model.signature
     is_media = expected_signature.takes_media and arrays[0].dtype == object
     # Each request is an iterator over its possible encodings. Only media (texts, or image or sound files) can have a
@@ -274,6 +286,9 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
             if (fallback_inputs := next(encodings, None)) is None:
                 raise
             replies.append(model.infer(fallback_inputs, request_id, deadline_s, version))
+        _, answer = replies[-1]
+        warnings += [replace(warning, first_row=sent_rows + warning.first_row) for warning in answer.warnings or ()]
+        sent_rows += inputs[0].shape[0] if inputs[0].shape else 1
         _, first_answer = replies[0]
         version = first_answer.version  # during a rollout, too, one version answers for all rows
         if is_media:
@@ -286,7 +301,10 @@ def predict(model: ServedModel, arrays: list[Array], id: str, deadline_s: float,
     nodes = tuple(sorted({node for node, _ in replies}))
     outputs = _join_outputs(replies, signature)
     _, first_answer = replies[0]
-    return Prediction(outputs, tuple(signature.classes), model.route.model, version, nodes, first_answer.id, signature)
+    texts = tuple(warning_texts(warnings, signature, by_name))
+    return Prediction(
+        outputs, tuple(signature.classes), model.route.model, version, nodes, first_answer.id, signature, texts
+    )
 
 
 def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:

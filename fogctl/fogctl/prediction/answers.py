@@ -20,14 +20,16 @@ import numpy as np
 import torch
 
 from fog_common.errors import ConfigError
+from fog_common.wire.data.conventions import TableConventions
 from fog_learning.core.arrays import Array
 from fog_learning.data import LoadOptions
 from fog_learning.data.arrays import fits_float32, to_torch_compatible
 from fog_learning.data.requests.prediction_inputs import PredictionInputs, align_sources, load_prediction_inputs
+from fog_learning.data.requests.served_columns import format_names, mixed_up_warning
 from fog_learning.data.tables.files import table_suffix
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
-from fog_learning.serving.results.loaded import LoadedModel, load
+from fog_learning.serving.results.loaded import LoadedModel, MarkedValueError, load
 from fog_learning.serving.results.result_file import SuppliedDetails, assumptions
 from fogctl.prediction.media_rows import load_media_samples
 from fogctl.prediction.raw_rows import rows_from_request, served_signature
@@ -76,6 +78,8 @@ def predict_from_result(
     # Find each example's row in every source.
     samples, row_indices = align_sources(samples_by_file)
     notes = [*assumptions(model.card), *samples.notes]
+    if ALL_SOURCES in samples_by_source:
+        notes += _column_order_notes(model, samples_by_source[ALL_SOURCES])
     if model.card.version1 and not model.features and any(map(table_suffix, paths.values())):
         notes.append(
             f"{result_file} stores no column names, so they are taken in the order of the file, "
@@ -89,12 +93,28 @@ def predict_from_result(
         )
         samples = replace(samples, labels=())
     rows_by_source = {name: source_samples.x for name, source_samples in samples_by_source.items()}
-    outputs = _run_model(model, rows_by_source, dict(zip(samples_by_source, row_indices, strict=True)))
+    model.column_ranges = None  # the model gets tensors, so it would doubt the order of named columns too
+    try:
+        outputs = _run_model(model, rows_by_source, dict(zip(samples_by_source, row_indices, strict=True)))
+    except MarkedValueError as error:
+        raise ConfigError(f"{' '.join(samples_by_file)}: {error}") from None
     samples = replace(samples, notes=tuple(notes))
     file_names = {"result": str(result_file), "file": " ".join(samples_by_file)}
     if model.threshold is not None:  # only an anomaly detector has a threshold
         return file_names | anomaly_answers(samples, outputs.numpy(), model.is_anomaly(outputs).numpy())
     return file_names | row_answers(samples, outputs.numpy(), model.classes)
+
+
+def _column_order_notes(model: LoadedModel, samples: PredictionInputs) -> list[str]:
+    """Return a warning if the values have no names, and seem to be in another order than the model's."""
+    if not samples.assumed_column_order or model.column_ranges is None:
+        return []
+    rows = samples.x
+    if samples.raw_columns:
+        rows = np.stack([column.values for column in samples.raw_columns if column.kind != "word"], axis=1)
+    if not model.column_ranges.looks_mixed_up(rows, model.missing_numbers):
+        return []
+    return [mixed_up_warning(format_names(samples.assumed_column_order))]
 
 
 def _load_samples(path: Path, model: LoadedModel, source: str, format: TableFormat) -> PredictionInputs:
@@ -108,7 +128,8 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
     inputs = model.card.inputs if source == ALL_SOURCES else model.sources[source]
     # These describe how a table's columns are encoded. There are none if the model takes only plain numbers.
     raw_columns = (inputs and inputs.columns) or ()
-    signature = served_signature(features, shape, raw_columns)  # the inputs that the model would take if it were served
+    conventions = (inputs and inputs.conventions) or TableConventions()
+    signature = served_signature(features, shape, raw_columns, conventions)  # as if the model were served
     if (request := read_request_file(path, signature)) is not None:
         if raw_columns:
             samples = rows_from_request(path, request.inputs, request.has_named_columns, signature, raw_columns)
@@ -136,6 +157,7 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
         regression=not model.classes,
         by_position=bool(model.card.version1),  # without column names, take the columns in the order of the file
         windows=(inputs and inputs.windows) or None,  # how a time series is cut into examples
+        conventions=conventions,
     )
     if model.threshold is not None:  # an anomaly detector needs no labels
         load_options = replace(load_options, regression=False, labelled=False)

@@ -18,7 +18,7 @@ from fog_common.errors import ConfigError, JobFailed, OpError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, Release, Signature
 from fog_learning.serving.inference.checks import request_problem
-from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensor
+from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensor, WarnedOutputs
 
 if TYPE_CHECKING:
     from fog_learning.serving.export.files import ExportFiles
@@ -37,6 +37,7 @@ class LocalModel:
     """
 
     def __init__(self, name: str, files: ExportFiles) -> None:
+        from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
         from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
         from fog_learning.serving.inference.session import ModelSession
 
@@ -47,7 +48,9 @@ class LocalModel:
             raise ConfigError(f"{name} is the export of a text model; give the job's .safetensors file")
         graph = CpuGraph(runtime_session(files.full_model_bytes))
         # A Release is one version of a model, as a node runs it.
-        self._session = ModelSession(graph, Release(version=1, export=files.export), DEFAULT_MAX_BATCH)
+        release = Release(version=1, export=files.export)
+        self._session = ModelSession(graph, release, DEFAULT_MAX_BATCH)
+        self._session.review = InputReview(graph.metadata(TRAINING_TABLE_KEY), release)
 
     def signature_of(self, version: int) -> Signature:
         return self.signature
@@ -69,6 +72,8 @@ class LocalModel:
             if outputs.reason == "failed":
                 raise JobFailed(outputs.detail)
             raise ConfigError(outputs.detail)
+        if isinstance(outputs, WarnedOutputs):
+            return "", InferAnswer(outputs.outputs, 1, warnings=outputs.warnings)
         return "", InferAnswer(outputs, 1)
 
 

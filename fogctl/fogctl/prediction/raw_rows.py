@@ -19,6 +19,7 @@ import numpy as np
 from msgspec.structs import replace as replace_struct
 
 from fog_common.errors import ConfigError
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.core.arrays import Array
@@ -89,20 +90,29 @@ def load_rows_by_input(
     )
 
 
-def served_signature(features: tuple[str, ...], shape: tuple[int, ...], inputs: Sequence[InputColumn]) -> Signature:
+def served_signature(
+    features: tuple[str, ...],
+    shape: tuple[int, ...],
+    inputs: Sequence[InputColumn],
+    conventions: TableConventions = TableConventions(),
+) -> Signature:
     """Return the signature that a trained model would have if it were served, in enough detail to parse a request.
 
     `inputs` describes its raw columns, and is empty if it takes only numbers.
     """
     if not inputs:
-        return Signature((TensorSpec("input", "FP64", (-1, *shape)),), outputs=(), features=features)
+        return Signature(
+            (TensorSpec("input", "FP64", (-1, *shape)),), outputs=(), features=features, conventions=conventions
+        )
     word_column_count = sum(column.kind == "word" for column in inputs)
     specs = (
         TensorSpec("input", "FP64", (-1, len(inputs) - word_column_count)),
         TensorSpec("words", "BYTES", (-1, word_column_count)),
     )
     nonempty_specs = tuple(spec for spec in specs if spec.shape[1])
-    return Signature(nonempty_specs, outputs=(), features=features, columns=served_columns(inputs))
+    return Signature(
+        nonempty_specs, outputs=(), features=features, columns=served_columns(inputs), conventions=conventions
+    )
 
 
 def rows_from_request(
@@ -122,10 +132,11 @@ def rows_from_request(
             )
         column_values = tensor_array(tensors_by_name[spec.name]).T.tolist()
         values.update(zip((column.name for column in columns), column_values, strict=True))
+    missing_numbers = signature.missing_numbers
     rows = [
-        [None if isinstance(value, float) and isnan(value) else value for value in row]
+        [None if isinstance(value, float) and (isnan(value) or value in missing_numbers) else value for value in row]
         for row in zip(*(values[name] for name in signature.features), strict=True)
     ]
-    options = LoadOptions(features=signature.features)
+    options = LoadOptions(features=signature.features, conventions=signature.conventions or TableConventions())
     loaded_rows = inputs_from_values(file, rows, has_names=True, options=options, shape=(-1,), inputs=inputs)
     return loaded_rows if by_name else replace(loaded_rows, assumed_column_order=tuple(values))

@@ -61,13 +61,13 @@ FLAC, Ogg and MP3 are passed on as .wav, so that they get the error that only WA
 def parse_table_format(settings: Sequence[str]) -> TableFormat:
     """Parse the `--format KEY=VALUE` options, which say how a table file is written.
 
-    `not_missing` takes a list of the texts, such as NA, that must not be read as missing values. Raises ConfigError for
-    an unknown key or an invalid value.
+    `missing` and `not_missing` take lists of the texts that must, or must not, be read as missing values. Raises
+    ConfigError for an unknown key or an invalid value.
     """
     pairs = (setting.partition("=") for setting in settings)
     try:
         return msgspec.convert(
-            {key: value.split(",") if key == "not_missing" else value for key, _, value in pairs},
+            {key: value.split(",") if key in ("missing", "not_missing") else value for key, _, value in pairs},
             TableFormat,
             strict=False,
         )

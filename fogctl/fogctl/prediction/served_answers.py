@@ -17,6 +17,7 @@ import numpy as np
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.core.arrays import Array
 from fog_learning.data import LoadOptions
@@ -76,7 +77,8 @@ def served_answers(
     ConfigError if the rows do not fit the model, and passes on the errors of the model's `infer`.
     """
     samples, arrays = _load_inputs(file_args, model.signature, format)
-    prediction = predict(model, arrays, id, deadline_s)
+    prediction = predict(model, arrays, id, deadline_s, by_name=not samples.assumed_column_order)
+    samples = dataclasses.replace(samples, notes=(*samples.notes, *prediction.warnings))
     first_output = prediction.output
     if first_output.shape[:1] != (len(samples.names),):
         # The output does not have one answer for each row, so it is shown as a single answer for all of them.
@@ -145,14 +147,20 @@ def _load_inputs(
     if ALL_SOURCES in paths and (from_request := _load_request_file(paths[ALL_SOURCES], signature)):
         samples, arrays = from_request
         return _with_row_names(samples), arrays
+    conventions = signature.conventions or TableConventions()
     load_options = LoadOptions(
-        regression=not (signature.classes or signature.label or _is_anomaly_detector(signature)), format=format
+        regression=not (signature.classes or signature.label or _is_anomaly_detector(signature)),
+        format=format,
+        conventions=conventions,
     )
     if ALL_SOURCES in paths and (media := _load_media(paths[ALL_SOURCES], load_options, signature)):
         return _with_row_names(media), [media.x]
     if has_raw_rows or (ALL_SOURCES in paths and inputs_are_columns(signature)):
         load_options = LoadOptions(
-            features=signature.features, regression=not (signature.classes or signature.label), format=format
+            features=signature.features,
+            regression=not (signature.classes or signature.label),
+            format=format,
+            conventions=conventions,
         )
         load_rows = load_raw_rows if has_raw_rows else load_rows_by_input
         samples, arrays = load_rows(paths[ALL_SOURCES], load_options, signature)
@@ -168,6 +176,7 @@ def _load_inputs(
             by_position=True,  # without column names, take the columns in the file's order
             format=format,
             windows=signature.windows or None,  # how a time series is cut into examples
+            conventions=conventions,
         )
         if _is_anomaly_detector(signature):
             load_options = dataclasses.replace(load_options, regression=False, labelled=False)

@@ -175,6 +175,28 @@ def test_a_fixed_batch_of_one_answers_every_row(table, nodes, output, forget):
     assert served.python(ROWS).labels == NAMES and served.python(ROWS[:1]).labels == NAMES[:1]
 
 
+@pytest.mark.parametrize("batch", ["1", "N"])
+@pytest.mark.parametrize("shape", ["1, 3", "1, -1"])
+def test_a_reshape_with_a_batch_of_one_answers_every_row_by_each_way(table, batch, shape):
+    nodes = f"s = Constant<value = int64[2] {{{shape}}}>() r = Reshape(x, s) y = Relu(r)"
+    ends = f"(float[{batch},3] x) => (float[{batch},3] y)"
+    served = Served(model(nodes, ends, classes=NAMES, features=["a", "b", "c"]))
+    assert answers(served.file(table())) == NAMES
+    assert served.python(ROWS).labels == NAMES
+    assert served.http(ROWS) == {"y": ROWS.ravel().tolist(), "class": NAMES}
+    columns = [
+        {"name": name, "datatype": "FP32", "shape": [3], "data": values}
+        for name, values in zip("abc", ROWS.T.tolist(), strict=True)
+    ]
+    request = parse_request(json.dumps({"inputs": columns}).encode(), signature=served.signature)
+    assert served.infer(request.inputs)[1].outputs[0].data == ROWS.tobytes()
+
+
+def test_a_node_computes_rows_that_affect_each_other_one_by_one():
+    served, rows = Served(model(QUANTISED, classes=NAMES)), np.array([[2, 0, 1], [9000, 0, 0]], "f4")
+    assert served.http(rows)["y"][:3] == served.http(rows[:1])["y"]
+
+
 def classifier(labels: str, kind: str, zipped: bool, **metadata: object) -> ModelProto:
     nodes = f"l, p = ai.onnx.ml.LinearClassifier<{labels}, {LINEAR}>(x) label = Identity(l) "
     nodes += (

@@ -11,6 +11,7 @@ early.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Iterable
 from typing import Annotated, Final, Literal
 
@@ -18,6 +19,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.ids import Id
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, Scale
 from fog_common.wire.data.media import DeclaredImage, ImageInput, SoundInput, TextInput
 from fog_common.wire.data.windows import Windowing
@@ -127,6 +129,12 @@ class ModelLabel(Struct, frozen=True):
         return [class_by_value.get(text, text) for text in map(str, values)]
 
 
+def with_float32_roundings(numbers: tuple[float, ...]) -> tuple[float, ...]:
+    """Add what each number becomes in a client that holds it as float32."""
+    rounded = (struct.unpack("f", struct.pack("f", number))[0] for number in numbers if abs(number) < 1e38)
+    return tuple(dict.fromkeys((*numbers, *rounded)))
+
+
 class Signature(Struct, frozen=True):
     """The inputs and outputs of a model."""
 
@@ -172,10 +180,24 @@ class Signature(Struct, frozen=True):
     """
     sound: SoundInput | UnsetType = UNSET
     """As `image`, for WAV files."""
+    conventions: TableConventions | UnsetType = UNSET
+    """How the training tables wrote times and missing values, so that a client reads its tables in the same way."""
+
+    @property
+    def missing_numbers(self) -> tuple[float, ...]:
+        """The numbers that stand for a missing value in a request, as NaN does."""
+        return with_float32_roundings(self.conventions.missing_numbers) if self.conventions else ()
+
+    @property
+    def request_inputs(self) -> tuple[TensorSpec, ...]:
+        """The inputs as a request may give them. It may have several rows even if the graph takes only one."""
+        if not self.takes_single_rows:
+            return self.inputs
+        return tuple(replace(spec, shape=(-1, *spec.shape[1:])) for spec in self.inputs)
 
     @property
     def takes_single_rows(self) -> bool:
-        """Whether a client must send a separate request for each row.
+        """Whether each row needs a run of its own. A client sends them one by one, since older nodes do not split them.
 
         If no dry run has settled this, it holds only for a fixed batch size of 1, because otherwise the rows may be a
         sequence.

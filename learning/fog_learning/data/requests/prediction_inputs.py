@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data.array_files.npz import channels_first, read_prediction_arrays
 from fog_learning.data.arrays import check_numeric_dtype, to_torch_compatible
@@ -199,8 +200,11 @@ def inputs_from_values(
         def rewrite_location(text: str) -> str:
             return text.replace(f"{file}, line", f"{path}, row").replace(str(file), str(path))
 
+        table_options = LoadOptions(
+            features=options.features, format=options.format, conventions=options.conventions or TableConventions()
+        )
         try:
-            loaded = read_prediction_table(file, LoadOptions(features=options.features, format=options.format), inputs)
+            loaded = read_prediction_table(file, table_options, inputs)
         except DataError as error:
             raise DataError(rewrite_location(str(error))) from None
     return replace(loaded, notes=tuple(map(rewrite_location, loaded.notes)), assumed_column_order=order)

@@ -43,15 +43,19 @@ def served_columns(columns: Sequence[InputColumn]) -> tuple[ServedColumn, ...]:
 
 
 def column_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedColumn, ...]]]:
-    """Pair each input with the named columns along its second axis. Return [] if the model names no columns."""
+    """Pair each input, as a request may give it, with the named columns along its second axis.
+
+    Return [] if the model names no columns.
+    """
+    inputs = signature.request_inputs
     if not signature.columns:
-        kind: ColumnKind = "word" if signature.inputs[0].datatype == "BYTES" else "number"
+        kind: ColumnKind = "word" if inputs[0].datatype == "BYTES" else "number"
         if not signature.features:
             return []
-        return [(signature.inputs[0], tuple(ServedColumn(name, kind) for name in signature.features))]
+        return [(inputs[0], tuple(ServedColumn(name, kind) for name in signature.features))]
     return [
         (spec, tuple(column for column in signature.columns if (column.kind == "word") == (spec.datatype == "BYTES")))
-        for spec in signature.inputs
+        for spec in inputs
     ]
 
 
@@ -88,6 +92,14 @@ def describe_column_order(signature: Signature) -> str:
     return "; ".join(
         f"{spec.name}: {format_names([column.name for column in columns])}"
         for spec, columns in column_inputs(signature)
+    )
+
+
+def mixed_up_warning(order: str) -> str:
+    """Return the warning for the user. `order` lists the model's columns."""
+    return (
+        "the values seem to be in the wrong order: they lie far outside the ranges of their columns, and would fit "
+        f"others; give the columns by name, or in the order {order}"
     )
 
 

@@ -14,7 +14,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, field
 
 from fog_common.runtime.machine import (
     Command,
@@ -36,14 +36,17 @@ from fog_learning.core.op import WEIGHT_PASS_FLOPS
 from fog_learning.methods.serve.backlog import AdmittedRequest, Caller, RequestQueue
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import NodeVersions, RunningVersion
-from fog_learning.serving.inference.checks import is_media, request_problem
+from fog_learning.serving.inference.checks import is_media, request_problem, runs_row_by_row
 from fog_learning.serving.inference.messages import (
     InferAnswer,
     InferRefusal,
     InferReply,
     InferRequest,
     InferTensors,
+    InputWarnings,
     RefusalReason,
+    RunResult,
+    WarnedOutputs,
     tensor_bytes,
 )
 from fog_learning.serving.inference.op_table import ShadowRequest, ShadowResult
@@ -148,6 +151,7 @@ class CachedAnswer(Struct, frozen=True, array_like=True, gc=False):
     """The digest of the signature of the version that answered."""
     expires_at: float
     """When the answer expires, on the same clock as the `now` of each event."""
+    warnings: InputWarnings = ()
 
 
 class AnswerCache(Struct):
@@ -365,7 +369,10 @@ class EntryTask(Machine, kw_only=True):
         if len(queue.waiting) >= plan.queue_requests or queue.size_bytes + size > plan.queue_bytes:
             return [self._refuse(caller, "queue_full", "the node's queue is full; try again later")]
         deadline = now + (request.deadline_s if 0 < request.deadline_s < plan.deadline_s else plan.deadline_s)
-        rows = request.inputs[0].shape[0] if running_version.supports_batching else 1
+        has_rows = running_version.supports_batching or runs_row_by_row(
+            release.export.signature, [tensor.shape for tensor in request.inputs]
+        )
+        rows = request.inputs[0].shape[0] if has_rows else 1
         queue.add(
             AdmittedRequest(
                 caller,
@@ -469,9 +476,7 @@ class EntryTask(Machine, kw_only=True):
             )
         ]
 
-    def _end_batch(
-        self, results: list[InferTensors | InferRefusal], now: float, exit_kind: str = "last"
-    ) -> list[Command]:
+    def _end_batch(self, results: Sequence[RunResult], now: float, exit_kind: str = "last") -> list[Command]:
         """Reply to the requests of the running batch.
 
         Its rows are counted under `exit_kind`, a key of ROW_COUNTERS that says where in the model they finished.
@@ -495,7 +500,7 @@ class EntryTask(Machine, kw_only=True):
         self.counters[ROW_COUNTERS[exit_kind]] = self.counters.get(ROW_COUNTERS[exit_kind], 0.0) + count
 
     def _reply_to_computed(
-        self, results: Sequence[tuple[AdmittedRequest, InferTensors | InferRefusal]], started_at: float, now: float
+        self, results: Sequence[tuple[AdmittedRequest, RunResult]], started_at: float, now: float
     ) -> list[Command]:
         """Reply to requests whose results are known. `started_at` is when their batch began."""
         commands = []
@@ -528,9 +533,16 @@ class EntryTask(Machine, kw_only=True):
         ]
 
     def _reply_from_cache(self, caller: Caller, cached: CachedAnswer) -> Command:
-        return self._reply(caller, InferAnswer(cached.outputs, cached.version, caller.id, caller.digest))
+        answer = InferAnswer(
+            cached.outputs, cached.version, caller.id, caller.digest, warnings=cached.warnings or UNSET
+        )
+        return self._reply(caller, answer)
 
-    def _answer(self, admitted: AdmittedRequest, outputs: InferTensors, started_at: float, now: float) -> Command:
+    def _answer(
+        self, admitted: AdmittedRequest, result: InferTensors | WarnedOutputs, started_at: float, now: float
+    ) -> Command:
+        outputs = result.outputs if isinstance(result, WarnedOutputs) else result
+        warnings = result.warnings if isinstance(result, WarnedOutputs) else ()
         caller = admitted.caller
         version = admitted.running_version.version
         queue_s = started_at - admitted.arrived_at
@@ -545,11 +557,15 @@ class EntryTask(Machine, kw_only=True):
             if (cached := self.answer_cache.lookup(caller, signature_digest, now)) is not None:
                 return self._reply_from_cache(caller, cached)
             self.answer_cache.store(
-                self.plan, caller, CachedAnswer(outputs, version, signature_digest, now + self.plan.remember_s)
+                self.plan,
+                caller,
+                CachedAnswer(outputs, version, signature_digest, now + self.plan.remember_s, warnings),
             )
         observe_latency(self.counters, "queue", queue_s)
         observe_latency(self.counters, "compute", compute_s)
-        return self._reply(caller, InferAnswer(outputs, version, caller.id, caller.digest, queue_s, compute_s))
+        return self._reply(
+            caller, InferAnswer(outputs, version, caller.id, caller.digest, queue_s, compute_s, warnings or UNSET)
+        )
 
     def _unanswered_requests(self) -> Iterator[AdmittedRequest]:
         """Iterate over the admitted requests that have not had a reply yet."""

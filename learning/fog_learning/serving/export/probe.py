@@ -16,10 +16,11 @@ from typing import Annotated, Any, Final, get_args
 
 import msgspec
 import numpy as np
-from msgspec import Meta
+from msgspec import UNSET, Meta
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.media import DeclaredImage, ImageInput, TextInput
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
@@ -125,6 +126,7 @@ def infer_signature(session: ProbeSession) -> Signature:
         batches=supports_batches,
         own_scale=session.has_scale_inputs,
         trial_length=length,
+        conventions=_read_metadata(session, "conventions", TableConventions) or UNSET,
     )
     signature = _with_media(session, _with_windows(session, signature))
     if classes:  # the class scores are taken as logits, to which a softmax is applied

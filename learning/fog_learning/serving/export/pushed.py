@@ -30,7 +30,7 @@ from fog_common.wire.text import printable
 from fog_learning.serving.export.class_output import find_class_output, move_to_front
 from fog_learning.serving.export.declarations import METADATA_PREFIX, apply_declared_shape, tensor_spec
 from fog_learning.serving.export.files import ExportFiles, check_onnx_file
-from fog_learning.serving.export.graph import OPSET, all_nodes, parse_model
+from fog_learning.serving.export.graph import OPSET, all_nodes, parse_model, required_inputs
 from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, has_independent_rows, random_inputs
 from fog_learning.serving.export.screening import screen_model
 from fog_learning.serving.inference.scores import are_probabilities
@@ -152,23 +152,24 @@ def _parse_literal(text: str) -> Any:
 
 _SEQUENCE_OPS: Final = {"LSTM", "GRU", "RNN", "Scan", "CumSum"}
 """If rows affect each other in a model with one of these operators, they are treated as steps of one sequence."""
-_ONE_BY_ONE_NOTE: Final = (
-    "the rows of one request affect each other's answers, so `fogctl infer` and Python send them one by one; "
-    "over HTTP, do the same"
-)
+_ONE_BY_ONE_NOTE: Final = "the rows of one request affect each other's answers, so they are computed one by one"
 
 
 def check_pushed_file(content: bytes) -> ExportFiles:
     """Validate a pushed file, and return it as an export.
 
-    The file is rewritten only if it outputs maps, drops the batch axis for a single row, or declares sizes for free
-    axes.
+    The file is rewritten only if it outputs maps, drops the batch axis for a single row, has a batch of 1 built in
+    although it declares any, or declares sizes for free axes.
     """
     content = _with_declared_sizes(_without_zip_maps(content))
     files = check_onnx_file(content)
     session = ProbeSession(content)
     if not files.export.signature.batches and (squeezed := _squeezed_outputs(session, files.export.signature)):
         content = _restore_batch_axis(content, squeezed)
+        files = check_onnx_file(content)
+        session = ProbeSession(content)
+    if not files.export.signature.batches and _has_batch_of_one_built_in(session, files.export.signature):
+        content = _with_batch_of_one(content)
         files = check_onnx_file(content)
         session = ProbeSession(content)
     return replace(files, export=_describe_outputs(files.export, ModelProto.FromString(content), session))
@@ -228,6 +229,48 @@ def _restore_batch_axis(content: bytes, squeezed: dict[str, tuple[int, ...]]) ->
         info.type.CopyFrom(helper.make_tensor_type_proto(info.type.tensor_type.elem_type, [None, *squeezed[info.name]]))
     del graph.value_info[:]
     ensure_standard_opset(model)
+    return bytes(model.SerializeToString(deterministic=True))
+
+
+def _has_batch_of_one_built_in(session: ProbeSession, signature: Signature) -> bool:
+    """Whether the inputs declare any number of rows, but an operator such as a Reshape to [1, -1] assumes one.
+
+    Several rows then fail, or their answers come out joined into one.
+    """
+    if any(spec.shape[:1] != (-1,) for spec in signature.inputs):
+        return False
+    row_count = 2
+    feed = random_inputs(session, row_count, 0, signature.trial_length)
+    try:
+        single_results = [
+            session.run(feed | {spec.name: feed[spec.name][row : row + 1] for spec in signature.inputs})
+            for row in range(row_count)
+        ]
+    except ConfigError:
+        return False
+    try:
+        pair_results = session.run(feed)
+    except ConfigError:
+        return True
+    for pair_output, *single_outputs in zip(pair_results, *single_results, strict=True):
+        joined = np.concatenate([output.ravel() for output in single_outputs])
+        if pair_output.shape != (1, joined.size) or not joined.size or joined.dtype == object:
+            continue
+        if np.allclose(pair_output[0], joined, rtol=1e-3, atol=1e-5):
+            return True
+    return False
+
+
+def _with_batch_of_one(content: bytes) -> bytes:
+    """Return the model with 1 as the declared number of rows."""
+    model = ModelProto.FromString(content)
+    inputs = required_inputs(model.graph)
+    batch_names = {axis.dim_param for info in inputs for axis in info.type.tensor_type.shape.dim[:1]}
+    for info in (*inputs, *model.graph.output):
+        for axis in info.type.tensor_type.shape.dim[:1]:
+            if info in inputs or (axis.dim_param and axis.dim_param in batch_names):
+                axis.dim_value = 1
+    del model.graph.value_info[:]
     return bytes(model.SerializeToString(deterministic=True))
 
 

@@ -22,6 +22,7 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS
@@ -37,6 +38,7 @@ from fog_learning.core.model_card import (
     served_model,
     source_inputs,
 )
+from fog_learning.data.requests.column_order import numeric_column_scale
 from fog_learning.job.registry_model import card_learner
 from fog_learning.models import is_custom_model, resolve_model
 from fog_learning.models.layers import Shape
@@ -46,6 +48,7 @@ from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, ba
 from fog_learning.serving.export.heads import build_side_heads
 from fog_learning.serving.export.scale import write_output, write_scaled_input
 from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joint_model
+from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, TrainingTable
 
 
 def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape, threshold: float) -> None:
@@ -176,10 +179,21 @@ def build_result_model(
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
     media = () if sources else (("image", inputs.image), ("text", inputs.text))
     # `windows` says how a client cuts a time series into examples.
-    for key, description in (("classes", classes), ("features", features), ("windows", inputs.windows), *media):
+    descriptions = (("classes", classes), ("features", features), ("windows", inputs.windows), *media)
+    # A model with side heads is served in blocks, which have no metadata.
+    training_table = None if sources or heads else _training_table(card, inputs)
+    conventions = None if inputs.conventions == TableConventions() else inputs.conventions
+    for key, description in (*descriptions, ("conventions", conventions), (TRAINING_TABLE_KEY, training_table)):
         if description:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
     return BlockModel(writer.proto, writer.cut_points, flops, writer.block_flops, heads)
+
+
+def _training_table(card: ModelCard, inputs: Inputs) -> TrainingTable | None:
+    """Return what a serving node compares requests with, or None if there is nothing."""
+    words = {column.name: column.words for column in inputs.columns or () if column.kind == "word"}
+    scale = numeric_column_scale(inputs) if card.scale == "shared" else None
+    return TrainingTable(words, scale) if words or scale else None
 
 
 def _input_scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:

@@ -20,6 +20,7 @@ from onnx import ModelProto, TensorProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import TIME_PERIODS_S, InputColumn, Inputs, Scale
+from fog_common.wire.serving.deployment import with_float32_roundings
 from fog_learning.core.model_card import needs_float64
 from fog_learning.data.requests.served_columns import served_columns
 from fog_learning.serving.export.graph import OUTPUT, GraphWriter, batched_value_info
@@ -30,10 +31,12 @@ ML_DOMAIN: Final = "ai.onnx.ml"
 ML_OPSET: Final = 2
 
 
-def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]) -> str:
+def write_columns(
+    writer: GraphWriter, name: str, columns: Sequence[InputColumn], missing_numbers: Sequence[float] = ()
+) -> str:
     """Add inputs for a table's numeric and string columns, and return the name of the encoded float64 rows.
 
-    `name` is the name of the numeric input.
+    `name` is the name of the numeric input, in which `missing_numbers` count as NaN.
     """
     writer.proto.metadata_props.add(key="columns", value=msgspec.json.encode(served_columns(columns)).decode())
     numeric_columns = [index for index, column in enumerate(columns) if column.kind != "word"]
@@ -44,7 +47,7 @@ def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]
     parts = []
     origins = []
     if numeric_columns:
-        filled = _write_filled_input(writer, name, [columns[index] for index in numeric_columns])
+        filled = _write_filled_input(writer, name, [columns[index] for index in numeric_columns], missing_numbers)
         parts.append(filled)
         origins += [-1 if columns[index].kind == "time" else index for index in numeric_columns]
         if time_columns:
@@ -61,7 +64,9 @@ def write_columns(writer: GraphWriter, name: str, columns: Sequence[InputColumn]
     return writer.node("Gather", [joined, writer.constant(f"{name}.order", order, np.int64)], f"{name}.encoded", axis=1)
 
 
-def _write_filled_input(writer: GraphWriter, name: str, columns: Sequence[InputColumn]) -> str:
+def _write_filled_input(
+    writer: GraphWriter, name: str, columns: Sequence[InputColumn], missing_numbers: Sequence[float]
+) -> str:
     """Add the numeric input, and return its name after missing values have been replaced by each column's `fill`."""
     writer.graph.input.append(batched_value_info(name, TensorProto.DOUBLE, (len(columns),)))
     if all(column.fill is None for column in columns):
@@ -69,7 +74,12 @@ def _write_filled_input(writer: GraphWriter, name: str, columns: Sequence[InputC
     fills = writer.constant(
         f"{name}.fills", [nan if column.fill is None else column.fill for column in columns], np.float64
     )
-    return writer.node("Where", [writer.node("IsNaN", [name], f"{name}.missing"), fills, name], f"{name}.filled")
+    is_missing = writer.node("IsNaN", [name], f"{name}.missing")
+    for index, number in enumerate(missing_numbers):
+        mark = writer.constant(f"{name}.mark{index}", number, np.float64)
+        is_marked = writer.node("Equal", [name, mark], f"{name}.marked{index}")
+        is_missing = writer.node("Or", [is_missing, is_marked], f"{name}.missing{index}")
+    return writer.node("Where", [is_missing, fills, name], f"{name}.filled")
 
 
 def _write_time_phases(writer: GraphWriter, numeric_input: str, positions: Sequence[int]) -> str:
@@ -114,7 +124,8 @@ def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs],
     """
     inputs = scales[0]
     if inputs.columns:
-        value = write_columns(writer, name, inputs.columns)
+        missing_numbers = inputs.conventions.missing_numbers if inputs.conventions else ()
+        value = write_columns(writer, name, inputs.columns, with_float32_roundings(missing_numbers))
     else:
         is_float64 = any(map(needs_float64, scales))
         writer.graph.input.append(

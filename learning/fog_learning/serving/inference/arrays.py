@@ -53,6 +53,14 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
             f"input {name!r} holds unscaled whole numbers, but the model takes values from {low:.3g} to {high:.3g}; "
             f"scale them as training did, or send the {signature.media_noun}'s file (with an older fogctl, upgrade it)"
         )
+    missing_numbers = signature.missing_numbers
+    if missing_numbers and array.dtype.kind == "f" and (is_marked := np.isin(array, missing_numbers)).any():
+        problem = _missing_or_invalid_problem(signature, name, np.where(is_marked, np.nan, array))
+        return problem and f"{problem} (the job's marks of a missing value count as NaN)"
+    return _missing_or_invalid_problem(signature, name, array)
+
+
+def _missing_or_invalid_problem(signature: Signature, name: str, array: NDArray[Any]) -> str | None:
     if not signature.columns:
         must_be_finite = signature.finite and array.dtype.kind == "f"
         if not must_be_finite or np.count_nonzero(np.isfinite(array)) == array.size:

@@ -5,7 +5,8 @@ They are checked against the model's `Signature`, which describes its inputs and
 
 A row is one example along the first axis, and `signature.batches` says that rows are independent and may be batched. A
 free axis is one of variable length, written -1 in a shape. A model with `length_outputs` takes one row and gives
-outputs of varying length, so the node runs a request's rows one by one and pads the outputs.
+outputs of varying length, so the node runs a request's rows one by one and pads the outputs. It runs those of any other
+model that takes single rows one by one too.
 """
 
 from __future__ import annotations
@@ -13,8 +14,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 from typing import Final
-
-from msgspec.structs import replace
 
 from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
 from fog_common.wire.text import printable
@@ -67,11 +66,12 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
         return _media_problem(request.inputs[0], signature) or _outputs_problem(request, signature)
     tensors_by_name = {tensor.name: tensor for tensor in request.inputs}
     pads_outputs = bool(signature.length_outputs)
+    is_split = pads_outputs or runs_row_by_row(signature, [tensor.shape for tensor in request.inputs])
     for spec in signature.inputs:
         if spec.name not in tensors_by_name or len(request.inputs) != len(signature.inputs):
             return f"the model takes the inputs {_format_names(signature.inputs)}, got {_format_names(request.inputs)}"
         tensor = tensors_by_name[spec.name]
-        expected = replace(spec, shape=(-1, *spec.shape[1:])) if pads_outputs else spec
+        expected = TensorSpec(spec.name, spec.datatype, (-1, *spec.shape[1:])) if is_split else spec
         if problem := _tensor_problem(tensor, expected):
             may_be_files = (
                 tensor.datatype == "BYTES"
@@ -94,6 +94,12 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
     return _outputs_problem(request, signature)
 
 
+def runs_row_by_row(signature: Signature, shapes: Sequence[tuple[int, ...]]) -> bool:
+    """Whether inputs of these shapes are several rows, each of which needs a run of its own."""
+    row_counts = {shape[0] if shape else 0 for shape in shapes}
+    return signature.takes_single_rows and len(row_counts) == 1 and max(row_counts) > 1
+
+
 def is_media(inputs: Sequence[InferTensor], signature: Signature) -> bool:
     """Whether a request holds files or texts, under any input name, that the node must decode for the model."""
     return signature.takes_media and len(inputs) == 1 and inputs[0].datatype == "BYTES"
@@ -105,7 +111,7 @@ def _media_problem(tensor: InferTensor, signature: Signature) -> str | None:
     if not tensor.shape or not tensor.shape[0] or tensor.shape[1:] not in ((), (1,)):
         return f"input {tensor.name!r} has shape {list(tensor.shape)}; that of {plural_noun} is [their number]"
     row_bytes = prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
-    takes_several_rows = signature.batches or signature.length_outputs
+    takes_several_rows = signature.batches or signature.length_outputs or signature.takes_single_rows
     limit = min(MAX_MEDIA_ITEMS, MAX_TENSOR_BYTES // row_bytes) if takes_several_rows else 1
     if tensor.shape[0] > limit:
         return (

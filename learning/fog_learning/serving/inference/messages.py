@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 from blake3 import blake3
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.wire.serving.deployment import Datatype
 from fog_common.wire.types import (
@@ -114,6 +114,30 @@ class InferRequest(Struct, frozen=True, tag="InferRequest", gc=False):
         return str(blake3(msgspec.msgpack.encode((self.inputs, self.version, self.outputs))).hexdigest())
 
 
+UNKNOWN_WORD, AMBIGUOUS_NUMBER, MIXED_UP_ORDER = "unknown_word", "ambiguous_number", "mixed_up_order"
+MAX_WARNINGS: Final = 32
+
+
+class InputWarning(Struct, frozen=True, omit_defaults=True, gc=False):
+    """A sign that the model has misread a request. `input_warnings.py` puts it into words."""
+
+    kind: ShortStr
+    column: Text = ""
+    first_row: NonNegativeInt = 0
+    rows: NonNegativeInt = 0
+    """The number of rows that are affected. `first_row` is the index of the first."""
+
+
+InputWarnings = Annotated[tuple[InputWarning, ...], Meta(max_length=MAX_WARNINGS)]
+
+
+class WarnedOutputs(Struct, frozen=True, gc=False):
+    """The outputs of a request that deserves a warning, on their way from the model to the answer."""
+
+    outputs: InferTensors
+    warnings: InputWarnings
+
+
 class InferAnswer(Struct, frozen=True, tag="InferAnswer", gc=False):
     """The outputs for a request, and the `version` that computed them.
 
@@ -127,6 +151,7 @@ class InferAnswer(Struct, frozen=True, tag="InferAnswer", gc=False):
     queue_s: NonNegativeFloat = 0.0
     compute_s: NonNegativeFloat = 0.0
     """How long the batch ran, after the request had waited `queue_s`. Both are 0 for a cached answer."""
+    warnings: InputWarnings | UnsetType = UNSET
 
 
 class InferRefusal(Struct, frozen=True, tag="InferRefusal", gc=False):
@@ -143,6 +168,8 @@ class InferRefusal(Struct, frozen=True, tag="InferRefusal", gc=False):
 
 
 InferReply = InferAnswer | InferRefusal
+RunResult = InferTensors | WarnedOutputs | InferRefusal
+"""What running the model on one request gives."""
 MESSAGES: Final = (InferRequest, InferAnswer, InferRefusal)
 
 

@@ -8,7 +8,7 @@ between nodes into blocks of layers, and PackedRows are the encoded rows (exampl
 | op          | input refs      | argument               | new ref | result                            |
 |-------------|-----------------|------------------------|---------|-----------------------------------|
 | load        |                 | Release                | session | why it cannot run, or ''          |
-| infer       | session         | inputs of each request |         | outputs or InferRefusal, for each |
+| infer       | session         | inputs of each request |         | a RunResult for each              |
 | decode      |                 | Signature, image files |         | pixels or InferRefusal, for each  |
 | shadow      | active, standby | ShadowRequest          |         | ShadowResult                      |
 | load_blocks |                 | Release                | session | why they cannot run, or ''        |

@@ -20,9 +20,17 @@ from fog_common.wire.serving.deployment import Release
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.arrays import has_nan, tensor_array
-from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media
+from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media, runs_row_by_row
+from fog_learning.serving.inference.input_review import InputReview
 from fog_learning.serving.inference.media import media_rows
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferTensor
+from fog_learning.serving.inference.messages import (
+    MAX_TENSOR_BYTES,
+    InferRefusal,
+    InferTensor,
+    InferTensors,
+    RunResult,
+    WarnedOutputs,
+)
 
 Feed = dict[str, NDArray[Any]]
 """The input arrays of a run, by name."""
@@ -74,6 +82,7 @@ class ModelSession:
     """
 
     tokenizer: TextTokenizer | None = None
+    review: InputReview | None = None
     peak_rows = 0
     """The largest number of rows in one chunk so far."""
 
@@ -95,11 +104,21 @@ class ModelSession:
     def make_feed(self, inputs: Sequence[InferTensor], options: Terminable | None = None) -> Feed:
         """Return the model's inputs for a validated request. Raises DataError for an unreadable file or text."""
         if not is_media(inputs, self.signature):  # media are files or texts, which the node must decode
-            return feed_of(inputs)
+            feed = feed_of(inputs)
+            if self.review:
+                self.review.restore_words(feed)
+            return feed
         rows = media_rows(
             inputs[0], self.signature, self.tokenizer, is_cancelled=lambda: bool(options and options.terminate)
         )
         return {self.signature.inputs[0].name: rows}
+
+    def with_warnings(self, feed: Feed, result: InferTensors | InferRefusal) -> RunResult:
+        """Add the warnings that a feed from `make_feed` deserves, if any, to its outputs."""
+        if self.review is None or isinstance(result, InferRefusal):
+            return result
+        warnings = self.review.warnings(feed)
+        return WarnedOutputs(result, warnings) if warnings else result
 
     def set_max_batch(self, rows: int) -> None:
         """Set the maximum number of rows in one chunk."""
@@ -122,6 +141,8 @@ class ModelSession:
 
     def run(self, feed: Feed, options: Terminable | None = None) -> list[NDArray[Any]]:
         """Return the signature's outputs. Raises BadRun, or an error of the runtime that may quote an input."""
+        if not self._pads_outputs and self._runs_row_by_row(feed):
+            return self._run_row_by_row(feed, options)
         outputs_by_chunk = []
         output_bytes = 0
         for chunk in self._split_rows(feed):
@@ -150,8 +171,31 @@ class ModelSession:
             return _pad_and_stack(outputs_by_chunk)
         return [np.concatenate(chunks) for chunks in zip(*outputs_by_chunk, strict=True)]
 
+    def _runs_row_by_row(self, feed: Feed) -> bool:
+        return not self.signature.batches and runs_row_by_row(self.signature, [x.shape for x in feed.values()])
+
+    def _run_row_by_row(self, feed: Feed, options: Terminable | None) -> list[NDArray[Any]]:
+        """Run each row alone, and stack the outputs. One without a batch axis gets one."""
+        row_count = _row_count(feed)
+        stacked: list[NDArray[Any]] = []
+        text_bytes = 0
+        for row in range(row_count):
+            outputs = self.run(_single_row(feed, row), options)
+            parts = [output if output.shape[:1] == (1,) else output[None] for output in outputs]
+            text_bytes += sum(len(text.encode()) for part in parts if part.dtype == object for text in part.flat)
+            if row_count * sum(part.nbytes for part in parts) + text_bytes > MAX_TENSOR_BYTES:
+                raise BadRun(f"the outputs have more than {MAX_TENSOR_BYTES >> 20} MB")
+            stacked = stacked or [np.empty((row_count, *part.shape[1:]), part.dtype) for part in parts]
+            for output, part in zip(stacked, parts, strict=True):
+                if part.shape[1:] != output.shape[1:]:
+                    raise BadRun("the outputs of its rows differ in shape; send one row at a time")
+                output[row : row + 1] = part
+        return stacked
+
     def seconds(self, feed: Feed) -> float:
         """Return the CPU seconds that the graph alone takes for this feed."""
+        if self._runs_row_by_row(feed):
+            return sum(self.seconds(_single_row(feed, row)) for row in range(_row_count(feed)))
         return sum(
             self._graph.seconds(self._output_names, chunk | self._scale_inputs) for chunk in self._split_rows(feed)
         )
@@ -202,6 +246,10 @@ def _pad_and_stack(rows: list[list[NDArray[Any]]]) -> list[NDArray[Any]]:
             unpadded_region = (slice(index, index + 1), *(slice(length) for length in part.shape[1:]))
             output[unpadded_region] = part
     return outputs
+
+
+def _single_row(feed: Feed, row: int) -> Feed:
+    return {name: array[row : row + 1] for name, array in feed.items()}
 
 
 def _row_count(feed: Feed) -> int:

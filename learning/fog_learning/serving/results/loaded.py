@@ -8,7 +8,9 @@ caller allows it. This module imports torch.
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,8 +21,10 @@ from torch import Tensor, nn
 from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.system.bounded_reads import read_at_most
 from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn, Inputs
 from fog_common.wire.files.modules import ShippedModule
+from fog_common.wire.serving.deployment import with_float32_roundings
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.model_card import (
     MODELS_ON_NODES_HINT,
@@ -38,7 +42,9 @@ from fog_learning.core.model_card import (
 )
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, decode
 from fog_learning.data.images.pixels import BadImage, decode_image
+from fog_learning.data.requests.column_order import ColumnRanges, numeric_column_scale
 from fog_learning.data.requests.dataframes import encode_dataframe
+from fog_learning.data.requests.served_columns import format_names, mixed_up_warning
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.base_weights import local_name
 from fog_learning.job.pretrained import pretrained_of
@@ -60,6 +66,10 @@ from fog_learning.serving.results.result_file import (
 )
 from fog_learning.training.backends.base_weights import candidate_paths, load_weights, merge_stored_weights
 from fog_learning.training.backends.frozen import FrozenBase
+
+
+class MarkedValueError(ValueError):
+    """A tensor holds one of the job's marks of a missing value, and the model has nothing to fill in."""
 
 
 class Scaling(nn.Module):
@@ -152,6 +162,13 @@ class LoadedModel(nn.Module):
         """Names of the columns, in the order in which the model takes them; () for arrays and images."""
         self.columns = inputs.columns or ()
         """How each of `features` is encoded as numbers, all of which `shape` counts. Empty for plain numbers."""
+        self.conventions = inputs.conventions or TableConventions()
+        """How the training tables wrote times and missing values."""
+        self.missing_numbers = with_float32_roundings(self.conventions.missing_numbers)
+        """The numbers that stand for a missing value."""
+        scale = numeric_column_scale(inputs) if card.scale in ("shared", "per_node") and not sources else None
+        self.column_ranges = ColumnRanges(scale) if scale else None
+        """What a tensor's values are compared with, to warn of a wrong order of columns. None turns that off."""
         self.sources = dict(sources)
         """The inputs of each source by name. Empty if the model has no sources."""
         self.classes = class_names(card, inputs)
@@ -181,11 +198,14 @@ class LoadedModel(nn.Module):
             if not (self.features and len(self.shape) == 1 and hasattr(rows, "keys")):
                 raise ValueError("the model has no sources; give it a tensor of rows")
             columns = self.columns or tuple(map(InputColumn, self.features))
-            rows = torch.from_numpy(encode_dataframe(columns, rows)).to(self.target_shift.device)
+            rows = torch.from_numpy(encode_dataframe(columns, rows, self.conventions)).to(self.target_shift.device)
         elif self.columns and isinstance(rows, Tensor) and tuple(rows.shape[1:]) != self.shape:
             raise ValueError(
                 f"the model takes its columns by name, in a dict or a DataFrame: {', '.join(self.features)}"
             )
+        elif self.features and isinstance(rows, Tensor) and tuple(rows.shape[1:]) == self.shape:
+            self._warn_of_column_order(rows)
+            rows = self._fill_marked_values(rows)
         x = self.scaling(rows)
         outputs: Tensor = self.model(x)
         if self.threshold is not None:
@@ -194,6 +214,36 @@ class LoadedModel(nn.Module):
             return outputs
         # Undo the scaling of a regression's targets. The reshape is for a module that returns (B,).
         return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift
+
+    def _warn_of_column_order(self, rows: Tensor) -> None:
+        # With words or times, a tensor holds encoded rows, whose columns are not those of a file.
+        is_encoded = any(column.kind in ("word", "time") for column in self.columns)
+        if self.column_ranges is None or is_encoded or _is_being_traced():
+            return
+        with suppress(RuntimeError, TypeError):  # numpy can read neither bfloat16 nor a tensor inside torch.vmap
+            if self.column_ranges.looks_mixed_up(rows.numpy(force=True), self.missing_numbers):
+                warnings.warn(mixed_up_warning(format_names(self.features)), stacklevel=_CALLER_OF_FORWARD + 1)
+
+    def _fill_marked_values(self, rows: Tensor) -> Tensor:
+        """Replace the job's marks of a missing value, such as -9999. Raises ValueError if a column has no fill."""
+        if not self.missing_numbers or _is_being_traced():
+            return rows
+        wide_rows = rows.to(torch.float64)
+        is_marked = torch.isin(wide_rows, wide_rows.new_tensor(self.missing_numbers))
+        if not is_marked.any():
+            return rows
+        wide_rows = wide_rows.clone()
+        position = 0
+        for column in self.columns or map(InputColumn, self.features):
+            if column.kind in ("number", "boolean") and is_marked[:, position].any():
+                if column.fill is None:
+                    raise MarkedValueError(
+                        f"column {column.name} holds one of the job's marks of a missing value, "
+                        "and the model has nothing to fill in (data.missing)"
+                    )
+                wide_rows[:, position].masked_fill_(is_marked[:, position], column.fill)
+            position += column.width
+        return wide_rows
 
     def _encode_examples(self, examples: list[Any]) -> Tensor:
         if self.tokenizer is not None and all(isinstance(example, str) for example in examples):
@@ -235,6 +285,15 @@ class LoadedModel(nn.Module):
         """
         check_replaceable(Path(path))
         Path(path).write_bytes(as_arrays(self.model.state_dict()).encode(result_metadata(self.card)))
+
+
+_CALLER_OF_FORWARD: Final = 4
+"""The `stacklevel` in `forward` of the code that called the module, past torch's two frames."""
+
+
+def _is_being_traced() -> bool:
+    """Whether torch is recording a graph, which cannot branch on values."""
+    return bool(torch.jit.is_tracing() or torch.compiler.is_compiling())
 
 
 MAX_UNCHECKED_BYTES: Final = 2 << 30
