@@ -83,7 +83,7 @@ def _measure_sheet(archive: zipfile.ZipFile, name: str, string_sizes: list[int])
 def _read_blocks(archive: zipfile.ZipFile, name: str, closing_tag_end: bytes) -> Iterator[bytes]:
     """Yield an XML file in blocks, each of which ends after a closing tag such as `</row>` or `</x:row>`."""
     last_closing_tag = re.compile(rb"(?s).*</(?:\w+:)?" + closing_tag_end)
-    pending = []
+    pending: list[bytes] = []
     with archive.open(name) as stream:
         while chunk := stream.read(_BLOCK_BYTES):
             if match := last_closing_tag.match(chunk):
