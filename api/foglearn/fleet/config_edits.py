@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fog_common.config.yaml_tabs import load_yaml
+from fog_common.system.yaml_tabs import load_yaml
 
 SECTIONS: Final = ("nodes", "operators")
 

@@ -280,7 +280,7 @@ class _Composer:
     def compose(self, text: str) -> Document:
         import yaml  # imported late: worker processes read no YAML, and use less memory without it
 
-        from fog_common.config.yaml_tabs import TabLoader
+        from fog_common.system.yaml_tabs import TabLoader
 
         try:
             text = _NO_BREAK_INDENT.sub(lambda match: match[0].replace("\xa0", " "), text)

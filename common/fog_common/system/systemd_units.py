@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from fog_common.config.yaml_tabs import load_yaml
 from fog_common.errors import ConfigError, Refused
 from fog_common.system.credentials import write_text_atomically
+from fog_common.system.yaml_tabs import load_yaml
 
 CONFIG_DIR: Final = Path("etc/foglearn")
 UNIT_DIR: Final = Path("etc/systemd/system")

@@ -3,8 +3,8 @@
 import pytest
 
 from fog_common.config import compose
-from fog_common.config.yaml_tabs import load_yaml
 from fog_common.errors import ConfigError
+from fog_common.system.yaml_tabs import load_yaml
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ import yaml
 from msgspec import UNSET, UnsetType
 
 from fog_common.buffers import MAX_BLOB_BYTES
-from fog_common.config.yaml_tabs import TabLoader
 from fog_common.errors import ConfigError, FogError
+from fog_common.system.yaml_tabs import TabLoader
 from fog_common.wire.api.models import MAX_PROVENANCE_LENGTH, Provenance
 
 WEIGHTS_FILE: Final = "model.safetensors"
