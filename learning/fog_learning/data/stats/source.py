@@ -52,7 +52,7 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
         has_arrays = root.is_dir() and any(
             file.suffix.lower() == ".npz" or "ubyte" in file.name for file in list_visible(root)
         )
-        if not has_arrays and (parts := find_table_files(root, LoadOptions(label or None))) is not None:
+        if not has_arrays and (parts := find_table_files(root, LoadOptions(label or None, format=format))) is not None:
             return _read_table_columns(parts, label, format)
     except OSError as error:
         raise DataError(f"{error.filename or path} cannot be read: {error.strerror or error}") from None

@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
 from fog_learning.data.base import DataError, LoadOptions
-from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in
+from fog_learning.data.images.folders import IMAGE_SUFFIXES, MAX_FOLDER_DEPTH, images_in
 from fog_learning.data.labels import natural_sort_key
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS, format_column_names
 from fog_learning.data.tables.reader import TABLE_SUFFIXES
+from fog_learning.data.tables.reader.logger_files import holds_table, logger_suffix
 from fog_learning.data.train_test import group_by_train_test, list_visible, unused_validation_note, validation_entries
 
 _DOCUMENTATION_NAME_PATTERN: Final = re.compile(
@@ -43,19 +44,32 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
 
     Only files of one format are used, preferably CSV. The files of a part may also lie in a subfolder, such as `train`.
     Validation files beside the training files are the test part if there is no other, and are otherwise left out.
+    `.dat` and `.log` files count only if they hold tables, and if there are neither other tables nor images.
 
     Raises:
         DataError: Some files are named as training files, and others neither as training nor as test files.
     """
     if path.is_file():
-        return TrainTestFiles((path,)) if table_suffix(path) else None
-    files = _list_tables(path)
+        is_table = holds_table(path, options.format) if logger_suffix(path) else table_suffix(path)
+        return TrainTestFiles((path,)) if is_table else None
+
+    def list_logger_tables(folder: Path) -> list[Path]:
+        return [file for file in _list_logger_files(folder) if holds_table(file, options.format)]
+
+    found = _find_parts(path, options, _list_tables)
+    if found is None and len(list(islice(_images_below(path), 2))) < 2:
+        found = _find_parts(path, options, list_logger_tables)
+    return found and replace(found, notes=(*found.notes, *_unread_logger_files_note(path, found, options)))
+
+
+def _find_parts(path: Path, options: LoadOptions, list_tables: Callable[[Path], list[Path]]) -> TrainTestFiles | None:
+    files = list_tables(path)
     folders = [entry for entry in list_visible(path) if entry.is_dir() and os.access(entry, os.R_OK)]
     if _has_image_classes(folders):
         files = [file for file in files if not _describes_images(file, options)]
         folders = []
     direct_files = _keep_preferred_format(files)
-    tables_by_folder = {folder: found for folder in folders if (found := _keep_preferred_format(_list_tables(folder)))}
+    tables_by_folder = {folder: found for folder in folders if (found := _keep_preferred_format(list_tables(folder)))}
     skipped_names = [file.name for file in files if file not in direct_files]
     suffix = table_suffix(direct_files[0]) if direct_files else ""
     entries = [*direct_files, *tables_by_folder]
@@ -102,8 +116,44 @@ def find_table_files(path: Path, options: LoadOptions = LoadOptions()) -> TrainT
 
 
 def table_suffix(file: Path) -> str:
-    """Return the suffix that marks a file as a table, such as `.csv.gz`, or an empty string for any other file."""
-    return next((suffix for suffix in TABLE_SUFFIXES if file.name.lower().endswith(suffix)), "")
+    """Return the suffix that marks a file as a table, such as `.csv.gz`, or an empty string for any other file.
+
+    A `.dat` or `.log` file may still turn out to hold something else.
+    """
+    return next((suffix for suffix in TABLE_SUFFIXES if file.name.lower().endswith(suffix)), logger_suffix(file))
+
+
+def _list_logger_files(folder: Path) -> list[Path]:
+    files = [file for file in list_visible(folder) if logger_suffix(file) and file.is_file()]
+    return sorted(files, key=lambda file: natural_sort_key(file.name))
+
+
+def _unread_logger_files_note(path: Path, found: TrainTestFiles, options: LoadOptions) -> list[str]:
+    """Return a note about the `.dat` and `.log` files that may have been meant as data, but are left out."""
+    read_files = {*found.train, *found.test}
+    suffix = table_suffix(found.train[0]).removesuffix(".gz")
+    folders = dict.fromkeys(file.parent for file in (*found.train, *found.test))
+    unread = [file for folder in folders for file in _list_logger_files(folder) if file not in read_files]
+    if logger_suffix(found.train[0]):
+        names = [
+            file.name
+            for file in unread
+            if logger_suffix(file).startswith(suffix) and not holds_table(file, options.format)
+        ]
+        text = "left out, because they hold no table:"
+    else:
+        # A few are enough to name, and a folder may hold thousands.
+        names = [file.name for file in unread[:20] if holds_table(file, options.format)]
+        text = f"only the {suffix} files are read, not"
+    return [f"{path}: {text} {format_column_names(names, 3)}"] if names else []
+
+
+def _images_below(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Path]:
+    """Yield the image files in a folder and its subfolders."""
+    yield from images_in(folder)
+    for entry in list_visible(folder) if max_depth else ():
+        if entry.is_dir() and os.access(entry, os.R_OK):
+            yield from _images_below(entry, max_depth - 1)
 
 
 def _list_tables(folder: Path) -> list[Path]:
@@ -111,7 +161,7 @@ def _list_tables(folder: Path) -> list[Path]:
     files = [
         file
         for file in list_visible(folder)
-        if table_suffix(file) and not file.name.startswith("~$") and file.is_file()
+        if file.name.lower().endswith(TABLE_SUFFIXES) and not file.name.startswith("~$") and file.is_file()
     ]
     tables = [
         file for file in files if table_suffix(file) != ".txt" or not _DOCUMENTATION_NAME_PATTERN.fullmatch(file.name)

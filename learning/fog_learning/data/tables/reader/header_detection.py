@@ -18,6 +18,7 @@ from unicodedata import normalize
 from fog_learning.data.errors import DataError
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.field_values import detect_decimal_marks, is_missing, is_number, is_typed_value
+from fog_learning.data.tables.reader.times import is_time
 from fog_learning.job.table_format import TableFormat
 
 _COMMON_LABEL_NAMES: Final = frozenset({"label", "class", "target", "y"})
@@ -290,18 +291,19 @@ def _split_toa5_header(rows: list[Row], format: TableFormat) -> tuple[bool, list
 
     The rows of any other format are returned as they are.
     """
-    has_first_line = len(rows) > 1 and rows[0].fields[0] == _TOA5
+    has_first_line = len(rows) > 1 and _filled_fields(rows[0].fields)[0] == _TOA5
     table = rows[1:] if has_first_line else rows
-    has_campbell_units = len(table) > 1 and table[1].fields[:2] == ["TS", "RN"]
+    has_campbell_units = len(table) > 1 and _filled_fields(table[1].fields)[:2] == ["TS", "RN"]
     if format.header is False or not (has_first_line or has_campbell_units) or any(map(is_number, table[0].fields)):
         return False, rows, []
 
     def holds_values(fields: list[str]) -> bool:
         filled = _filled_fields(fields)
-        return is_typed_value(fields[0]) or all(is_number(field) or is_missing(field) for field in filled[1:] or filled)
+        are_numbers = all(is_number(field) or is_missing(field) for field in filled[1:] or filled)
+        return filled[0] != "TS" and (are_numbers or is_time(filled[0]))
 
     # Either line may be empty, or may have been removed.
-    units_rows = list(takewhile(lambda row: row.fields[0] == "TS" or not holds_values(row.fields), table[1:3]))
+    units_rows = list(takewhile(lambda row: not holds_values(row.fields), table[1:3]))
     return True, [table[0], *table[1 + len(units_rows) :]], units_rows
 
 

@@ -32,7 +32,7 @@ def holds_table(file: Path, format: TableFormat = TableFormat()) -> bool:
     from fog_learning.data.tables.reader.delimited import SPACE, find_separator, sample_rows
 
     lines = _first_lines(file, format)
-    if not lines or len(_CONTROL_CHARACTER.findall("".join(lines))) > len(lines) // 20:
+    if not lines or len(_CONTROL_CHARACTER.findall("".join(lines))) > 2 + len(lines) // 20:
         return False
     if _is_json_object(lines[0]):
         return True
