@@ -33,7 +33,7 @@ from fog_common.compat.formats import check_format
 from fog_common.errors import FogError
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.monitoring import MAX_ACCURACY_ROWS, CaptureState
-from fog_learning.data.labels import normalise_label
+from fog_learning.data.labels import label_for_model, normalise_label
 from fog_learning.data.requests.served_columns import format_names
 from fog_learning.serving.inference.messages import InferTensor, InferTensors
 
@@ -320,7 +320,8 @@ def _apply_label(
     class_by_spelling: Mapping[str, str],
 ) -> LabelOutcome:
     spelling = str(feedback.label)
-    label = class_by_spelling.get(spelling) or class_by_spelling.get(normalise_label(spelling).casefold())
+    normalised = label_for_model(normalise_label(spelling).casefold(), class_by_spelling)
+    label = class_by_spelling.get(spelling) or class_by_spelling.get(normalised)
     if classes and label is None:
         return LabelOutcome.of(
             feedback,

@@ -42,10 +42,11 @@ def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
 
 
 def _simplify_spelling(name: str) -> str:
-    """Strip case, accents and punctuation from a label. Signs and decimal points are kept, as in -1 and 1.5."""
+    """Strip case, accents and punctuation from a label. What belongs to a number or a code is kept: -1, 1.5, 1_12."""
     unaccented = "".join(
         character
         for character in unicodedata.normalize("NFKD", name.casefold())
         if not unicodedata.combining(character)
     )
+    unaccented = re.sub(r"(?<=\d)[\s_-]+(?=\d)", "/", unaccented)
     return re.sub(r"""[\s_*'"]|(?<=\w)-(?=\w)|[.,;:!](?!\d)""", "", unaccented)

@@ -37,6 +37,10 @@ def test_codes_stay_as_written(tmp_path, labels):
     assert load_labels(tmp_path, labels).class_names == tuple(sorted(labels))
 
 
+def test_codes_with_other_digits_are_not_taken_for_misspellings(tmp_path):
+    assert load_labels(tmp_path, ["1_12", "11_2", "1-23", "12-3"]).notes == ()
+
+
 @pytest.mark.parametrize("text", ["7", "007", "+7", "7.0", "7.", "7.000000000000000000e+00", "7e+00", "\uff17"])
 def test_a_whole_number_has_one_form(text):
     assert normalise_label(text) == "7"
