@@ -22,7 +22,7 @@ from fog_agent.shared.captured_rows import CapturedRow, Feedback, LabelOutcome
 from fog_agent.worker.monitor.feedback import MAX_LABELS
 from fog_common.errors import ConfigError
 from fog_common.wire.text import format_list, printable
-from fog_learning.data.labels import normalise_label
+from fog_learning.data.labels import as_whole_number
 from fog_learning.data.tables.reader import open_table
 from fog_learning.job.table_format import TableFormat
 
@@ -148,7 +148,7 @@ def _read_label_file(file: Path, classes: Sequence[str], overwrite: bool) -> lis
                 cells[field] = column.words[word_index]
         if "label" not in cells:
             continue
-        index_text = normalise_label(cells.get("row", ""))
+        index_text = as_whole_number(cells.get("row", ""))
         if "id" not in cells or not re.fullmatch("[0-9]{0,9}", index_text):
             raise ConfigError(
                 f"{table.locate_row(row_index)}: "

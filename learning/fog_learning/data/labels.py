@@ -43,14 +43,14 @@ def normalise_label(text: str) -> str:
     text = " ".join(text.split())
     if _INTEGER_PATTERN.fullmatch(text):
         return str(int(text))
-    return _as_whole_number(text) if _NUMBER_PATTERN.fullmatch(text) else text
+    return as_whole_number(text) if _NUMBER_PATTERN.fullmatch(text) else text
 
 
 def label_for_model(label: str, model_classes: Collection[str]) -> str:
     """Return a normalised label as a trained model names it. A model of an earlier release knows `1_12` as 112."""
     if label in model_classes:
         return label
-    number = _as_whole_number(label)
+    number = as_whole_number(label)
     return number if number in model_classes else label
 
 
@@ -69,7 +69,8 @@ def merged_labels_note(location: object, written_labels: Iterable[str]) -> list[
     ]
 
 
-def _as_whole_number(text: str) -> str:
+def as_whole_number(text: str) -> str:
+    """Return a text that `float` reads as a whole number in its shortest form, and any other text as it is."""
     number = _parse_float(text)
     return str(int(number)) if number is not None and abs(number) < 1e15 and number.is_integer() else text
 
