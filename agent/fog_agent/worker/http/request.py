@@ -15,7 +15,7 @@ import re
 import struct
 from base64 import b64decode
 from codecs import BOM_UTF8
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from math import prod
 from typing import Annotated, Final, NamedTuple
@@ -23,7 +23,6 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 from msgspec import Meta, Raw, Struct, field
 
-from fog_agent.worker.http.body import require_memory
 from fog_agent.worker.http.json_tensors import binary_values, from_json, json_values, nan_as_null, struct_code
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
@@ -191,11 +190,20 @@ _SHAPE_DECODER: Final = msgspec.json.Decoder(Dims)
 _DATATYPES: Final[dict[str, Datatype]] = {name: name for name in ITEM_BYTES}
 
 
+MemoryCheck = Callable[[str, int], None]
+"""Takes the name of a request or an answer and the bytes that it needs, and raises HttpError if they are not free."""
+
+
+def skip_memory_check(subject: str, needed_bytes: int) -> None:
+    """The MemoryCheck for messages that are always small, such as those of devices."""
+
+
 def parse_request(
     body: bytes,
     json_length: bytes | None = None,
     limit_bytes: int = MAX_TENSOR_BYTES,
     signature: Signature | None = None,
+    require_memory: MemoryCheck = skip_memory_check,
 ) -> ParsedRequest:
     """Parse and validate a request body.
 
@@ -205,6 +213,7 @@ def parse_request(
         json_length: The value of the header JSON_LENGTH_HEADER, if the request has it. Binary data follows the JSON.
         limit_bytes: The limit on the total size of the tensors.
         signature: The model's inputs and outputs. It is needed for media, and for columns given by name.
+        require_memory: Is asked before each step that takes much memory.
 
     Raises:
         HttpError: The request is invalid (400) or too large (413). The message never quotes a tensor's value.

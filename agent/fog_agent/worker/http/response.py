@@ -13,9 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_agent.worker.http.body import require_memory
 from fog_agent.worker.http.json_tensors import argmax_rows, json_bytes, to_json
-from fog_agent.worker.http.request import ParsedRequest
+from fog_agent.worker.http.request import MemoryCheck, ParsedRequest, skip_memory_check
 from fog_agent.worker.request_errors import HttpError
 from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.serving.deployment import Signature
@@ -26,7 +25,7 @@ from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pa
 CLASS_OUTPUT: Final = "class"
 COLUMN_ORDER_PARAMETER: Final = "column_order"
 """The response parameter that tells a client that sent unnamed values which column order was assumed."""
-RESPONSE_COPIES: Final = 3
+RESPONSE_COPIES: Final = 4
 """The copies of a response while it is encoded and sent."""
 CLASS_ROW_BYTES: Final = 40
 """The Python objects for one row of CLASS_OUTPUT."""
@@ -80,11 +79,12 @@ def encode_answer(
     request: ParsedRequest,
     answer: InferAnswer,
     argmax: Callable[[InferTensor], list[int]] = argmax_rows,
+    require_memory: MemoryCheck = skip_memory_check,
 ) -> tuple[bytes, list[bytes]]:
     """Return the JSON of a response, and the binary data that follows it.
 
     `signature` belongs to the model version that answered. A caller that has numpy can pass a faster `argmax`.
-    Raise HttpError if the response does not fit into the memory.
+    `require_memory` is asked before the response is encoded.
     """
     tensors = {tensor.name: tensor for tensor in answer.outputs}
     # Maps each output's name to whether it is wanted as binary data. If the request names none, all are returned.

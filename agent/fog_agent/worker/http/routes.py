@@ -28,7 +28,7 @@ from starlette.types import Receive, Scope, Send
 from fog_agent.shared.captured_rows import short_id
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.access import bearer_token
-from fog_agent.worker.http.body import BODY_COMPLETE_KEY, SMALL_BODY_BYTES, BodyBudget, RequestBody
+from fog_agent.worker.http.body import BODY_COMPLETE_KEY, SMALL_BODY_BYTES, BodyBudget, RequestBody, require_memory
 from fog_agent.worker.http.label_page import label_page, next_example
 from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
 from fog_agent.worker.http.response import encode_answer, model_metadata, needed_outputs
@@ -223,7 +223,9 @@ class InferenceApp:
         served_versions = self._worker.served_versions
         # Resolve the version again, because the loaded ones may have changed while the body was being read.
         version_number, signature = _resolve_version(served_versions, path_params)
-        parsed = parse_request(content, headers.get(_JSON_LENGTH_KEY), served_versions.max_request_bytes, signature)
+        parsed = parse_request(
+            content, headers.get(_JSON_LENGTH_KEY), served_versions.max_request_bytes, signature, require_memory
+        )
         del content
         reply = await self._submit(
             InferRequest(
@@ -237,7 +239,9 @@ class InferenceApp:
             signature = served_versions.signatures[reply.version]
         else:
             signature = self._worker.served_versions.signatures.get(reply.version, signature)
-        text, binary_parts = encode_answer(served_versions.model, signature, parsed, reply, _argmax_rows)
+        text, binary_parts = encode_answer(
+            served_versions.model, signature, parsed, reply, _argmax_rows, require_memory
+        )
         if binary_parts:
             response = Response(
                 b"".join([text, *binary_parts]),

@@ -92,7 +92,7 @@ def _decode_lower_bytes(image: Any) -> Image:
         tiles.append(make_tile((*tile[:3], (swapped, *others) if others else swapped)))
     twin.tile = tiles
     twin.load()
-    return twin  # type: ignore[no-any-return]
+    return twin
 
 
 def _decoder_arguments(tile: Any) -> tuple[Any, ...]:

@@ -38,6 +38,8 @@ from fog_learning.serving.runtime.backend import SessionBackend
 
 ANSWER_COPIES: Final = 4
 """The copies of an answer's tensors on its way to the client."""
+TEXT_COPIES: Final = 16
+"""The copies of the texts of a batch in Python and in the runtime. One wide character quadruples a Python string."""
 MAX_TIMED_PAIRS: Final = 9
 TIMING_BUDGET_S: Final = 0.02
 """Timing a shadow request stops after these CPU seconds or MAX_TIMED_PAIRS pairs, but not before two pairs."""
@@ -103,7 +105,14 @@ def run_requests(
     """Return the outputs or the refusal for each request. The requests must already have been validated."""
     feeds = []
     refusals = {}
+    text_bytes = 0
     for index, request in enumerate(requests):
+        if not session.signature.takes_files:
+            request_text_bytes = sum(len(tensor.data) for tensor in request if tensor.datatype == "BYTES")
+            if shortage := memory_shortage(TEXT_COPIES * (text_bytes + request_text_bytes)):
+                refusals[index] = InferRefusal("too_large", f"the texts take {shortage}; send fewer or shorter ones")
+                continue
+            text_bytes += request_text_bytes
         try:
             feeds.append(session.make_feed(request, options))
         except DataError as error:

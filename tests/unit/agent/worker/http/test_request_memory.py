@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 from io import BytesIO
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from PIL import Image, PngImagePlugin
 
+from fog_agent.worker.http.body import require_memory
 from fog_agent.worker.http.json_tensors import json_bytes, json_values, to_json
 from fog_agent.worker.http.request import parse_request
 from fog_agent.worker.http.response import encode_answer
@@ -22,6 +24,8 @@ from fog_learning.data.loading import load_dataset
 from fog_learning.data.sound import decode_sound
 from fog_learning.job.images import ImageSection
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pack_texts
+from fog_learning.serving.inference.session import feed_of
+from fog_learning.serving.runtime.model_ops import run_requests
 from support.wav import wav
 
 SMALL = ImageInput((32, 32))
@@ -78,7 +82,7 @@ def test_a_recording_of_many_channels_is_mixed_in_blocks():
 
 def test_a_short_body_that_becomes_a_large_tensor_is_refused():
     with pytest.raises(HttpError, match="the request takes 16 MB") as refusal:
-        parse_request(request_body(1_000_000))
+        parse_request(request_body(1_000_000), require_memory=require_memory)
     assert refusal.value.status == 413
 
 
@@ -86,9 +90,9 @@ def test_an_answer_that_fits_only_as_binary_data_says_so():
     signature = Signature((TensorSpec("x", "FP64", (1,)),), (TensorSpec("y", "FP32", (500_000,)),))
     answer = InferAnswer((InferTensor("y", "FP32", (500_000,), bytes(2_000_000)),), 1)
     with pytest.raises(HttpError, match="as JSON and not as binary data"):
-        encode_answer("model", signature, parse_request(request_body(1)), answer)
+        encode_answer("model", signature, parse_request(request_body(1)), answer, require_memory=require_memory)
     binary = parse_request(request_body(1, parameters={"binary_data_output": True}))
-    assert encode_answer("model", signature, binary, answer)[1] == [bytes(2_000_000)]
+    assert encode_answer("model", signature, binary, answer, require_memory=require_memory)[1] == [bytes(2_000_000)]
 
 
 @pytest.mark.parametrize(
@@ -103,6 +107,18 @@ def test_an_answer_that_fits_only_as_binary_data_says_so():
 def test_the_bound_on_an_answer_in_json_holds(datatype, data):
     tensor = InferTensor("y", datatype, (9,), data)
     assert len(to_json(tensor)) <= json_bytes(tensor) + len("[]")
+
+
+def test_of_a_batch_only_the_request_whose_texts_do_not_fit_is_refused():
+    spec = TensorSpec("x", "BYTES", (-1,))
+    session = SimpleNamespace(
+        signature=Signature((spec,), (spec,)),
+        make_feed=lambda request, options: feed_of(request),
+        run=lambda feed, options: [feed["x"]],
+    )
+    long, short = ((InferTensor("x", "BYTES", (1,), pack_texts([text])),) for text in ("a" * 1_000_000, "a"))
+    refusal, answer = run_requests(session, [long, short], None)
+    assert (refusal.reason, answer) == ("too_large", short)
 
 
 def test_deeply_nested_arrays_do_not_become_lists():
