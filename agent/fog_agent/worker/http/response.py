@@ -20,11 +20,14 @@ from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.requests.served_columns import describe_column_order
 from fog_learning.serving.inference.checks import is_classifier
+from fog_learning.serving.inference.input_warnings import warning_texts
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pack_texts
 
 CLASS_OUTPUT: Final = "class"
 COLUMN_ORDER_PARAMETER: Final = "column_order"
 """The response parameter that tells a client that sent unnamed values which column order was assumed."""
+WARNING_PARAMETER: Final = "warning"
+"""The response parameter with the signs that the model has misread the request, one on each line."""
 RESPONSE_COPIES: Final = 4
 """The copies of a response while it is encoded and sent."""
 CLASS_ROW_BYTES: Final = 40
@@ -40,6 +43,7 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
         "features": signature.features,  # the names of the input's columns
         "columns": signature.columns,  # their types, unless all are plain numbers
         "windows": signature.windows,  # how a client cuts a time series into samples
+        "conventions": signature.conventions,  # how the training tables wrote times and missing values
         "image": signature.accepted_image,  # this and the next two are set if the node itself decodes such inputs
         "sound": signature.sound,
         "text": signature.text,
@@ -121,10 +125,13 @@ def encode_answer(
         "id": request.id,
         "outputs": outputs,
     }
+    parameters = dict(request.parameters)
     if signature.features and not request.has_named_columns:
-        response["parameters"] = request.parameters | {COLUMN_ORDER_PARAMETER: describe_column_order(signature)}
-    elif request.parameters:
-        response["parameters"] = request.parameters
+        parameters[COLUMN_ORDER_PARAMETER] = describe_column_order(signature)
+    if answer.warnings and (texts := warning_texts(answer.warnings, signature, request.has_named_columns)):
+        parameters[WARNING_PARAMETER] = "\n".join(texts)
+    if parameters:
+        response["parameters"] = parameters
     return msgspec.json.encode(response), binary_parts
 
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace as replace_in_struct
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.labels import normalise_label
+from fog_learning.data.requests.known_words import KnownWords
 from fog_learning.data.tables.column_roles import (
     LABEL_COLUMNS,
     ColumnSelection,
@@ -88,9 +89,10 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
         kinds[selection.id] = "word"
     if selection.label is not None:
         kinds[selection.label] = None if options.regression else "word"
-    table = source.read(kinds)
+    table = source.read(kinds, options.conventions)
     if not table.rows:
         raise DataError(f"{file} has no rows")
+    table = _with_known_spellings(table, dict(zip(selection.features.values(), inputs, strict=False)))
     notes = [*table.notes, *selection.notes]
     raw_columns = tuple(table.columns[position] for position in selection.features.values())
     input_columns = inputs or map(InputColumn, selection.features)
@@ -111,6 +113,16 @@ def read_prediction_table(file: Path, options: LoadOptions, inputs: Sequence[Inp
     if selection.label is None:
         return loaded
     return _with_labels(loaded, table, selection.label, source.names[selection.label], options.regression)
+
+
+def _with_known_spellings(table: Table, inputs: dict[int, InputColumn]) -> Table:
+    """Restore the codes that a spreadsheet has saved as numbers, such as `007` as `7`. `inputs` is by position."""
+    columns = dict(table.columns)
+    for position, input_column in inputs.items():
+        if input_column.words:
+            spellings = map(KnownWords(input_column.words).spelling, columns[position].words)
+            columns[position] = replace(columns[position], words=tuple(spellings))
+    return replace(table, columns=columns)
 
 
 def _open_and_select(file: Path, options: LoadOptions) -> tuple[TableFiles, ColumnSelection, bool]:
@@ -217,6 +229,12 @@ def _check_input_column(table: Table, position: int, input_column: InputColumn) 
     if input_column.kind == "word":
         vocabulary = {*input_column.words}
         unknown = [code for code, word in enumerate(column.words) if word not in vocabulary] if vocabulary else []
+        known = KnownWords(input_column.words)
+        if ambiguous := [code for code, word in enumerate(column.words) if known.is_ambiguous(word)]:
+            notes.append(
+                f"{_locate_first_row(table, np.isin(column.values, ambiguous), input_column)}: several of the model's "
+                "words have this number's value, so check that no spreadsheet has changed its spelling"
+            )
         if unknown:
             rows = np.isin(column.values, unknown)
             words = format_column_names((repr(column.words[code]) for code in unknown), 5)

@@ -29,8 +29,9 @@ from fog_learning.data.errors import DataError
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.arrays import array_tensor, has_nan, values_problem
 from fog_learning.serving.inference.checks import ITEM_BYTES, request_problem
+from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
 from fog_learning.serving.inference.media import media_rows
-from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors
+from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors, RunResult
 from fog_learning.serving.inference.op_table import ShadowRequest, ShadowResult
 from fog_learning.serving.inference.session import BadRun, Feed, ModelSession, Terminable, scale_feed
 from fog_learning.serving.providers.choice import GraphSource
@@ -70,11 +71,13 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
         tokenizer = None
         if text and hasattr(graph, "metadata"):
             tokenizer = TextTokenizer(graph.metadata("tokenizer"), text.max_tokens)
+        review = InputReview(graph.metadata(TRAINING_TABLE_KEY), release) if hasattr(graph, "metadata") else None
         # Move the graph to an accelerator (execution provider) if one suits it, and record which version uses it.
         graph = backend.providers.register_version(backend.providers.accelerate(graph, source), release.version)
         error_prefix = "the self-test failed: "
         session = ModelSession(graph, release, source.max_batch)
         session.tokenizer = tokenizer
+        session.review = review
         backend.sessions[release.version] = session
     except Exception as error:
         return {"result": error_prefix + describe_load_error(error)}, {}
@@ -99,9 +102,7 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params:
     return {"result": run_requests(session, inputs["argument"], options)}, {}
 
 
-def run_requests(
-    session: ModelSession, requests: Sequence[InferTensors], options: Terminable
-) -> list[InferTensors | InferRefusal]:
+def run_requests(session: ModelSession, requests: Sequence[InferTensors], options: Terminable) -> list[RunResult]:
     """Return the outputs or the refusal for each request. The requests must already have been validated."""
     feeds = []
     refusals = {}
@@ -117,7 +118,8 @@ def run_requests(
             feeds.append(session.make_feed(request, options))
         except DataError as error:
             refusals[index] = InferRefusal("bad_input", str(error))
-    results = _run_batched(session, feeds, options) or [_run_single(session, feed, options) for feed in feeds]
+    outputs = _run_batched(session, feeds, options) or [_run_single(session, feed, options) for feed in feeds]
+    results = list(map(session.with_warnings, feeds, outputs))
     for index, refusal in refusals.items():
         results.insert(index, refusal)
     return results
