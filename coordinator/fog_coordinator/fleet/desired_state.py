@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.ids import CLOUD_SITE
@@ -94,6 +95,7 @@ class PausedTables:
                 deployment=deployment_of(job, node),
                 # A partial excerpt may omit tasks. Only the whole table comes with the full record.
                 pause=self._basic_pause if excerpt.placement.partial else self._full_pause,
+                new_data_rules=job.new_data_rules,
             )
             if job.serves or not excerpt.mac:
                 excerpt.mac = self._table_mac.compute(table)
@@ -566,6 +568,7 @@ class DesiredStateTracker:
             files=job.files,
             deployment=deployment_of(job, node),
             memory_bytes=job.memory_on(node),
+            new_data_rules=job.new_data_rules,
         )
         if job.sealed:
             grant = self.job_keys.grant(job, node, self._challenge(job, node))
@@ -576,6 +579,8 @@ class DesiredStateTracker:
         if job.serves:
             return replace(desired_job, mac=self.table_mac.compute(desired_job))
         excerpt.mac = excerpt.mac or self.table_mac.compute(desired_job)
+        if node in (job.legacy_rule_nodes or ()):  # the MAC still holds the job's rules, see `TableMac.with_data_rules`
+            desired_job = replace(desired_job, new_data_rules=UNSET)
         if len(excerpt.placement.tasks) > self._rules.inline_rows:
             table_header = delta_header(excerpt.placement, excerpts.tasks_on(node))
             desired_job = replace(

@@ -172,7 +172,7 @@ def _late_examples_problem(examples: ExampleSummary, inputs: Inputs) -> str | No
     if examples.windows and job_inputs.windows and not examples.windows.is_compatible_with(job_inputs.windows):
         return (
             f"its windows have {examples.windows}, but those of the job {job_inputs.windows}; "
-            "give it rows at the same rate and restart its agent"
+            "give it rows at the same rate and restart its agent, or submit the job with data.windows.period"
         )
     if (examples.shape, examples.features) == (job_inputs.raw_shape, job_inputs.features):
         kinds = zip(job_inputs.features, column_kinds(examples), column_kinds(job_inputs), strict=False)
@@ -246,8 +246,12 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
         if not windows.is_compatible_with(fastest_windows):
             return (
                 f"the nodes' windows differ: {fastest_node} has {fastest_windows}; {node} has {windows}; "
-                "resample the rows to one rate, and write their times in one unit"
+                "set data.windows.period to resample the rows to one rate, and write their times in one unit"
             )
+    bits_by_node = {name: summary.image.bits or 16 for name, summary in examples.items() if summary.image}
+    if len(bit_groups := group_by_value(bits_by_node)) > 1:
+        groups = "; ".join(f"{_format_nodes_have(nodes)} {bits_by_node[nodes[0]]} bits" for nodes in bit_groups)
+        return f"the nodes' 16-bit images seem to differ in depth: {groups}; set data.image.bits to that of the camera"
     decoding_by_node = {
         name: (summary.image, summary.text) for name, summary in examples.items() if summary.image or summary.text
     }

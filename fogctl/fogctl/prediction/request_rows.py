@@ -31,6 +31,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
 from fog_learning.data import LoadOptions
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
+from fog_learning.data.labels import label_for_model
 from fog_learning.data.requests.prediction_inputs import PredictionInputs, load_prediction_inputs
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tables.column_roles import format_column_names
@@ -255,6 +256,9 @@ def _match_labels_to_classes(labels: Sequence[str], classes: tuple[str, ...]) ->
             "the labels are taken whatever their letter case: "
             f"{format_column_names((f'{label} as {name}' for label, name in class_by_label.items()), 3)}"
         )
+    class_by_label |= {
+        label: name for label in unmatched_labels if (name := label_for_model(label, classes)) in classes
+    }
     if unknown := [repr(label) for label in unmatched_labels if label not in class_by_label]:
         notes.append(
             f"the model does not know the labels {format_column_names(unknown)}, whose rows count as wrong; "

@@ -180,7 +180,7 @@ def innermost_folder(path: Path) -> Path:
 
 
 def _add_quality_notes(dataset: Dataset) -> Dataset:
-    """Add notes about suspicious labels and constant columns. Label notes go first, since a job reports only a few."""
+    """Add notes about suspicious labels and constant columns."""
     if label_warnings := likely_label_mistakes(dataset):
         dataset = replace(dataset, notes=(*label_warnings, *dataset.notes))
     x = dataset.train_x

@@ -47,6 +47,7 @@ def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
         windows=dataset.windows or UNSET,
         image=dataset.image or UNSET,
         text=dataset.text or UNSET,
+        conventions=dataset.conventions or UNSET,
     )
 
 
@@ -77,7 +78,12 @@ def _describe_raw_examples(dataset: Dataset, data: Data, needs_moments: bool) ->
     if data_moments is not None and needs_moments:
         data_moments = replace(data_moments, mean=tuple(means), m2=tuple(m2_values))
     return ExampleSummary(
-        dataset.input_shape, dataset.features, dataset.class_names, moments=data_moments, columns=tuple(columns)
+        dataset.input_shape,
+        dataset.features,
+        dataset.class_names,
+        moments=data_moments,
+        columns=tuple(columns),
+        conventions=dataset.conventions or UNSET,
     )
 
 

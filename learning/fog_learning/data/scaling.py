@@ -13,9 +13,11 @@ from functools import reduce
 from math import sqrt
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.wire.data.conventions import common_conventions
 from fog_common.wire.data.inputs import ExampleSummary, InputColumn, Inputs, Moments, Scale
 from fog_learning.data.tables.columns import UNSCALED_KINDS, column_kinds
 from fog_learning.job.sections import Data, FixedScale
@@ -61,6 +63,8 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
     inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
     # These say how a time series, an image file or a text is turned into examples.
     inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text)
+    conventions = common_conventions(summary.conventions for summary in summaries if summary.conventions)
+    inputs = replace(inputs, conventions=conventions or UNSET)
     return _with_columns(inputs, data, summaries) if any(summary.columns for summary in summaries) else inputs
 
 

@@ -25,6 +25,7 @@ from fog_learning.data.ids import splitmix64
 from fog_learning.data.labels import Labels, encode_labels
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.random_streams import stream
+from fog_learning.data.system_folders import is_system_name
 
 Array = np.ndarray[Any, Any]
 
@@ -34,17 +35,11 @@ UCI_HAR_TEST_SUBJECTS: Final = (2, 4, 9, 10, 12, 13, 18, 20, 24)
 VALIDATION_NAMES: Final = ("val", "valid", "validation", "dev")
 """Names of a validation part, which serves as the test part of a data set that has none."""
 _VALIDATION_WORD: Final = re.compile(f"({'|'.join(VALIDATION_NAMES)})(set|data)?")
-SYSTEM_FOLDER_NAMES: Final = {"lost+found", "@eadir", "$recycle.bin", "system volume information"}
-"""Folders that operating systems put beside people's files."""
 
 
 def list_visible(folder: Path) -> list[Path]:
     """Return a folder's entries sorted by name, without hidden entries and those that operating systems create."""
-    names = sorted(
-        name
-        for name in os.listdir(folder)
-        if not name.startswith((".", "__")) and name.lower() not in SYSTEM_FOLDER_NAMES
-    )
+    names = sorted(name for name in os.listdir(folder) if not is_system_name(name))
     return [folder / name for name in names]
 
 

@@ -6,6 +6,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from fog_common.wire.data.conventions import MAX_MISSING_MARKS, MissingMark
+
 
 class TableFormat(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """How the files of a table are written. Whatever is left out is inferred from each file."""
@@ -38,3 +40,12 @@ class TableFormat(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     """Whether a quoted field that spans several lines is read as one value even if those lines look like rows of the
     table. By default such a file is refused, because a stray quote is the likely cause.
     """
+    missing: Annotated[tuple[float | MissingMark, ...], Meta(max_length=MAX_MISSING_MARKS)] = ()
+    """Further marks of a missing value, such as a sensor's error codes: `[-9999, ERR]`. They hold for all columns,
+    and the model remembers them.
+    """
+
+    @property
+    def missing_marks(self) -> tuple[str, ...]:
+        """The entries of `missing` as text."""
+        return tuple(mark if isinstance(mark, str) else repr(mark).removesuffix(".0") for mark in self.missing)

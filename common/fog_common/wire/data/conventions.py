@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable
 from contextlib import suppress
 from math import isfinite
@@ -23,14 +24,19 @@ class TableConventions(Struct, frozen=True, omit_defaults=True):
     missing: Annotated[tuple[MissingMark, ...], Meta(max_length=MAX_MISSING_MARKS)] = ()
     """The job's further marks of a missing value, such as a sensor's error code."""
 
+    def __bool__(self) -> bool:
+        return self != TableConventions()
+
     @property
     def missing_numbers(self) -> tuple[float, ...]:
-        """The marks that are numbers."""
+        """The marks that are numbers, and what each becomes in a file or a client that holds it as float32."""
         numbers = []
         for mark in self.missing:
             with suppress(ValueError):
                 numbers.append(float(mark))
-        return tuple(filter(isfinite, numbers))
+        numbers = list(filter(isfinite, numbers))
+        rounded = [struct.unpack("f", struct.pack("f", number))[0] for number in numbers if abs(number) < 1e38]
+        return tuple(dict.fromkeys((*numbers, *rounded)))
 
 
 def common_conventions(conventions: Iterable[TableConventions]) -> TableConventions:

@@ -19,6 +19,10 @@ Duration = Annotated[float, Meta(ge=0, le=1e300)]
 """In seconds, or in the unit of a time column that holds plain numbers."""
 MAX_PERIOD_RATIO: Final = 1.25
 """Two periods count as the same up to this ratio."""
+GAP_PERIODS: Final = 1.5
+"""Rows more than this many periods apart have a gap, so that one missing row counts and jitter does not."""
+MIN_HELD_PERIODS: Final = 10
+QuantityColumns = Annotated[tuple[Text, ...], Meta(max_length=16)]
 
 
 class Windowing(Struct, frozen=True, omit_defaults=True):
@@ -37,23 +41,47 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
     forecast: Annotated[int, Meta(ge=0, le=MAX_FLEET_ITEMS)] = 0
     """The number of future values of `label` that the model predicts."""
     gap: Duration = 0.0
-    """The longest time between two rows of a window. If it is 0, it follows from `period`."""
+    """The longest time between two rows, or between readings that are resampled. If it is 0, it follows from `period`.
+    """
     label: Text = ""
     """Name of the column that is learned; '' without one."""
     period: Duration = 0.0
-    """The usual time between two rows. It is 0 if it was not measured, as without `time` or with `gap`."""
+    """The usual time between two rows. It is 0 if it is unknown, as without `time` or for irregular rows."""
     skips_missing: bool = False
     """If true, a row with a missing value leaves a gap. Otherwise it is refused."""
+    resampled: bool = False
+    """Whether the rows are made from readings at any times, one for each multiple of `period`."""
+    quantity: QuantityColumns = ()
+    """The columns that name each row's quantity in a long table, which has one row for each reading."""
+    value: Text = ""
+    """The column with the readings of a long table."""
+
+    def with_period(self, period: float) -> Windowing:
+        return replace(self, period=period)
+
+    @property
+    def longest_silence(self) -> float:
+        """How long resampling goes on without a reading. By default it is long enough to fill a window."""
+        return self.gap or max(self.length + self.forecast, MIN_HELD_PERIODS) * self.period
+
+    @property
+    def longest_row_distance(self) -> float:
+        """The longest time between two rows that is no gap."""
+        if self.gap and not self.resampled:
+            return self.gap * (1 + 1e-4)  # the margin allows for rounded timestamps
+        return GAP_PERIODS * self.period
 
     def is_compatible_with(self, other: Windowing) -> bool:
         """Whether both cut their windows in the same way, from rows that are sampled at the same rate."""
-        is_cut_alike = replace(self, period=0.0, label="") == replace(other, period=0.0, label="")
-        return is_cut_alike and is_same_rate(self.period, other.period)
+        # A long and a wide table may give the same windows.
+        cut, other_cut = (replace(entry, period=0.0, label="", quantity=(), value="") for entry in (self, other))
+        return cut == other_cut and is_same_rate(self.period, other.period)
 
     def __str__(self) -> str:
         parts = [f"{self.length} rows, step {self.step}"]
         if self.time:
-            period = f" (period {self.period:.4g})" if self.period else ""
+            kind = "resampled to period" if self.resampled else "period"
+            period = f" ({kind} {self.period:.4g})" if self.period else ""
             parts.append(f"time {self.time}{period}")
         if self.gap:
             parts.append(f"gap {self.gap:g}")

@@ -11,7 +11,6 @@ early.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable, Iterable
 from typing import Annotated, Final, Literal
 
@@ -129,12 +128,6 @@ class ModelLabel(Struct, frozen=True):
         return [class_by_value.get(text, text) for text in map(str, values)]
 
 
-def with_float32_roundings(numbers: tuple[float, ...]) -> tuple[float, ...]:
-    """Add what each number becomes in a client that holds it as float32."""
-    rounded = (struct.unpack("f", struct.pack("f", number))[0] for number in numbers if abs(number) < 1e38)
-    return tuple(dict.fromkeys((*numbers, *rounded)))
-
-
 class Signature(Struct, frozen=True):
     """The inputs and outputs of a model."""
 
@@ -186,7 +179,7 @@ class Signature(Struct, frozen=True):
     @property
     def missing_numbers(self) -> tuple[float, ...]:
         """The numbers that stand for a missing value in a request, as NaN does."""
-        return with_float32_roundings(self.conventions.missing_numbers) if self.conventions else ()
+        return self.conventions.missing_numbers if self.conventions else ()
 
     @property
     def request_inputs(self) -> tuple[TensorSpec, ...]:

@@ -319,6 +319,10 @@ class Job(Struct, dict=True):
     """Each warning with the nodes that have reported it. See `job_warnings`."""
     notes: Annotated[list[JobNote], Meta(max_length=MAX_ITEMS)] = []
     """The nodes' notes on their data. See `job_notes`."""
+    new_data_rules: bool | UnsetType = UNSET
+    """Set if the job reads and divides its data by the rules of release 0.3.0. It is fixed once the job has begun."""
+    legacy_rule_nodes: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
+    """The nodes that joined such a job with an older agent. They keep the older rules when they are upgraded."""
 
     def apply_job_file(self, file: JobFile, method: Method) -> None:
         """Set the fields that follow from the job file and its method, such as the roles' properties and the model."""

@@ -27,7 +27,15 @@ from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN, id_texts, parse_ids
 from fog_learning.data.labels import labels_from_array
 from fog_learning.data.lazy import LARGE_BYTES, LazyRows, lazy_rows
-from fog_learning.data.train_test import LabelledRows, assemble_dataset, find_train_test_files, refuse_column_options
+from fog_learning.data.train_test import (
+    VALIDATION_NAMES,
+    LabelledRows,
+    assemble_dataset,
+    files_with_suffix,
+    find_train_test_files,
+    refuse_column_options,
+    unused_validation_note,
+)
 
 Array = np.ndarray[Any, Any]
 
@@ -40,7 +48,8 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
 
     `path` is an npz file, a folder with one, or a folder with `*train*.npz` and `*test*.npz`. A file holds `x_train`
     and `y_train`, optionally with `x_test` and `y_test`, or it holds `x` and `y`, optionally with `subject`.
-    `options.label` names an array to use in place of `y`.
+    `options.label` names an array to use in place of `y`. A validation file, or arrays such as `x_val`, are the test
+    part if there is no other.
 
     Raises:
         DataError: A file lacks these arrays or is malformed.
@@ -61,17 +70,31 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
             f"{train_file} needs {required_arrays}; it has {', '.join(_array_names(train_file)[:8]) or 'none'}",
             f"the npz file needs {required_arrays}",
         )
+    test_names = ("test",) if options.legacy_rules else ("test", *VALIDATION_NAMES)
     if test_file is None:
-        test = _read_part(train_file, "test", options)
+        test_name, test = _read_first_part(train_file, test_names, options)
     else:
-        test = _read_part(test_file, "test", options) or _read_part(test_file, "", options)
+        test_name, test = _read_first_part(test_file, ("test", "", *VALIDATION_NAMES), options)
         if test is None:
             required_arrays = f"the arrays x and {options.label or 'y'}" if options.labelled else "the array x"
             raise DataError(
                 f"{test_file} needs {required_arrays}; it has {', '.join(_array_names(test_file)[:8]) or 'none'}",
                 f"the npz file of the test part needs {required_arrays}",
             )
-    return assemble_dataset(name, path, train, test, hold_out_test=options.hold_out_test)
+    unused = [file.name for file in files_with_suffix(path, ".npz") if file not in files]
+    if test_file is not None or test_name == "test":
+        validation_arrays = {f"x_{part_name}" for part_name in VALIDATION_NAMES}
+        unused += [array for array in _array_names(train_file) if array.lower() in validation_arrays]
+    notes = (unused_validation_note(path, ", ".join(unused)),) if unused else ()
+    return assemble_dataset(name, path, train, test, notes=notes, hold_out_test=options.hold_out_test)
+
+
+def _read_first_part(file: Path, part_names: Sequence[str], options: LoadOptions) -> tuple[str, LabelledRows | None]:
+    """Return the name and the rows of the first of these parts that the file has. The rows are None if it has none."""
+    for part_name in part_names:
+        if (part := _read_part(file, part_name, options)) is not None:
+            return part_name, part
+    return "", None
 
 
 def read_prediction_arrays(file: Path, options: LoadOptions) -> tuple[LabelledRows, tuple[str, ...]]:

@@ -19,8 +19,15 @@ import numpy as np
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.images.rows import ImageRowReader, format_file_count
-from fog_learning.data.labels import Labels, labels_as_targets, normalise_label
-from fog_learning.data.train_test import LabelledRows, assemble_dataset, list_visible, refuse_column_options
+from fog_learning.data.labels import Labels, labels_as_targets, merged_labels_note, normalise_label
+from fog_learning.data.train_test import (
+    VALIDATION_NAMES,
+    LabelledRows,
+    assemble_dataset,
+    list_visible,
+    refuse_column_options,
+    unused_validation_note,
+)
 
 IMAGE_SUFFIXES: Final = (
     ".png",
@@ -39,7 +46,7 @@ IMAGE_SUFFIXES: Final = (
     ".heif",
 )
 TRAIN_FOLDERS: Final = ("train", "training")
-TEST_FOLDERS: Final = ("test", "testing", "val", "valid", "validation")
+TEST_FOLDERS: Final = ("test", "testing", *VALIDATION_NAMES)
 """The first of these folders that exists holds the test part."""
 SYSTEM_FILE_NAMES: Final = ("thumbs.db", "desktop.ini")
 MAX_FOLDER_DEPTH: Final = 8
@@ -54,7 +61,7 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     """
     if not path.is_dir():
         return None
-    roots = _find_part_roots(path)
+    roots, unused_folders = _find_part_roots(path, options.legacy_rules)
     classes_by_part = [_images_by_class(root) for root in roots]
     files_by_part = [
         [file for images in images_by_class.values() for file in images] for images_by_class in classes_by_part
@@ -76,7 +83,10 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
         pixels = reader.select_rows([row_by_file[file] for file in images])
         y = labels_as_targets(root, labels) if options.regression else labels
         parts.append(LabelledRows(root, pixels, y, ids=ids, no_ids_reason=no_ids_reason))
-    notes = (*reader.notes, *_skipped_file_notes(path, all_files))
+    validation_notes = [unused_validation_note(path, folder.name) for folder in unused_folders]
+    validation_files = [file for folder in unused_folders for file in _walk_files(folder)]
+    label_notes = merged_labels_note(path, (name for classes in classes_by_part for name in classes))
+    notes = (*label_notes, *reader.notes, *validation_notes, *_skipped_file_notes(path, all_files + validation_files))
     test = parts[1] if len(parts) > 1 else None
     dataset = assemble_dataset(name, path, parts[0], test, notes=notes, hold_out_test=options.hold_out_test)
     return replace(dataset, image=reader.image)  # records how the images were resized and cropped
@@ -136,19 +146,20 @@ def _walk_files(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Pat
                 yield from _walk_files(entry, max_depth - 1)
 
 
-def _find_part_roots(path: Path) -> list[Path]:
-    """Return the folder that holds the training classes, followed by the test folder if there is one.
+def _find_part_roots(path: Path, legacy_rules: bool) -> tuple[list[Path], list[Path]]:
+    """Return the training folder followed by the test folder if there is one, and the unused validation folders.
 
     Exact names such as `train` win over names such as `seg_train`. The latter do not count if another subfolder,
     say `cat`, holds images directly. That one is a class, so `seg_train` is then taken for a class too.
     """
+    test_names = tuple(name for name in TEST_FOLDERS if name != "dev" or not legacy_rules)
     subfolders = [entry for entry in list_visible(path) if entry.is_dir()]
     subfolders.sort(key=lambda entry: len(entry.name))
     folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in subfolders]
     has_class_folder = any(
         images_in(entry)
         for name_words, entry in folders
-        if name_words.isdisjoint(TRAIN_FOLDERS + TEST_FOLDERS) and os.access(entry, os.R_OK)
+        if name_words.isdisjoint(TRAIN_FOLDERS + test_names) and os.access(entry, os.R_OK)
     )
 
     def folders_named(names: tuple[str, ...]) -> list[Path]:
@@ -164,10 +175,13 @@ def _find_part_roots(path: Path) -> list[Path]:
 
     train_folders = folders_named(TRAIN_FOLDERS)
     if not train_folders:
-        return [path]
+        return [path], []
     train = train_folders[0]
-    test_folders = [entry for entry in folders_named(TEST_FOLDERS) if entry != train]
-    return [train, *test_folders[:1]]
+    # `dev` comes last even if its name is exact, because it is also a common name for other things.
+    test_folders = [entry for entry in folders_named(test_names) if entry != train]
+    test_folders.sort(key=lambda entry: entry.name.lower() == "dev")
+    roots = [train, *test_folders[:1]]
+    return roots, [entry for entry in dict.fromkeys(folders_named(VALIDATION_NAMES)) if entry not in roots]
 
 
 def _images_by_class(root: Path) -> dict[str, list[Path]]:

@@ -16,10 +16,10 @@ import numpy as np
 
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn
-from fog_common.wire.serving.deployment import ServedColumn, with_float32_roundings
-from fog_learning.data.requests.known_words import KnownWords
+from fog_common.wire.serving.deployment import ServedColumn
 from fog_learning.data.requests.served_columns import convert_cells, format_names
 from fog_learning.data.tables.encoding import encode_columns
+from fog_learning.data.tables.known_words import KnownWords
 from fog_learning.data.tables.reader.field_values import BOOLEANS, is_missing
 from fog_learning.data.tables.reader.table import Column
 from fog_learning.data.tables.reader.times import parse_timestamp, parse_timestamp_as
@@ -68,7 +68,7 @@ def _convert_column(input_column: InputColumn, raw_values: Any, conventions: Tab
     else:
         parsed = [_parse_number(input_column, row, value, conventions) for row, value in enumerate(values.tolist())]
         numbers = np.array(parsed, np.float64)
-    numbers[np.isin(numbers, with_float32_roundings(conventions.missing_numbers))] = np.nan
+    numbers[np.isin(numbers, conventions.missing_numbers)] = np.nan
     invalid = np.isinf(numbers) if input_column.fill is not None else ~np.isfinite(numbers)
     if invalid.any():
         row = int(invalid.argmax())

@@ -31,7 +31,7 @@ from fog_learning.data.series.windows import read_prediction_windows, series_fil
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.files import table_suffix
 from fog_learning.data.tables.prediction import PredictionInputs, read_prediction_table
-from fog_learning.data.tables.reader import TABLE_SUFFIXES
+from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
 
 Array = np.ndarray[Any, Any]
 
@@ -109,7 +109,10 @@ def reshape_to_rows(file: Path, values: Any, shape: tuple[int, ...]) -> Array:
         DataError: The values are empty, ragged, incomplete or not numeric.
     """
     try:
-        x = np.asarray(values)
+        # One long word would make numpy widen every value to its length, so only that word is converted, and refused.
+        items = np.asarray(values, object).flat if isinstance(values, list) else ()
+        word = next((item for item in items if isinstance(item, str)), None)
+        x = np.asarray(values if word is None else word)
     except ValueError as error:
         raise _no_rows_error(file, error) from None
     if x.dtype == object and None in x.flat:
@@ -147,7 +150,7 @@ def load_prediction_inputs(
     suffix = path.suffix.lower()
     is_image_input = path.is_dir() or suffix in IMAGE_SUFFIXES
     try:
-        if options.windows is not None and (files := series_files(path)):
+        if options.windows is not None and (files := series_files(path, options.format)):
             # The model's examples are windows that are cut from a time series.
             return read_prediction_windows(files, options, shape)
         if not is_image_input and suffix == ".json":
@@ -226,8 +229,8 @@ def _read_array_inputs(
         )
     else:
         raise DataError(
-            f"{path} is neither a table ({', '.join(TABLE_SUFFIXES)}), a JSON, "
-            "npy or npz file nor an image or a folder of images"
+            f"{path} is neither a table, a JSON, npy or npz file nor an image or a folder of images; "
+            f"{TABLE_SUFFIXES_HINT}"
         )
     # `y` holds either classes, as each row's `index` into their `names`, or the targets of a regression.
     labels = (

@@ -10,23 +10,42 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from math import floor, log10
 from typing import Any, Final
 
 import numpy as np
 
 from fog_common.disclosure import Problem
-from fog_common.wire.data.windows import MAX_PERIOD_RATIO, Windowing, is_same_rate
+from fog_common.wire.data.windows import GAP_PERIODS, MAX_PERIOD_RATIO, Windowing, is_same_rate
 from fog_learning.data.base import DataError
 from fog_learning.data.labels import natural_sort_key
 from fog_learning.data.tables.reader import Column, Table
 
 Array = np.ndarray[Any, Any]
 
-GAP_PERIODS: Final = 1.5
-"""Rows more than this many periods apart have a gap, so that one missing row counts and jitter does not."""
 HOUR_S: Final = 3600
 _CLOCK_CHANGE_MONTHS: Final = (4, 9, 10, 11)
 """The months in which summer time may end, in either hemisphere."""
+_ROUND_PERIODS_S: Final = (
+    1,
+    2,
+    5,
+    10,
+    15,
+    30,
+    60,
+    120,
+    300,
+    600,
+    900,
+    1800,
+    3600,
+    7200,
+    10_800,
+    21_600,
+    43_200,
+    86_400,
+)
 DOCS_HINT: Final = "see `fogctl docs time-series`"
 
 
@@ -112,16 +131,16 @@ def build_series(
     period = 0.0
     if time is not None:
         time_deltas = np.diff(time.values[rows])
-        measured_period = 0.0 if windowing.gap else _measure_period(time_deltas[contiguous])
+        is_rate_known = windowing.gap or windowing.resampled
+        measured_period = 0.0 if is_rate_known else measure_period(time_deltas[contiguous])
         if not is_same_rate(measured_period, windowing.period) and len(rows) >= windowing.length:
             raise DataError(
-                f"{location} has a row every {_format_duration(measured_period, time)}, "
-                f"but the model was trained on one every {_format_duration(windowing.period, time)}; "
+                f"{location} has a row every {format_duration(measured_period, time)}, "
+                f"but the model was trained on one every {format_duration(windowing.period, time)}; "
                 f"give it rows at that rate, with {windowing.time} in the same unit"
             )
         period = windowing.period or measured_period
-        max_delta = windowing.gap * (1 + 1e-4) or GAP_PERIODS * period  # the margin allows for rounded timestamps
-        contiguous &= time_deltas <= max_delta
+        contiguous &= time_deltas <= windowing.with_period(period).longest_row_distance
     else:
         contiguous &= np.diff(np.cumsum(~has_time_and_group)[rows]) == 0  # a row without a group might belong to any
     contiguous &= usable[rows[1:]] & usable[rows[:-1]]
@@ -218,6 +237,8 @@ def _drop_duplicate_rows(
     if differ.any():
         first, second = int(one[differ.argmax()]), int(other[differ.argmax()])
         hint = ""
+        if time.kind == "time" and np.abs(time.values[rows]).max() <= 48 * HOUR_S:
+            hint += "the column has no date, and no other column holds one; "
         if not windowing.group:
             hint += "if the table holds several series, name their column with data.windows.group; "
         if time.kind == "time":
@@ -226,20 +247,32 @@ def _drop_duplicate_rows(
             Problem(
                 f"{table.locate_row(second)}: {windowing.time} is {format_time(original_time, second)} as in "
                 f"{table.locate_row(first)}, but the values differ; {hint}if the clock is coarser than the rows, "
-                f"leave data.windows.time out and ignore the column; {DOCS_HINT}",
+                "leave data.windows.time out and ignore the column; "
+                f"to let the last of such rows count, set data.windows.period; {DOCS_HINT}",
                 f"two different rows have the same time in column {windowing.time}; "
-                "if the table holds several series, set data.windows.group",
+                "if the table holds several series, set data.windows.group, and otherwise data.windows.period",
             ),
         )
     return np.delete(rows, repeated + 1)
 
 
-def _measure_period(steps: Array) -> float:
+def measure_period(steps: Array) -> float:
     """Return the mean of `steps`, the times between neighbouring rows, without the gaps."""
     if not len(steps):
         return 0.0
     median_delta = np.quantile(steps, 0.5, method="lower")
     return float(steps[abs(steps - median_delta) <= (GAP_PERIODS - 1) * median_delta].mean())
+
+
+def round_period(period: float, time: Column) -> float:
+    """Return the nearest period that a person would choose, so that nodes with similar rates agree on one."""
+    if time.kind == "time" and 1 <= period <= _ROUND_PERIODS_S[-1]:
+        choices = list(map(float, _ROUND_PERIODS_S))
+    elif time.kind == "time" and period > 1:
+        return round(period / _ROUND_PERIODS_S[-1]) * float(_ROUND_PERIODS_S[-1])  # whole days
+    else:
+        choices = [float(f"{digit}e{floor(log10(period))}") for digit in (1, 2, 5, 10)]
+    return min(choices, key=lambda choice: abs(log10(choice / period)))
 
 
 def _check_rate(table: Table, rows: Array, runs: Array, time: Column, period: float) -> None:
@@ -250,13 +283,12 @@ def _check_rate(table: Table, rows: Array, runs: Array, time: Column, period: fl
     if is_off_rate.any():
         raise DataError(
             f"{table.locate_row(int(first[is_off_rate.argmax()]))}: "
-            f"from here on there is a row every {_format_duration(run_periods[is_off_rate.argmax()], time)}, "
-            f"but usually one every {_format_duration(period, time)}; "
-            "resample the rows to one rate, or train with data.windows.gap if they come irregularly",
-            "the rate of the rows changes; resample them to one rate, "
-            "or train with data.windows.gap if they come irregularly",
+            f"from here on there is a row every {format_duration(run_periods[is_off_rate.argmax()], time)}, "
+            f"but usually one every {format_duration(period, time)}; "
+            "train with data.windows.period to resample the rows to one rate",
+            "the rate of the rows changes; train with data.windows.period to resample them to one rate",
         )
 
 
-def _format_duration(duration: float, time: Column) -> str:
+def format_duration(duration: float, time: Column) -> str:
     return f"{duration:.4g}{' s' if time.kind == 'time' else ''}"

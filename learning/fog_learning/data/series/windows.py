@@ -15,33 +15,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
 import numpy as np
 
-from fog_common.disclosure import public
-from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data.arrays import smallest_float_dtype
-from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
-from fog_learning.data.labels import Labels, encode_labels, natural_sort_key, normalise_label
+from fog_learning.data.arrays import check_fits_in_memory, smallest_float_dtype
+from fog_learning.data.base import DataError, Dataset, LoadOptions
+from fog_learning.data.labels import Labels, encode_labels, normalise_label
+from fog_learning.data.series.columns import SeriesColumns, read_series
+from fog_learning.data.series.findings import series_warnings, summarise_windows
 from fog_learning.data.series.holdout import split_by_time
-from fog_learning.data.series.timeline import DOCS_HINT, Series, build_series, format_time
-from fog_learning.data.tables.column_roles import (
-    drop_label_columns,
-    find_id_column,
-    find_label_column,
-    format_column_names,
-    named_column_positions,
-)
-from fog_learning.data.tables.dataset import check_numeric_column
+from fog_learning.data.series.timeline import Series, format_time
+from fog_learning.data.tables.dataset import table_conventions
 from fog_learning.data.tables.files import find_table_files
 from fog_learning.data.tables.prediction import PredictionInputs
-from fog_learning.data.tables.reader import Column, Table, TableFiles, open_table
+from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
 from fog_learning.data.train_test import HOLDOUT_FRACTION
+from fog_learning.job.table_format import TableFormat
 
 Array = np.ndarray[Any, Any]
 
@@ -52,39 +45,24 @@ NO_IDS_REASON: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class _SeriesColumns:
-    """The columns of a table that windows are made of."""
-
-    location: Path
-    table: Table
-    features: dict[str, Column]
-    label: Column | None
-    time: Column | None
-    group: Column | None
-    series: Series
-
-
 def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
     """Load the table at `path` as windows. Without test files, the latest fifth is the test part.
 
     Raises:
         DataError: The path holds no table, the table does not suit `options.windows`, or it gives too few windows.
     """
-    files = find_table_files(path)
-    windowing = options.windows
-    assert windowing is not None
+    files = find_table_files(path, LoadOptions(format=options.format, legacy_rules=options.legacy_rules))
+    assert options.windows is not None
     if files is None:
+        remedy = f"{TABLE_SUFFIXES_HINT}; for other data, remove the section"
         raise DataError(
-            f"data set {name}: data.windows cuts the rows of a table, but {path} holds none; remove the section",
-            "data.windows cuts the rows of a table, but the data set is none; remove the section",
+            f"data set {name}: data.windows cuts the rows of a table, but {path} holds none; {remedy}",
+            f"data.windows cuts the rows of a table, but the data set is none; {remedy}",
         )
-    source = _open_series_table(files.train, options, windowing)
-    features, label, notes = _select_columns(source, options, windowing)
-    windowing = msgspec.structs.replace(windowing, label=label, skips_missing=options.missing == "drop")
-    series_columns = _read_series_columns(source, features, options, windowing)
-    # The period is the usual time between two rows.
-    windowing = msgspec.structs.replace(windowing, period=series_columns.series.period)
+    series_columns = read_series(files.train, options, options.windows, "training")
+    windowing = series_columns.windowing
+    features = tuple(series_columns.features)
+    conventions = table_conventions(filter(None, [series_columns.time]), options)
     ordered_rows = series_columns.series.rows
     dtype = max(  # compares the names, so "float64" wins if any column needs it
         smallest_float_dtype(column.values[ordered_rows][~column.missing[ordered_rows], None])
@@ -92,13 +70,14 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
     )
     parts = [series_columns]
     if files.test:
-        parts.append(
-            _read_series_columns(_open_series_table(files.test, options, windowing), features, options, windowing)
-        )
+        test_options = replace(options, features=features, conventions=conventions)
+        parts.append(read_series(files.test, test_options, windowing, "testing"))
     width = windowing.length + windowing.forecast
     starts = [part.series.window_starts(width, windowing.step)[0] for part in parts]
+    _check_size(series_columns, sum(map(len, starts)), dtype)
+    notes = []
     for part, part_starts in zip(parts, starts, strict=True):
-        notes += [*part.table.notes, *part.series.notes, _summarise_windows(part, len(part_starts), width)]
+        notes += [*part.notes, summarise_windows(part, len(part_starts), width)]
     part_targets = [
         _window_targets(part, part_starts, part_starts + width, windowing)
         for part, part_starts in zip(parts, starts, strict=True)
@@ -107,8 +86,10 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
     y, outputs, names = _encode_targets(series_columns.location, part_targets, window_counts, windowing)
     spans = _window_spans(series_columns.series, starts[0], windowing)
     if not files.test:
-        train, test = split_by_time(spans, y[0], HOLDOUT_FRACTION)
-        if not len(test):
+        train, test = np.arange(len(spans)), np.arange(0)
+        if options.hold_out_test:
+            train, test = split_by_time(spans, y[0], HOLDOUT_FRACTION)
+        if options.hold_out_test and not len(test):
             raise DataError(
                 f"{series_columns.location} gives {len(train)} windows, which all overlap, so none can be held out; "
                 "lower data.windows.length",
@@ -134,18 +115,19 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
         train_spans=spans,
         origin=str(path),
         features=features,
-        notes=(*files.notes, *notes),
+        notes=(*series_warnings(series_columns, width), *files.notes, *notes),
+        conventions=conventions,
         no_ids_reason=NO_IDS_REASON,
     )
 
 
-def series_files(path: Path) -> tuple[Path, ...]:
+def series_files(path: Path, format: TableFormat) -> tuple[Path, ...]:
     """Return the tables at `path` to cut into windows for prediction, or () if it holds ready-made arrays."""
     if path.is_file() and path.suffix.lower() == ".json":
         with path.open("rb") as file:
             # A JSON table begins with an object or a list of objects, whereas an array holds lists or numbers.
             return (path,) if re.match(rb"[^\[{]*\[?[\s\0]*\{", file.read(4096)) else ()
-    files = find_table_files(path)
+    files = find_table_files(path, LoadOptions(format=format))
     return () if files is None else (*files.train, *files.test)
 
 
@@ -166,16 +148,13 @@ def read_prediction_windows(files: Sequence[Path], options: LoadOptions, shape: 
         raise DataError(
             f"the model takes examples of shape {shape}, which are not its windows of {windowing}; export it again"
         )
-    source = _open_series_table(files, options, windowing)
-    series_columns = _read_series_columns(source, options.features, options, windowing, for_prediction=True)
+    series_columns = read_series(files, options, windowing, "prediction")
     starts, ends = series_columns.series.window_starts(
         windowing.length, windowing.step, include_last=bool(windowing.forecast)
     )
-    notes = (
-        *series_columns.table.notes,
-        *series_columns.series.notes,
-        _summarise_windows(series_columns, len(starts), windowing.length),
-    )
+    _check_size(series_columns, len(starts), "float64")
+    summary = summarise_windows(series_columns, len(starts), windowing.length)
+    notes = (*series_columns.warnings, *series_columns.notes, summary)
     last_rows = series_columns.series.rows[starts + windowing.length - 1].tolist()
     names = [
         f"row {row + 1}" if series_columns.time is None else format_time(series_columns.time, row) for row in last_rows
@@ -193,221 +172,30 @@ def read_prediction_windows(files: Sequence[Path], options: LoadOptions, shape: 
     return inputs if y is None or np.isnan(y).all() else replace(inputs, targets=y)
 
 
-# -- columns -------------------------------------------------------------------------------
-
-
-def _open_series_table(files: Sequence[Path], options: LoadOptions, windowing: Windowing) -> TableFiles:
-    other_names = filter(None, (options.label, windowing.label, windowing.time, windowing.group))
-    source = open_table(files, options.format, (*options.features, *other_names))
-    if not any(source.names):
+def _check_size(series_columns: SeriesColumns, windows: int, dtype: str) -> None:
+    """Raise `DataError` if the windows, with the values that they forecast, would take too much memory."""
+    windowing = series_columns.windowing
+    input_values = windows * len(series_columns.features) * windowing.length
+    target_values = windows * windowing.forecast
+    remedy = (
+        f"raise data.windows.step{', lower data.windows.forecast' if windowing.forecast else ''}, or use fewer rows"
+    )
+    if input_values + target_values > MAX_WINDOW_VALUES:
+        forecast_text = f" and a forecast of {windowing.forecast}" if windowing.forecast else ""
         raise DataError(
-            f"{files[0]} has no header; windows are made of named columns, so its first line must be their names",
-            "the table has no header; windows are made of named columns, so its first line must be their names",
+            f"{series_columns.location} gives {windows} windows of {len(series_columns.features)} x {windowing.length} "
+            f"values{forecast_text}, but the limit is {MAX_WINDOW_VALUES} values; {remedy}",
+            f"the windows hold too many values; {remedy}",
         )
-    return source
-
-
-def _select_columns(
-    source: TableFiles, options: LoadOptions, windowing: Windowing
-) -> tuple[tuple[str, ...], str, list[str]]:
-    """Return the features in the model's order, the label's name (empty if there is none), and notes."""
-    file = source.files[0]
-    notes = []
-    positions = named_column_positions(file, source.names)
-    if unknown := [name for name in options.ignore if name not in positions]:
-        notes.append(f"{file} has no column {format_column_names(unknown)} to ignore")
-    usable = [name for name in positions if name not in (windowing.time, windowing.group, *options.ignore)]
-    any_column_may_be_label = windowing.forecast or options.label == windowing.group
-    label = _find_label(file, list(positions) if any_column_may_be_label else usable, options)
-    if not options.labelled:
-        usable = drop_label_columns(file, usable, options, notes)
-    if not windowing.forecast:
-        if label in options.features:
-            raise DataError(
-                public(
-                    f"data.features names {label}, which is the label; "
-                    "to predict its next values set data.windows.forecast"
-                )
-            )
-        usable = [name for name in usable if name != label]
-    id_name = None if options.features else find_id_column(file, positions, label, options)
-    if id_name in usable:
-        notes.append(
-            f"{file}: column {id_name} is not used as a feature; "
-            "list it in data.features if it is one, or name it in data.windows.group"
-        )
-        usable = [name for name in usable if name != id_name]
-    features = options.features or tuple(sorted(usable, key=natural_sort_key))
-    if not features:
-        raise DataError(
-            f"{file} has no feature columns (found: {format_column_names(positions)})",
-            "the table has no feature columns",
-        )
-    return features, label, notes
-
-
-def _find_label(file: Path, names: list[str], options: LoadOptions) -> str:
-    if not options.labelled:
-        return ""
-    return find_label_column(
-        file, [name for name in names if options.label or name not in options.features], options.label
+    # One column is copied while it is cut. The targets are float64, and are copied when they are divided into parts.
+    input_bytes = (input_values + windows * windowing.length) * np.dtype(dtype).itemsize
+    check_fits_in_memory(
+        f"{series_columns.location}, cut into windows,", input_bytes + 16 * target_values, remedy=remedy
     )
 
 
-def _read_series_columns(
-    source: TableFiles,
-    features: tuple[str, ...],
-    options: LoadOptions,
-    windowing: Windowing,
-    for_prediction: bool = False,
-) -> _SeriesColumns:
-    """Read and check the columns. With `for_prediction`, the label is optional."""
-    location = source.files[0] if len(source.files) == 1 else source.files[0].parent
-    positions = named_column_positions(source.files[0], source.names)
-    if for_prediction:  # as for a model of single rows, the letter case of a name does not matter
-        required_names = [name for name in (windowing.time, windowing.group, windowing.label, *features) if name]
-        position_by_folded_name = {
-            name.casefold(): index for name, index in positions.items() if name not in required_names
-        }
-        folded_names = [name.casefold() for name in positions]
-        positions |= {
-            name: position_by_folded_name[name.casefold()]
-            for name in required_names
-            if name.casefold() in position_by_folded_name and folded_names.count(name.casefold()) == 1
-        }
-    names_by_key = {
-        "data.windows.time": (windowing.time,),
-        "data.windows.group": (windowing.group,),
-        "data.features": features,
-    }
-    if not for_prediction:
-        names_by_key["data.label"] = (windowing.label,)
-    for key, names in names_by_key.items():
-        if missing := [name for name in names if name and name not in positions]:
-            reason = f"on which the model was trained ({key})" if for_prediction else f"which the job needs ({key})"
-            raise DataError(
-                f"{location} has no column {format_column_names(missing)}, {reason}; found: "
-                f"{format_column_names(positions)}",
-                f"the table has no column {format_column_names(missing)}, {reason}",
-            )
-    kinds: dict[str, ColumnKind | None] = {
-        windowing.label: "number" if options.regression else "word",
-        windowing.group: "word",
-    }
-    kinds |= dict.fromkeys((windowing.time, *features))
-    table = source.read({positions[name]: kind for name, kind in kinds.items() if name in positions})
-    if not table.rows:
-        raise DataError(f"{location} has no rows", "the table has no rows")
-    columns_by_name = {name: table.columns[positions[name]] for name in kinds if name in positions}
-    _check_kinds(table, columns_by_name, features, windowing)
-    usable = np.ones(table.rows, bool)
-    for name, column in columns_by_name.items():
-        is_missing = column.missing
-        if name == windowing.label and column.kind == "word":
-            # The last entry is for the index -1 of a missing word.
-            word_is_missing = np.array([*(not normalise_label(word) for word in column.words), True])
-            is_missing = word_is_missing[column.values]
-        is_optional = for_prediction and name == windowing.label and name not in features
-        if not is_optional:
-            if is_missing.any() and not windowing.skips_missing:
-                remedy = "complete or remove the row"
-                if not for_prediction:
-                    remedy += ", or set data.missing: drop, with which it leaves a gap"
-                raise DataError(
-                    f"{table.locate_row(int(is_missing.argmax()))}, column {name}: the value is missing; {remedy}",
-                    f"in column {name}, a value is missing; {remedy}",
-                )
-            usable &= ~is_missing
-        if column.kind != "word":
-            filled_column = Column(column.kind, np.where(is_missing, 0.0, column.values))
-            check_numeric_column(replace(table, columns={0: filled_column}), 0, name, "correct or remove the row")
-    if not usable.any():
-        raise DataError(
-            f"{location}: each of its {table.rows} rows lacks a value; leave the empty columns out with data.ignore",
-            "every row lacks a value; leave the empty columns out with data.ignore",
-        )
-    time, group = columns_by_name.get(windowing.time), columns_by_name.get(windowing.group)
-    series = build_series(location, table, time, group, usable, windowing)
-    return _SeriesColumns(
-        location,
-        table,
-        {name: columns_by_name[name] for name in features},
-        columns_by_name.get(windowing.label),
-        time,
-        group,
-        series,
-    )
-
-
-def _check_kinds(
-    table: Table, columns_by_name: dict[str, Column], features: tuple[str, ...], windowing: Windowing
-) -> None:
-    """Raise a DataError if a feature or the time has the wrong kind.
-
-    It is an `AmbiguousDataError` if the job file can settle it.
-    """
-    for name in features:
-        kind = columns_by_name[name].kind
-        if kind in ("word", "time") and not columns_by_name[name].missing.all():
-            key = "group" if kind == "word" else "time"
-            hint = "" if getattr(windowing, key) else f"name the column in data.windows.{key}, or "
-            raise AmbiguousDataError(
-                f"{table.locate_row(0)}, column {name}: windows hold numbers and booleans, not {kind}s; "
-                f"{hint}leave it out with data.ignore",
-                f"column {name} holds {kind}s, but windows hold numbers and booleans; "
-                f"{hint}leave it out with data.ignore",
-            )
-    if not windowing.time:
-        return
-    time = columns_by_name[windowing.time]
-    if time.kind not in ("time", "number") and not time.missing.all():
-        raise DataError(
-            f"{table.locate_row(0)}, column {windowing.time}: it holds {time.kind}s, "
-            "but data.windows.time needs timestamps or numbers; data.format.time_format gives an unusual spelling",
-            f"column {windowing.time} holds neither timestamps nor numbers, which data.windows.time needs",
-        )
-
-
-# -- windows -------------------------------------------------------------------------------
-
-
-def _summarise_windows(series_columns: _SeriesColumns, windows: int, width: int) -> str:
-    """Return a note on how many windows the rows gave. Raise `DataError` if they gave none."""
-    series = series_columns.series
-    run_starts, run_ends = series.runs.T
-    lengths = run_ends - run_starts
-    groups = len(set(series.groups[run_starts].tolist()))
-    gaps = f"{len(lengths) - groups} gaps" + (f", at a period of {series.period:.4g}" if series.period else "")
-    if not windows:
-        raise DataError(
-            f"{series_columns.location} gives no window: "
-            f"one needs {width} rows, and the longest stretch has {lengths.max(initial=0)} ({groups} series, {gaps}); "
-            f"give more rows, or train with a lower data.windows.length or a higher data.windows.gap; {DOCS_HINT}",
-            "no stretch of rows is long enough for a window; "
-            "give more rows, or lower data.windows.length, or raise data.windows.gap",
-        )
-    skipped_rows = series_columns.table.rows - int(lengths[lengths >= width].sum())
-    skipped_text = (
-        f"; {skipped_rows} rows are in no stretch of {width} complete rows and are left out" if skipped_rows else ""
-    )
-    if (group := series_columns.group) is not None:
-        used = set(group.values[series.rows[run_starts[lengths >= width]]].tolist())
-        if unused_groups := [name for code, name in enumerate(group.words) if code not in used]:
-            skipped_text += f"; no window comes from {format_column_names(unused_groups)}"
-    return (
-        f"{series_columns.location}: "
-        f"{windows} windows from {series_columns.table.rows} rows in {groups} series with {gaps}{skipped_text}"
-    )
-
-
-def _cut_windows(series_columns: _SeriesColumns, starts: Array, length: int, dtype: str) -> Array:
+def _cut_windows(series_columns: SeriesColumns, starts: Array, length: int, dtype: str) -> Array:
     """Copy the windows into an array of shape (windows, columns, length)."""
-    if len(starts) * len(series_columns.features) * length > MAX_WINDOW_VALUES:
-        raise DataError(
-            f"{series_columns.location} gives {len(starts)} windows of {len(series_columns.features)} x {length} "
-            f"values, but the limit is {MAX_WINDOW_VALUES} values; raise data.windows.step, or use fewer rows",
-            "the windows hold too many values; raise data.windows.step, or use fewer rows",
-        )
     x = np.empty((len(starts), len(series_columns.features), length), dtype)
     for index, column in enumerate(series_columns.features.values()):
         values = column.values[series_columns.series.rows].astype(dtype)
@@ -416,7 +204,7 @@ def _cut_windows(series_columns: _SeriesColumns, starts: Array, length: int, dty
 
 
 def _window_targets(
-    series_columns: _SeriesColumns, starts: Array, ends: Array, windowing: Windowing
+    series_columns: SeriesColumns, starts: Array, ends: Array, windowing: Windowing
 ) -> Labels | Array | None:
     """Return each window's target, or None without a label column.
 
@@ -428,8 +216,11 @@ def _window_targets(
     values = series_columns.label.values[series_columns.series.rows]
     last = starts + windowing.length - 1
     if windowing.forecast:
-        positions = last[:, None] + np.arange(1, windowing.forecast + 1)
-        future = np.where(positions < ends[:, None], values[np.minimum(positions, len(values) - 1)], np.nan)
+        padded = np.concatenate([values, np.full(windowing.forecast, np.nan)])
+        future = np.lib.stride_tricks.sliding_window_view(padded, windowing.forecast)[last + 1]
+        known_counts = ends - last - 1
+        for index in np.flatnonzero(known_counts < windowing.forecast).tolist():
+            future[index, known_counts[index] :] = np.nan
         return future[:, 0] if windowing.forecast == 1 else future
     if series_columns.label.kind != "word":
         return values[last]

@@ -8,17 +8,16 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
+from fog_common.disclosure import Problem
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.counters import find_counters
 from fog_learning.data.tables.error_codes import find_error_codes
 from fog_learning.data.tables.reader.table import Column
 
-MAX_NOTE_CHARS: Final = 350
 _MAX_COLUMNS_SHOWN: Final = 6
-_MIN_LOCATION_CHARS: Final = 30
 
 
 def column_warnings(location: object, columns: Mapping[str, Column], label: str | None = None) -> list[str]:
@@ -32,27 +31,27 @@ def column_warnings(location: object, columns: Mapping[str, Column], label: str 
     numbers = {name: column.values for name, column in columns.items() if column.kind == "number"}
     notes = []
     if counters := find_counters({name: values for name, values in numbers.items() if name != label}):
-        notes.append(_fit_note(location, lambda shown: _describe_counters(counters, shown)))
+        notes.append(f"{location}: {_describe_counters(counters)}")
     if codes_by_column := find_error_codes(numbers):
-        notes.append(_fit_note(location, lambda shown: _describe_error_codes(codes_by_column, shown)))
-    return notes
+        notes.append(f"{location}: {_describe_error_codes(codes_by_column)}")
+    return [Problem(note, unsealed=note) for note in notes]
 
 
-def _describe_counters(names: list[str], shown: int) -> str:
+def _describe_counters(names: list[str]) -> str:
     subject, pronoun = ("column {} seems", "it") if len(names) == 1 else ("the columns {} seem", "them")
     return (
-        f"{subject.format(format_column_names(names, shown))} to count rows, time or a total, so later rows will "
+        f"{subject.format(format_column_names(names, _MAX_COLUMNS_SHOWN))} to count rows, time or a total, so later rows will "
         f"look unlike all that the model has seen; leave {pronoun} out with "
-        f"data.ignore: [{', '.join(map(_as_yaml, names[:shown]))}]"
+        f"data.ignore: [{', '.join(map(_as_yaml, names[:_MAX_COLUMNS_SHOWN]))}]"
     )
 
 
-def _describe_error_codes(codes_by_column: Mapping[str, list[str]], shown: int) -> str:
+def _describe_error_codes(codes_by_column: Mapping[str, list[str]]) -> str:
     findings = [f"{' and '.join(codes[:3])} in column {name[:40]}" for name, codes in codes_by_column.items()]
-    more = f" and {len(findings) - shown} more" if len(findings) > shown else ""
+    more = f" and {len(findings) - _MAX_COLUMNS_SHOWN} more" if len(findings) > _MAX_COLUMNS_SHOWN else ""
     all_codes = list(dict.fromkeys(code for codes in codes_by_column.values() for code in codes))
     return (
-        f"what looks like an error code is read as a measurement ({', '.join(findings[:shown])}{more}); "
+        f"what looks like an error code is read as a measurement ({', '.join(findings[:_MAX_COLUMNS_SHOWN])}{more}); "
         f"if it means no reading, set data.missing and data.format.missing: [{', '.join(all_codes[:8])}]"
     )
 
@@ -61,14 +60,3 @@ def _as_yaml(name: str) -> str:
     """Write a column's name so that it can be pasted into a list in a job file."""
     is_plain = re.fullmatch(r"[^\W\d]\w*", name) and not re.fullmatch(r"(?i)yes|no|on|off|true|false|null", name)
     return name if is_plain else json.dumps(name[:100], ensure_ascii=False)
-
-
-def _fit_note(location: object, describe: Callable[[int], str]) -> str:
-    """Return a note that names as many columns as fit. A long location loses its beginning."""
-    texts = [describe(shown) for shown in range(_MAX_COLUMNS_SHOWN, 0, -1)]
-    text = next((text for text in texts if len(text) + _MIN_LOCATION_CHARS <= MAX_NOTE_CHARS), texts[-1])
-    prefix = f"{location}: "
-    free_chars = MAX_NOTE_CHARS - len(text)
-    if len(prefix) > free_chars:
-        prefix = "…" + prefix[1 - free_chars :] if free_chars > 10 else ""
-    return prefix + text

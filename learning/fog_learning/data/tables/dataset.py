@@ -13,7 +13,7 @@ first.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -23,11 +23,12 @@ import numpy as np
 from msgspec.structs import replace as replace_in_struct
 
 from fog_common.disclosure import Problem, problem_of
+from fog_common.wire.data.conventions import TableConventions, common_conventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
 from fog_learning.data.arrays import FLOAT32_MAX, fits_float32, float32_problem, smallest_float_dtype
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
 from fog_learning.data.ids import try_parse_ids
-from fog_learning.data.labels import Labels, normalise_label
+from fog_learning.data.labels import Labels, merged_labels_note, normalise_label
 from fog_learning.data.tables.column_roles import (
     LABEL_COLUMNS,
     ColumnSelection,
@@ -36,7 +37,9 @@ from fog_learning.data.tables.column_roles import (
     named_column_positions,
     select_columns,
 )
+from fog_learning.data.tables.column_warnings import column_warnings
 from fog_learning.data.tables.files import find_table_files
+from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles, open_table
 from fog_learning.data.tables.reader.field_values import MISSING_MARKERS
 from fog_learning.data.train_test import LabelledRows, assemble_dataset
@@ -174,9 +177,12 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
             f"{format_column_names(selection.features)})",
             f"the table has no feature {format_column_names(unknown)}, which data.kinds names",
         )
-    train, read_notes = _read_part(source, selection, options)
+    table = _read_complete_rows(source, selection, options)
+    warnings = _training_warnings(source, table, selection)
+    conventions = table_conventions(table.columns.values(), options)
+    train = _to_part(source, table, selection, options)
     test = None
-    notes = [*files.notes, *header_notes, *read_notes, *kinds_note(train.columns), *selection.notes]
+    notes = [*warnings, *files.notes, *header_notes, *table.notes, *kinds_note(train.columns), *selection.notes]
     if files.test:
         source, _ = _open_with_header(files.test, options)
         test_selection = _select_columns_redacted(source, options)
@@ -189,9 +195,10 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
                 "the test file has other features than the training file; set data.features or data.ignore",
             )
         kinds = tuple((column.name, column.kind) for column in train.columns or map(InputColumn, selection.features))
-        test, read_notes = _read_part(source, test_selection, replace(options, kinds=kinds), train)
-        notes += read_notes
-    return assemble_dataset(
+        table = _read_complete_rows(source, test_selection, replace(options, kinds=kinds, conventions=conventions))
+        test = _to_part(source, table, test_selection, options, train)
+        notes += table.notes
+    dataset = assemble_dataset(
         name,
         path,
         train,
@@ -200,6 +207,34 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
         notes=tuple(notes),
         hold_out_test=options.hold_out_test,
     )
+    return replace(dataset, conventions=conventions) if conventions != dataset.conventions else dataset
+
+
+def table_conventions(columns: Iterable[Column], options: LoadOptions) -> TableConventions:
+    """Return what a model must remember of how these columns were read."""
+    # A job under the older rules may have agents that would reject the description of a model with conventions.
+    conventions = common_conventions(column.conventions for column in columns if not options.legacy_rules)
+    return replace_in_struct(conventions, missing=options.format.missing_marks)
+
+
+def _training_warnings(source: TableFiles, table: Table, selection: ColumnSelection) -> list[str]:
+    """Return notes about columns whose numbers are not the measurements of one quantity."""
+    location = source.files[0] if len(source.files) == 1 else source.files[0].parent
+    columns = {name: table.columns[position] for name, position in selection.features.items()}
+    warnings = []
+    numbers = [name for name, column in columns.items() if column.kind == "number"]
+    names = quantity_columns(name for name, column in columns.items() if len(column.words) > 1)
+    if names and len(numbers) == 1 and value_column(numbers):
+        warnings.append(
+            f"{location}: if column {numbers[0]} holds the different quantities that {names[0]} names, their one scale "
+            "hides changes in the smaller; to give each its own column, set data.windows with `time` and `length`"
+        )
+    label = None
+    if selection.label is not None:
+        label = source.names[selection.label]
+        columns[label] = table.columns[selection.label]
+        warnings += merged_labels_note(location, columns[label].words)
+    return [*warnings, *column_warnings(location, columns, label)]
 
 
 def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[TableFiles, tuple[str, ...]]:
@@ -223,17 +258,26 @@ def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[Tabl
     return source, ()
 
 
-def _read_part(
-    source: TableFiles, selection: ColumnSelection, options: LoadOptions, train: LabelledRows | None = None
-) -> tuple[LabelledRows, tuple[str, ...]]:
-    """Return the rows and notes of the training part, or of the test part if `train` is given."""
+def _read_complete_rows(source: TableFiles, selection: ColumnSelection, options: LoadOptions) -> Table:
+    """Read the selected columns, without the rows that `data.missing: drop` leaves out."""
     table = read_selected_columns(source, selection, options)
     if options.missing == "drop":
         positions = [position for position in (*selection.features.values(), selection.label) if position is not None]
         table = drop_incomplete_rows(source.files[0], table, positions)
+    return table
+
+
+def _to_part(
+    source: TableFiles,
+    table: Table,
+    selection: ColumnSelection,
+    options: LoadOptions,
+    train: LabelledRows | None = None,
+) -> LabelledRows:
+    """Return the rows of the training part, or of the test part if `train` is given."""
     raw_columns = describe_raw_columns(table, selection.features, options, train.columns if train else ())
     dtype = train.x.dtype.name if train else ""
-    return to_labelled_rows(source, table, selection, options, dtype, raw_columns), table.notes
+    return to_labelled_rows(source, table, selection, options, dtype, raw_columns)
 
 
 def open_table_part(files: Sequence[Path], options: LoadOptions) -> TableFiles:
@@ -279,7 +323,7 @@ def read_selected_columns(source: TableFiles, selection: ColumnSelection, option
         kinds[selection.id] = "word"
     if selection.label is not None:
         kinds[selection.label] = "number" if options.regression else "word"
-    table = source.read(kinds)
+    table = source.read(kinds, options.conventions)
     if not table.rows:
         raise DataError(f"{source.files[0]} has no rows", "the table has no rows")
     return table

@@ -18,7 +18,6 @@ from msgspec.structs import replace as replace_in_struct
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.labels import normalise_label
-from fog_learning.data.requests.known_words import KnownWords
 from fog_learning.data.tables.column_roles import (
     LABEL_COLUMNS,
     ColumnSelection,
@@ -29,6 +28,7 @@ from fog_learning.data.tables.column_roles import (
 )
 from fog_learning.data.tables.dataset import check_numeric_column, column_texts, open_table_part
 from fog_learning.data.tables.encoding import encode_columns
+from fog_learning.data.tables.known_words import KnownWords
 from fog_learning.data.tables.reader import Column, Table, TableFiles
 from fog_learning.data.tables.reader.field_values import is_missing_word
 

@@ -20,7 +20,6 @@ from onnx import ModelProto, TensorProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import TIME_PERIODS_S, InputColumn, Inputs, Scale
-from fog_common.wire.serving.deployment import with_float32_roundings
 from fog_learning.core.model_card import needs_float64
 from fog_learning.data.requests.served_columns import served_columns
 from fog_learning.serving.export.graph import OUTPUT, GraphWriter, batched_value_info
@@ -125,7 +124,7 @@ def write_scaled_input(writer: GraphWriter, name: str, scales: Sequence[Inputs],
     inputs = scales[0]
     if inputs.columns:
         missing_numbers = inputs.conventions.missing_numbers if inputs.conventions else ()
-        value = write_columns(writer, name, inputs.columns, with_float32_roundings(missing_numbers))
+        value = write_columns(writer, name, inputs.columns, missing_numbers)
     else:
         is_float64 = any(map(needs_float64, scales))
         writer.graph.input.append(

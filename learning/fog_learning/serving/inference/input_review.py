@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import Release
 from fog_learning.data.requests.column_order import ColumnRanges
-from fog_learning.data.requests.known_words import KnownWords
 from fog_learning.data.requests.served_columns import column_inputs
+from fog_learning.data.tables.known_words import KnownWords
 from fog_learning.serving.inference.messages import (
     AMBIGUOUS_NUMBER,
     MAX_WARNINGS,

@@ -110,7 +110,7 @@ class CpuGraph:
         except Exception as error:
             # The arena has reached its limit, which the job file sets as `method.run_mb`.
             if "Available memory of" in str(error):
-                raise BadRun("it needs more memory than method.run_mb allows; send smaller inputs") from None
+                raise BadRun("it needs more memory than method.run_mb allows or is free; send smaller inputs") from None
             if operator := _FAILED_OPERATOR.search(str(error)):
                 operator_type, operator_name = operator.groups()
                 where = f"{operator_type} {printable(operator_name, 100)}".rstrip()

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fog_common.errors import OpError
+from fog_common.system.headroom import memory_shortage
 from fog_common.wire.serving.deployment import Release
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tokens import TextTokenizer
@@ -34,6 +35,8 @@ from fog_learning.serving.inference.messages import (
 
 Feed = dict[str, NDArray[Any]]
 """The input arrays of a run, by name."""
+CHUNK_OBJECT_BYTES: Final = 1000
+"""The memory of the Python objects for the inputs and outputs of one chunk of rows."""
 SELF_TEST_STRING: Final = "1"
 """The string input of the self-test. It also suits a model that parses it as a number."""
 
@@ -205,6 +208,8 @@ class ModelSession:
         max_rows = 1 if self._pads_outputs else self._max_batch
         if not (self.signature.batches or self._pads_outputs) or _row_count(feed) <= max_rows:
             return [feed]
+        if shortage := memory_shortage(_row_count(feed) // max_rows * CHUNK_OBJECT_BYTES):
+            raise BadRun(f"its rows take {shortage}; send fewer at a time")
         return [
             {name: array[first : first + max_rows] for name, array in feed.items()}
             for first in range(0, _row_count(feed), max_rows)

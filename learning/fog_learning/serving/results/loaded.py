@@ -24,7 +24,6 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn, Inputs
 from fog_common.wire.files.modules import ShippedModule
-from fog_common.wire.serving.deployment import with_float32_roundings
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.model_card import (
     MODELS_ON_NODES_HINT,
@@ -164,7 +163,7 @@ class LoadedModel(nn.Module):
         """How each of `features` is encoded as numbers, all of which `shape` counts. Empty for plain numbers."""
         self.conventions = inputs.conventions or TableConventions()
         """How the training tables wrote times and missing values."""
-        self.missing_numbers = with_float32_roundings(self.conventions.missing_numbers)
+        self.missing_numbers = self.conventions.missing_numbers
         """The numbers that stand for a missing value."""
         scale = numeric_column_scale(inputs) if card.scale in ("shared", "per_node") and not sources else None
         self.column_ranges = ColumnRanges(scale) if scale else None

@@ -11,7 +11,7 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn, Scale
 from fog_learning.data.requests.column_order import ColumnRanges
 from fog_learning.data.requests.dataframes import encode_dataframe
-from fog_learning.data.requests.known_words import KnownWords
+from fog_learning.data.tables.known_words import KnownWords
 
 MEANS = np.array([40.0, 1013.0, 1450.0, 61.0, 0.4])
 DEVIATIONS = np.array([3.0, 4.0, 30.0, 1.5, 0.05])

@@ -113,7 +113,7 @@ def test_a_forecast_learns_the_next_values_and_also_predicts_from_the_last_windo
 def test_a_missing_value_is_refused_or_leaves_a_gap(tmp_path: Path):
     rows = log(range(40))
     rows[5][2] = rows[12][0] = rows[20][3] = ""
-    with pytest.raises(DataError, match=r"line 22, column label: the value is missing; .* data.missing: drop"):
+    with pytest.raises(DataError, match=r"line 14, column t: the value is missing; .* data.missing: drop"):
         loaded(table(tmp_path, rows))
     found = loaded(table(tmp_path, rows), missing="drop")
     every = np.concatenate([found.train_x, found.test_x])[:, 0]
@@ -166,7 +166,7 @@ def test_a_model_takes_a_folder_of_daily_files_and_arrays_that_are_windows_alrea
 
 def test_prediction_ignores_the_case_of_names_and_reports_groups_without_windows(tmp_path: Path):
     rows = prediction_inputs(table(tmp_path, log(range(8)) + log(range(0, 12, 3), "slow"), "T,Unit,V,label"))
-    assert rows.names == ("a 3", "a 5", "a 7") and rows.notes[-1].endswith("no window comes from slow")
+    assert rows.names == ("a 3", "a 5", "a 7") and rows.notes[-1].endswith("no window comes from 'slow'")
 
 
 def test_timestamps_name_the_windows_in_utc(tmp_path: Path):
@@ -252,7 +252,7 @@ def test_nodes_whose_rows_come_at_different_rates_do_not_train_together(tmp_path
         and not _shape_mismatch("log", {"a": one, "b": near})
         and not _late_examples_problem(near, inputs)
     )
-    assert "b has 4 rows, step 2, time t (period 2), group unit; resample" in _shape_mismatch(
+    assert "b has 4 rows, step 2, time t (period 2), group unit; set data.windows.period" in _shape_mismatch(
         "log", {"a": one, "b": slow, "c": near}
     )
     assert "give it rows at the same rate" in _late_examples_problem(slow, inputs)

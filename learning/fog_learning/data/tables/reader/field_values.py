@@ -49,6 +49,7 @@ BOOLEANS: Final = {"true": 1.0, "false": 0.0, "yes": 1.0, "no": 0.0, "on": 1.0, 
 _UNICODE_SIGNS: Final = str.maketrans("\u2212\uff0d\uff0b\uff0e", "--+.")
 """Maps the Unicode minus and the full-width signs and point to ASCII. `float` reads full-width digits itself."""
 _SPACE_GROUPED_NUMBER: Final = re.compile(r"[+-]?\d{1,3}(?:[ \u00a0\u202f\u2009'\u2019]\d{3})+(?:[.,]\d*)?")
+_UNDERSCORE_GROUPED_NUMBER: Final = re.compile(r"[+-]?[1-9]\d{0,2}(?:_\d{3})+(?:[.,]\d*)?")
 _GROUPED_NUMBER: Final = {
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}(?:\.\d*)?"),
     ",": re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+(?:,\d*)?"),
@@ -72,6 +73,8 @@ def is_missing(text: str) -> bool:
 
 def parse_number(text: str, decimal: str) -> float | None:
     """Parse a stripped text with this decimal mark, or return None if it is not a number."""
+    if "_" in text and not _UNDERSCORE_GROUPED_NUMBER.fullmatch(text):  # `float` would take the code 1_12 for 112
+        return None
     if not text.isascii():
         text = text.translate(_UNICODE_SIGNS)
     thousands_mark = "," if decimal == "." else "."

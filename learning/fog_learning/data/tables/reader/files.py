@@ -12,12 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.errors import UNREADABLE_MESSAGE, DataError
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.header_detection import Empty
 from fog_learning.data.tables.reader.logger_files import holds_json_lines, logger_suffix
-from fog_learning.data.tables.reader.source import TableSource
+from fog_learning.data.tables.reader.source import ReadReport, TableSource
 from fog_learning.data.tables.reader.table import Table
 from fog_learning.job.table_format import TableFormat
 
@@ -39,6 +40,7 @@ TABLE_SUFFIXES_HINT: Final = (
     "and from .dat and .log files that hold rows of text with equal columns; text may be gzipped"
 )
 """For a message that no table was found."""
+_SAMPLE_ROWS: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,18 +60,27 @@ class TableFiles:
     _notes: tuple[str, ...] = field(repr=False)
     """Remarks for the user about files that were left out."""
 
-    def read(self, kinds: Mapping[int, ColumnKind | None]) -> Table:
+    def read(self, kinds: Mapping[int, ColumnKind | None], conventions: TableConventions | None = None) -> Table:
         """Read the columns that `kinds` lists by position, each as its kind. A kind of None is inferred.
 
         The kinds are `number`, `boolean`, `time` and `word` (categorical text). Booleans can be read as numbers, and
-        numbers as times since 1970. Infinite numbers are returned as they are.
+        numbers as times since 1970. Infinite numbers are returned as they are. `conventions` are those of a model's
+        training tables, which decide what neither the format nor the files settle.
 
         Raises:
             DataError: A row is malformed, or a value is not of its column's kind. The message names the line.
         """
         from fog_learning.data.tables.reader.reading import read_table
 
-        return read_table(self._sources, kinds, self._format, self._notes)
+        return read_table(self._sources, kinds, self._format, self._notes, conventions or TableConventions())
+
+    def first_texts(self, positions: Sequence[int]) -> list[list[str]]:
+        """Return the first fields of the columns at these positions as they are written, to tell what they hold."""
+        for reader, file_positions in self._sources:
+            for batch in reader.batches([file_positions[position] for position in positions], (), ReadReport()):
+                if len(batch.lines):
+                    return [[text.strip() for text in texts[:_SAMPLE_ROWS].to_pylist()] for texts in batch.columns]
+        return [[] for _ in positions]
 
 
 def open_table(

@@ -13,11 +13,14 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
+from msgspec.structs import replace
 
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.errors import AmbiguousDataError, DataError
 from fog_learning.data.tables.reader import typed
 from fog_learning.data.tables.reader.arrays import parse_plain_numbers
+from fog_learning.data.tables.reader.missing_marks import without_marked_numbers, without_marked_texts
 from fog_learning.data.tables.reader.size import REMEDY, MemoryBudget, check_distinct_texts_fit
 from fog_learning.data.tables.reader.source import ArrowArray, ReadReport, TableSource
 from fog_learning.data.tables.reader.table import Column, Table
@@ -45,7 +48,9 @@ class _FileColumns:
         selected_positions: Collection[int],
         numeric_candidates: Collection[int],
         budget: MemoryBudget,
+        conventions: TableConventions,
     ) -> None:
+        self._conventions = conventions
         self._budget = budget
         self.source = source
         self.positions = positions
@@ -96,7 +101,7 @@ class _FileColumns:
         """Return a column as text, reading the file again if the column was parsed as numbers."""
         if position not in self.texts and self.rows:
             self._read_texts([position])
-        return self.texts.get(position, [])
+        return [without_marked_texts(chunk, self._conventions) for chunk in self.texts.get(position, ())]
 
 
 class _RowLocator:
@@ -119,15 +124,18 @@ def read_table(
     kinds: Mapping[int, ColumnKind | None],
     format: TableFormat,
     notes: Sequence[str],
+    conventions: TableConventions,
 ) -> Table:
     """Implement `TableFiles.read`. Each file is paired with the positions that the table's columns have in it."""
     location = files[0][0].location + (f" with {len(files) - 1} more files" if len(files) > 1 else "")
+    format = replace(format, time_format=format.time_format or conventions.time_format or None)
+    conventions = replace(conventions, missing=format.missing_marks or conventions.missing)
     try:
         budget = MemoryBudget(location, len(kinds))
         budget.check_before_reading(
             [(source, [positions[position] for position in kinds]) for source, positions in files]
         )
-        return _read_table(files, kinds, format, notes, budget)
+        return _read_table(files, kinds, format, notes, conventions, budget)
     except MemoryError:
         raise DataError(
             f"{location} needs more memory than is free; {REMEDY}", f"it needs more memory than is free; {REMEDY}"
@@ -139,6 +147,7 @@ def _read_table(
     kinds: Mapping[int, ColumnKind | None],
     format: TableFormat,
     notes: Sequence[str],
+    conventions: TableConventions,
     budget: MemoryBudget,
 ) -> Table:
     numeric_candidates = [
@@ -155,6 +164,7 @@ def _read_table(
             list(kinds),
             numeric_candidates,
             budget,
+            conventions,
         )
         for source, positions in files
     ]
@@ -176,7 +186,8 @@ def _read_table(
         texts = [chunk for file in loaded_files for chunk in file.texts.get(position, ())]
         check_distinct_texts_fit(f"{first_source.location}, column {name},", texts)
         try:
-            columns[position], column_notes = _build_column(loaded_files, position, kind, format)
+            column, column_notes = _build_column(loaded_files, position, kind, format, conventions.day_first)
+            columns[position] = without_marked_numbers(column, conventions)
             _check_not_truncated(loaded_files, position, columns[position])
         except typed.Wrong as error:
             raise (AmbiguousDataError if error.ambiguous else DataError)(
@@ -200,7 +211,11 @@ def _read_table(
 
 
 def _build_column(
-    loaded_files: Sequence[_FileColumns], position: int, kind: ColumnKind | None, format: TableFormat
+    loaded_files: Sequence[_FileColumns],
+    position: int,
+    kind: ColumnKind | None,
+    format: TableFormat,
+    known_day_first: bool | None,
 ) -> tuple[Column, list[tuple[_FileColumns, str]]]:
     """Convert one column across all files, inferring its kind if necessary. Return it with notes."""
     if kind is None:
@@ -225,8 +240,8 @@ def _build_column(
         ]
     if kind != "time":
         return Column(kind, typed.parse_booleans(chunks)), []
-    values, note = typed.parse_times(chunks, format)
-    return Column(kind, values), [(loaded_files[0], note)] if note else []
+    column, note = typed.parse_times(chunks, format, known_day_first)
+    return column, [(loaded_files[0], note)] if note else []
 
 
 def _build_numeric_column(

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ class Column:
     """The distinct words, stripped of surrounding white space."""
     missing_markers: tuple[str, ...] = ()
     """The texts in a word column, such as `NA`, that were treated as missing values."""
+    conventions: TableConventions = field(default=TableConventions())
+    """How a column of times was read, where its texts allowed several ways."""
 
     @property
     def missing(self) -> Array:

@@ -47,7 +47,7 @@ _CLOCK: Final = re.compile(
     rf"(?:\s?(?P<am_pm>[ap])\.?m\.?)?{_ZONE}"
     r"(?P<year> \d{4})?$"  # the year may come last, as in "jan 5 10:30:00 2026"
 )
-_COMPACT: Final = re.compile(r"^(\d{4})(\d\d)(\d\d)[t_ ](\d\d):?(\d\d):?(\d\d)")
+_COMPACT: Final = re.compile(r"^(\d{4})(\d\d)(\d\d)[t_ ](\d\d):?(\d\d)(?::?(\d\d))?")
 _WEEKDAY: Final = re.compile(r"^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,?\s+")
 _YEAR_FIRST: Final = re.compile(r"(\d{4})([-/.])(\d\d?)\2(\d\d?)")
 _YEAR_LAST: Final = re.compile(r"(\d\d?)([-/.])(\d\d?)\2(\d{4}|\d\d)")
@@ -62,11 +62,24 @@ def is_time(text: str) -> bool:
     return parse_timestamp(text, True) is not None or parse_timestamp(text, False) is not None
 
 
+def is_clock(text: str) -> bool:
+    """Whether a text is a time of day without a date."""
+    return len(text) <= 60 and _CLOCK.match(text.lower()) is not None and is_time(text)
+
+
+def is_date(text: str) -> bool:
+    """Whether a text is a day, which spreadsheets may write with the time of its midnight."""
+    if len(text) == 8 and text.isdigit():
+        return text[:2] in ("19", "20") and parse_timestamp_as(text, "%Y%m%d") is not None
+    seconds = (parse_timestamp(text, day_first) for day_first in (True, False))
+    return not is_clock(text) and any(value is not None and value % 86_400 == 0 for value in seconds)
+
+
 def parse_timestamp(text: str, day_first: bool) -> float | None:
     """Parse a stripped text, or return None if it is not a time. A time of day alone falls on 1 January 1970."""
     if not 4 <= len(text) <= 60:
         return None
-    text = _COMPACT.sub(r"\1-\2-\3 \4:\5:\6", text.lower())
+    text = _COMPACT.sub(lambda match: "{}-{}-{} {}:{}:{}".format(*match.groups("00")), text.lower())
     clock = _CLOCK.search(text)
     if clock is None:
         return _parse_date(text, day_first)
@@ -93,6 +106,9 @@ def parse_timestamp_as(text: str, time_format: str) -> float | None:
     try:
         time = datetime.strptime(text, time_format)
     except (ValueError, re.error):
+        return None
+    # `strptime` also takes fields of one digit, and would make a date of the number 101325.
+    if text.isdigit() and time_format.startswith("%Y") and len(f"{time:{time_format}}") != len(text):
         return None
     return time.replace(tzinfo=time.tzinfo or timezone.utc).timestamp()
 

@@ -19,8 +19,10 @@ from unicodedata import normalize
 import numpy as np
 import pyarrow as pa
 
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
 from fog_learning.data.tables.reader.arrays import arrow_to_numpy, cast_with_nulls
+from fog_learning.data.tables.reader.digit_times import parse_digit_times
 from fog_learning.data.tables.reader.field_values import (
     BOOLEANS,
     detect_decimal_marks,
@@ -214,10 +216,13 @@ def parse_numbers(
     return values, note
 
 
-def parse_times(chunks: Sequence[ArrowArray], format: TableFormat) -> tuple[Array, str]:
-    """Parse a column of times. Return the seconds since 1970, and a note that may be empty."""
+def parse_times(chunks: Sequence[ArrowArray], format: TableFormat, known_day_first: bool | None) -> tuple[Column, str]:
+    """Parse a column of times, and return it with a note that may be empty.
+
+    `known_day_first` is the order in a model's training tables. It decides where the dates themselves do not.
+    """
     if format.time_format is None and (values := _parse_iso_8601(chunks)) is not None:
-        return values, ""
+        return Column("time", values), ""
     texts = DistinctTexts.from_chunks(chunks)
     time_format = format.time_format
     reason = (
@@ -226,21 +231,22 @@ def parse_times(chunks: Sequence[ArrowArray], format: TableFormat) -> tuple[Arra
     )
     present = [text for text in texts.distinct if not is_missing(text)]
     if time_format and any(parse_timestamp_as(text, time_format) is not None for text in present[:_SAMPLE_ROWS]):
-        return texts.parse_all(lambda text: parse_timestamp_as(text, time_format), reason), ""
+        values = texts.parse_all(lambda text: parse_timestamp_as(text, time_format), reason)
+        return Column("time", values, conventions=TableConventions(time_format=time_format)), ""
     if 2 * sum(map(is_number, present[:_SAMPLE_ROWS])) > len(present[:_SAMPLE_ROWS]):
-        if all(
-            len(text) == 8 and text[:2] in ("19", "20") and parse_timestamp_as(text, "%Y%m%d") is not None
-            for text in present
-        ):
-            dates = texts.parse_all(lambda text: parse_timestamp_as(text, "%Y%m%d"), reason)
-            return dates, "eight digits are read as year, month and day"
         decimal = format.decimal or ("," if "," in detect_decimal_marks(present[:_SAMPLE_ROWS]) else ".")
-        return to_epoch_seconds(texts.parse_all(lambda text: parse_number(text, decimal), reason))
-    if format.day_first is not None:
-        day_first, note = format.day_first, ""
-    else:
-        day_first, note = _infer_day_first(texts, present)
-    return texts.parse_all(lambda text: parse_timestamp(text, day_first), reason), note
+        numbers = texts.parse_all(lambda text: parse_number(text, decimal), reason)
+        if parsed := parse_digit_times(numbers):
+            values, digit_format = parsed
+            column = Column("time", values, conventions=TableConventions(time_format=digit_format))
+            return column, f"the digits are read as times ({digit_format})"
+        values, note = to_epoch_seconds(numbers)
+        return Column("time", values), note
+    day_first, note = format.day_first, ""
+    if day_first is None:
+        day_first, note = _infer_day_first(texts, present, known_day_first)
+    values = texts.parse_all(lambda text: parse_timestamp(text, day_first is not False), reason)
+    return Column("time", values, conventions=TableConventions(day_first)), note
 
 
 def to_epoch_seconds(values: Array) -> tuple[Array, str]:
@@ -256,34 +262,60 @@ def to_epoch_seconds(values: Array) -> tuple[Array, str]:
     return values, ""
 
 
-def _infer_day_first(texts: DistinctTexts, present: list[str]) -> tuple[bool, str]:
-    """Return whether the dates begin with the day, and a note. `present` are the texts that are not missing values."""
+def _infer_day_first(texts: DistinctTexts, present: list[str], known: bool | None) -> tuple[bool | None, str]:
+    """Return whether the dates begin with the day, or None if that makes no difference, and a note.
+
+    `present` are the texts that are not missing values. `known` decides if they allow both orders.
+    """
     short_dates = [match for text in present if (match := _SHORT_DATE.match(text))]
     first_parts = {match[1] for match in short_dates}
     last_parts = {match[2] for match in short_dates}
     # If the last part varies more than the first, it is probably the day and not the year.
-    if len(first_parts) <= 2 and len(first_parts) < len(last_parts):
+    if known is None and len(first_parts) <= 2 and len(first_parts) < len(last_parts):
         raise texts.error_for(
             short_dates[0].string,
             "may begin with the year; set data.format.time_format, or day_first if it does not",
             ambiguous=True,
         )
     ambiguous_value = None
+    readings = []
     for text in present:
         by_day, by_month = parse_timestamp(text, True), parse_timestamp(text, False)
+        readings.append((by_day, by_month))
         if (by_day is None) != (by_month is None):
             return by_month is None, f"dates are read with the {'day' if by_month is None else 'month'} first"
         if by_day != by_month:
             ambiguous_value = ambiguous_value or text
     if ambiguous_value is None:
-        return True, ""
-    if "." in ambiguous_value[:3]:  # nobody writes the month first with points
+        return None, ""
+    if known is not None:
+        return (
+            known,
+            f"dates are read with the {'day' if known else 'month'} first (data.format.day_first overrides this)",
+        )
+    if "." in ambiguous_value[:3]:  # the month rarely comes first with points
+        times_by_day, times_by_month = np.array(readings, np.float64).T
+        if are_days_in_a_row(times_by_month, times_by_day):
+            return False, (
+                "dates are read with the month first, since the days then follow each other "
+                "(data.format.day_first overrides this)"
+            )
         return True, "dates with points are read with the day first (data.format.day_first overrides this)"
     raise texts.error_for(
         ambiguous_value,
         "may begin with the day or with the month; set data.format.day_first to true or false",
         ambiguous=True,
     )
+
+
+def are_days_in_a_row(times: Array, other_reading: Array) -> bool:
+    """Whether `times` are those of a logger that ran for some days, which the other reading spreads over months.
+
+    With only one time a day, they could as well be monthly values.
+    """
+    times = np.unique(times[~np.isnan(times)])
+    has_several_times_a_day = len(times) >= 2 * len(np.unique(times // 86_400)) > 0
+    return has_several_times_a_day and bool(np.nanmax(other_reading) - np.nanmin(other_reading) > 10 * np.ptp(times))
 
 
 def _parse_iso_8601(chunks: Sequence[ArrowArray]) -> Array | None:

@@ -1,0 +1,419 @@
+"""Read the columns of a time series from a wide or a long table, and put its rows in order.
+
+A wide table has a column for each quantity. A long table has a row for each reading, and is always resampled to a wide
+one. `Windowing` holds the job's `data.windows` settings. The second argument of an error is the message that a node
+with private data reports instead of the first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+from msgspec.structs import replace as replace_in_struct
+
+from fog_common.disclosure import Problem, problem_of, public
+from fog_common.wire.data.conventions import TableConventions
+from fog_common.wire.data.inputs import ColumnKind
+from fog_common.wire.data.windows import Windowing
+from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
+from fog_learning.data.labels import natural_sort_key, normalise_label
+from fog_learning.data.series import long_table
+from fog_learning.data.series.long_table import LongLayout, MixedValues, Readings
+from fog_learning.data.series.resampled_table import resample_table
+from fog_learning.data.series.time_column import (
+    find_time_partner,
+    join_date_and_clock,
+    numbers_as_times,
+    with_order_of_dates,
+)
+from fog_learning.data.series.timeline import Series, build_series, format_time
+from fog_learning.data.tables.column_roles import (
+    LABEL_COLUMNS,
+    drop_label_columns,
+    find_id_column,
+    find_label_column,
+    format_column_names,
+    named_column_positions,
+)
+from fog_learning.data.tables.dataset import check_numeric_column
+from fog_learning.data.tables.reader import Column, Table, open_table
+
+Array = np.ndarray[Any, Any]
+Purpose = Literal["training", "testing", "prediction"]
+
+
+@dataclass(frozen=True, slots=True)
+class SeriesColumns:
+    """The columns that windows are made of."""
+
+    location: Path
+    rows: int
+    features: dict[str, Column]
+    label: Column | None
+    time: Column | None
+    group: Column | None
+    series: Series
+    windowing: Windowing
+    """The settings, completed with the label, the period and the layout of the table."""
+    warnings: tuple[str, ...]
+    """The notes about what may make the model wrong."""
+    notes: tuple[str, ...]
+
+
+def read_series(files: Sequence[Path], options: LoadOptions, windowing: Windowing, purpose: Purpose) -> SeriesColumns:
+    """Read a table as time series.
+
+    For training, the features and the label are chosen as the job says. Otherwise they are `options.features` and
+    `windowing.label`, and for prediction the label may be absent.
+
+    Raises:
+        DataError: The table lacks a column, or its values or times do not suit `windowing`.
+    """
+    return _SeriesReader(files, options, windowing, purpose).read()
+
+
+class _SeriesReader:
+    """Reads one table. Its steps complete `windowing`, and collect the warnings and notes."""
+
+    def __init__(self, files: Sequence[Path], options: LoadOptions, windowing: Windowing, purpose: Purpose) -> None:
+        self.options = options
+        self.windowing = windowing
+        self.purpose = purpose
+        self.location = files[0] if len(files) == 1 else files[0].parent
+        self.warnings: list[str] = []
+        self.notes: list[str] = []
+        other_names = (options.label, windowing.label, windowing.time, windowing.group, windowing.value)
+        expected_names = [name for name in (*options.features, *other_names, *windowing.quantity) if name]
+        self.source = open_table(files, options.format, expected_names)
+        if not any(self.source.names):
+            reason = "has no header; windows are made of named columns, so its first line must be their names"
+            raise DataError(f"{files[0]} {reason}", f"the table {reason}")
+        self.positions = named_column_positions(files[0], self.source.names)
+        if purpose == "prediction":
+            self.positions = _ignoring_case(self.positions, expected_names)
+        self._require("data.windows.time", [windowing.time], self.positions)
+        self._require("data.windows.group", [windowing.group], self.positions)
+        taken = (*options.features, options.label, windowing.label, windowing.group)
+        self.time_partner = find_time_partner(self.source, self.positions, windowing, taken)
+        self.conventions = options.conventions or TableConventions()
+        if self.time_partner and options.format.day_first is None:
+            pair = [self.positions[windowing.time], self.positions[self.time_partner]]
+            self.conventions = with_order_of_dates(self.source, pair, self.conventions)
+
+    def read(self) -> SeriesColumns:
+        ordering_names = (self.windowing.time, self.time_partner, self.windowing.group)
+        free_positions = {name: position for name, position in self.positions.items() if name not in ordering_names}
+        layout = None
+        if self.windowing.time:
+            layout = long_table.find_long_layout(self.source, free_positions, self.options, self.windowing)
+        return self._read_wide(list(free_positions)) if layout is None else self._read_long(layout)
+
+    # -- wide tables ---------------------------------------------------------------------------
+
+    def _read_wide(self, names: list[str]) -> SeriesColumns:
+        features = self._choose_features(names, self.positions)
+        label = self.windowing.label
+        table, columns = self._read_columns({label: self._label_kind} | dict.fromkeys(features))
+        _check_feature_kinds(table, {name: columns[name] for name in features}, self.windowing)
+        time = self._time_column(table, columns)
+        group = columns.get(self.windowing.group)
+        values = {name: columns[name] for name in (*features, label) if name in columns}
+        if self.windowing.resampled and time is not None:
+            all_rows = np.arange(table.rows)
+            readings = {name: Readings(all_rows, column) for name, column in values.items()}
+            return self._resample(table, time, group, readings, features)
+        return self._in_order(table, time, group, values, features)
+
+    # -- long tables ---------------------------------------------------------------------------
+
+    def _read_long(self, layout: LongLayout) -> SeriesColumns:
+        if self.options.private and not self.options.features:
+            raise DataError(
+                public(
+                    "the names of the quantities stand in the rows, and must not leave the node; "
+                    "list them in data.features"
+                )
+            )
+        label_columns = self._label_columns()
+        kinds: dict[str, ColumnKind | None] = dict.fromkeys((*layout.quantity, *layout.tags), "word")
+        kinds |= dict.fromkeys(label_columns, self._label_kind)
+        has_classes_among_values = self.options.labelled and not self.options.regression and not label_columns
+        table, columns = self._read_long_columns(kinds, layout.value, has_classes_among_values)
+        if layout.quantity != self.windowing.quantity:
+            layout = long_table.with_naming_tags(layout, columns)
+        self.windowing = replace_in_struct(self.windowing, resampled=True, quantity=layout.quantity, value=layout.value)
+        time = self._time_column(table, columns)
+        assert time is not None
+        group = columns.get(self.windowing.group)
+        rows_by_name = long_table.rows_by_quantity(table, [columns[name] for name in layout.quantity])
+        values = MixedValues(table, layout.value, columns[layout.value], self.options)
+        numeric = [name for name, rows in rows_by_name.items() if values.are_numbers(rows)]
+        try:
+            features = self._choose_features(numeric, dict.fromkeys((*rows_by_name, *label_columns)))
+        except (
+            DataError
+        ) as error:  # it lists names that come from the rows, so only its public form may travel unsealed
+            raise type(error)(Problem(str(error), problem_of(error).public)) from None
+        label = self.windowing.label
+        readings = {name: values.numbers(rows_by_name[name]) for name in features}
+        if self.purpose != "prediction":
+            tags = {name: columns[name] for name in layout.tags}
+            long_table.check_tags(self.location, tags, group, readings.values())
+        if label in label_columns:
+            readings[label] = Readings(np.arange(table.rows), columns[label])
+        elif label in rows_by_name and label not in readings:
+            readings[label] = (values.numbers if self.options.regression else values.words)(rows_by_name[label])
+        self._report_layout(layout, features, [name for name in rows_by_name if name not in (*numeric, label)])
+        return self._resample(table, time, group, readings, features)
+
+    def _label_columns(self) -> list[str]:
+        """Return the columns that may be the label of a long table. Without one, the label is a quantity."""
+        if not self.options.labelled:
+            return []
+        label = self.options.label if self.purpose == "training" else self.windowing.label
+        if label:
+            return [label] if label in self.positions else []
+        return [name for name in self.positions if name.lower() in LABEL_COLUMNS]
+
+    def _read_long_columns(
+        self, kinds: Mapping[str, ColumnKind | None], value: str, as_words: bool
+    ) -> tuple[Table, dict[str, Column]]:
+        """Read the columns, with the values as numbers if all are, and otherwise as words."""
+        if not as_words:
+            try:
+                return self._read_columns({**kinds, value: "number"})
+            except AmbiguousDataError:
+                raise
+            except DataError:  # any fault but a word among the values is found again below
+                pass
+        return self._read_columns({**kinds, value: "word"})
+
+    def _report_layout(self, layout: LongLayout, features: Sequence[str], text_quantities: Sequence[str]) -> None:
+        if self.options.features:
+            return
+        unused = f"; column {format_column_names(layout.unused, 4)} is not used" if layout.unused else ""
+        self.notes.append(
+            f"{self.location}: each name in {format_column_names(layout.quantity)} becomes a column "
+            f"with the readings in {layout.value}, which gives {len(features)} columns{unused}"
+        )
+        if left_out := [repr(name) for name in text_quantities if name not in self.options.ignore]:
+            self.notes.append(
+                f"{self.location}: {format_column_names(left_out, 4)} is left out, since its readings are not numbers"
+            )
+
+    # -- steps for both ------------------------------------------------------------------------
+
+    def _choose_features(self, candidates: list[str], all_names: Collection[str]) -> tuple[str, ...]:
+        """Return the features in the model's order, and record the label. `candidates` are the names that qualify."""
+        features = self.options.features
+        if self.purpose == "training":
+            features, label = self._select_for_training(candidates, all_names)
+            skips_missing = self.options.missing == "drop"
+            self.windowing = replace_in_struct(self.windowing, label=label, skips_missing=skips_missing)
+        self._require("data.features", features, all_names)
+        if self.purpose != "prediction":
+            self._require("data.label", [self.windowing.label], all_names)
+        return features
+
+    def _select_for_training(self, candidates: list[str], all_names: Collection[str]) -> tuple[tuple[str, ...], str]:
+        options, windowing = self.options, self.windowing
+        file = self.source.files[0]
+        if unknown := [name for name in options.ignore if name not in all_names and name not in self.positions]:
+            self.notes.append(f"{file} has no column {format_column_names(unknown)} to ignore")
+        usable = [name for name in candidates if name not in options.ignore]
+        label = ""
+        if not options.labelled:
+            usable = drop_label_columns(file, usable, options, self.notes)
+        elif windowing.forecast or options.label == windowing.group:
+            label = find_label_column(file, list(all_names), options.label)
+        else:
+            reserved = (windowing.time, windowing.group, *options.ignore, *(() if options.label else options.features))
+            label = find_label_column(file, [name for name in all_names if name not in reserved], options.label)
+        if not windowing.forecast:
+            if label in options.features:
+                raise DataError(
+                    public(
+                        f"data.features names {label}, which is the label; "
+                        "to predict its next values set data.windows.forecast"
+                    )
+                )
+            usable = [name for name in usable if name != label]
+        id_name = None if options.features else find_id_column(file, self.positions, label, options)
+        if id_name in usable:
+            self.notes.append(
+                f"{file}: column {id_name} is not used as a feature; "
+                "list it in data.features if it is one, or name it in data.windows.group"
+            )
+            usable = [name for name in usable if name != id_name]
+        features = options.features or tuple(sorted(usable, key=natural_sort_key))
+        if not features:
+            raise DataError(
+                f"{file} has no feature columns (found: {format_column_names(self.positions)})",
+                "the table has no feature columns",
+            )
+        return features, label
+
+    def _require(self, key: str, names: Sequence[str], present: Collection[str]) -> None:
+        """Raise `DataError` unless the columns or quantities that the job's `key` names are present."""
+        if missing := [name for name in names if name and name not in present]:
+            needed_by = "on which the model was trained" if self.purpose == "prediction" else "which the job needs"
+            raise DataError(
+                f"{self.location} has no column {format_column_names(missing)}, {needed_by} ({key}); found: "
+                f"{format_column_names(present)}",
+                f"the table has no column {format_column_names(missing)}, {needed_by} ({key})",
+            )
+
+    @property
+    def _label_kind(self) -> ColumnKind:
+        return "number" if self.options.regression else "word"
+
+    def _read_columns(self, value_kinds: Mapping[str, ColumnKind | None]) -> tuple[Table, dict[str, Column]]:
+        """Read these columns as far as the table has them, and those of the time and the group."""
+        time_kind: ColumnKind | None = "time" if self.time_partner else None
+        kinds: dict[str, ColumnKind | None] = {self.windowing.time: time_kind, self.time_partner: time_kind}
+        kinds |= {**value_kinds, self.windowing.group: "word"}
+        names = [name for name in kinds if name in self.positions]
+        table = self.source.read({self.positions[name]: kinds[name] for name in names}, self.conventions)
+        if not table.rows:
+            raise DataError(f"{self.location} has no rows", "the table has no rows")
+        self.notes += table.notes
+        return table, {name: table.columns[self.positions[name]] for name in names}
+
+    def _time_column(self, table: Table, columns: Mapping[str, Column]) -> Column | None:
+        name = self.windowing.time
+        if not name:
+            return None
+        time = columns[name]
+        if time.kind not in ("time", "number") and not time.missing.all():
+            raise DataError(
+                f"{table.locate_row(0)}, column {name}: it holds {time.kind}s, "
+                "but data.windows.time needs timestamps or numbers; data.format.time_format gives an unusual spelling",
+                f"column {name} holds neither timestamps nor numbers, which data.windows.time needs",
+            )
+        if self.time_partner:
+            self.notes.append(f"{self.location}: the columns {name} and {self.time_partner} are joined as the time")
+            return join_date_and_clock(time, columns[self.time_partner])
+        _check_finite(table, name, time)
+        time, note = numbers_as_times(time, self.windowing, self.options.legacy_rules)
+        if note:
+            self.notes.append(f"{self.location}: in column {name}, {note}")
+        return time
+
+    def _resample(
+        self,
+        table: Table,
+        time: Column,
+        group: Column | None,
+        readings: Mapping[str, Readings],
+        features: tuple[str, ...],
+    ) -> SeriesColumns:
+        for name, found in readings.items():
+            _check_finite(table, name, found.column, found.rows)
+        resampled = resample_table(self.location, table, time, group, readings, len(features), self.windowing)
+        self.windowing = self.windowing.with_period(resampled.period)
+        self.warnings += resampled.warnings
+        self.notes += resampled.notes
+        new_table = Table(
+            len(resampled.time.values),
+            dict(enumerate(resampled.columns.values())),
+            lambda row: f"{self.location}, at {format_time(resampled.time, row)}",
+        )
+        return self._in_order(new_table, resampled.time, resampled.group, resampled.columns, features)
+
+    def _in_order(
+        self,
+        table: Table,
+        time: Column | None,
+        group: Column | None,
+        values: Mapping[str, Column],
+        features: tuple[str, ...],
+    ) -> SeriesColumns:
+        """Check the values of the features and the label, sort the rows, and find their gaps."""
+        windowing = self.windowing
+        columns = {name: column for name, column in ((windowing.time, time), (windowing.group, group)) if column}
+        usable = np.ones(table.rows, bool)
+        for name, column in {**columns, **values}.items():
+            _check_finite(table, name, column)
+            is_optional = self.purpose == "prediction" and name == windowing.label and name not in features
+            if not is_optional:
+                usable &= ~self._missing_rows(table, name, column)
+        if not usable.any():
+            raise DataError(
+                f"{self.location}: each of its {table.rows} rows lacks a value; "
+                "leave the empty columns out with data.ignore",
+                "every row lacks a value; leave the empty columns out with data.ignore",
+            )
+        series = build_series(self.location, table, time, group, usable, windowing)
+        return SeriesColumns(
+            self.location,
+            table.rows,
+            {name: values[name] for name in features},
+            values.get(windowing.label),
+            time,
+            group,
+            series,
+            windowing.with_period(series.period),
+            tuple(self.warnings),
+            (*self.notes, *series.notes),
+        )
+
+    def _missing_rows(self, table: Table, name: str, column: Column) -> Array:
+        """Return the mask of the rows without a value. Raise `DataError` if there are any, and none are allowed."""
+        is_missing = column.missing
+        if name == self.windowing.label and column.kind == "word":
+            # The last entry is for the index -1 of a missing word.
+            is_missing = np.array([*(not normalise_label(word) for word in column.words), True])[column.values]
+        if is_missing.any() and not (self.windowing.skips_missing or self.windowing.resampled):
+            remedy = "complete or remove the row"
+            if self.purpose != "prediction":
+                remedy += (
+                    ", or set data.missing: drop, with which it leaves a gap, "
+                    "or data.windows.period, with which the last value is held"
+                )
+            raise DataError(
+                f"{table.locate_row(int(is_missing.argmax()))}, column {name}: the value is missing; {remedy}",
+                f"in column {name}, a value is missing; {remedy}",
+            )
+        return is_missing
+
+
+def _ignoring_case(positions: dict[str, int], wanted_names: Collection[str]) -> dict[str, int]:
+    """Spell the columns as the model does, since for prediction the letter case of a name does not matter."""
+    wanted_by_folded_name = {name.casefold(): name for name in wanted_names if name not in positions}
+    folded_names = [name.casefold() for name in positions]
+    renamed = {}
+    for (name, position), folded_name in zip(positions.items(), folded_names, strict=True):
+        is_only_match = folded_name in wanted_by_folded_name and folded_names.count(folded_name) == 1
+        renamed[wanted_by_folded_name[folded_name] if is_only_match and name not in wanted_names else name] = position
+    return renamed
+
+
+def _check_finite(table: Table, name: str, column: Column, rows: Array | None = None) -> None:
+    """Raise `DataError` for a number that does not fit float32. `rows` are the column's rows in `table`, if not all."""
+    if column.kind == "word":
+        return
+    checked = replace(table, columns={0: Column(column.kind, np.where(column.missing, 0.0, column.values))})
+    if rows is not None:
+        checked = replace(checked, locate_row=lambda row: table.locate_row(int(rows[row])))
+    check_numeric_column(checked, 0, name, "correct or remove the row")
+
+
+def _check_feature_kinds(table: Table, features: Mapping[str, Column], windowing: Windowing) -> None:
+    """Raise `AmbiguousDataError` if a feature holds words or times."""
+    for name, column in features.items():
+        if column.kind not in ("word", "time") or column.missing.all():
+            continue
+        key = "group" if column.kind == "word" else "time"
+        remedy = "leave it out with data.ignore"
+        if column.kind == "word":
+            remedy += "; if it names what each row has measured, set data.windows.quantity"
+        if not getattr(windowing, key):
+            remedy = f"name the column in data.windows.{key}, or {remedy}"
+        raise AmbiguousDataError(
+            f"{table.locate_row(0)}, column {name}: windows hold numbers and booleans, not {column.kind}s; {remedy}",
+            f"column {name} holds {column.kind}s, but windows hold numbers and booleans; {remedy}",
+        )

@@ -1,0 +1,203 @@
+"""Resample the readings of a file, by the rules of `resampling`, into a table with one row for each period.
+
+A group is one series, such as one machine's. A column of kind `word` holds text: its `values` are indices into its
+`words`, with -1 if missing.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import numpy as np
+
+from fog_common.wire.data.windows import Windowing
+from fog_learning.data.arrays import check_fits_in_memory
+from fog_learning.data.base import DataError
+from fog_learning.data.series.long_table import Readings
+from fog_learning.data.series.resampling import Resampler, Row
+from fog_learning.data.series.timeline import format_duration, round_period
+from fog_learning.data.tables.column_roles import format_column_names
+from fog_learning.data.tables.reader import Column, Table
+
+Array = np.ndarray[Any, Any]
+
+MAX_RESAMPLED_ROWS: Final = 20_000_000
+_BLOCK_READINGS: Final = 65_536
+"""How many readings are Python objects at a time."""
+_STUCK_INTERVALS: Final = 100
+"""A quantity that is held for this many of its usual intervals may come from a dead sensor."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResampledTable:
+    """The rows at the fixed period, sorted by group and time."""
+
+    time: Column
+    group: Column | None
+    columns: dict[str, Column]
+    period: float
+    warnings: list[str]
+    notes: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Timeline:
+    """The time and the group of each row of the file, and each row's rank in the order of both."""
+
+    times: Array
+    groups: Array
+    ranks: Array
+
+    def intervals(self, rows: Array) -> Array:
+        """Return the times between consecutive readings of one group."""
+        rows = rows[np.argsort(self.ranks[rows])]
+        return np.diff(self.times[rows])[np.diff(self.groups[rows]) == 0]
+
+
+def resample_table(
+    location: object,
+    table: Table,
+    time: Column,
+    group: Column | None,
+    readings: Mapping[str, Readings],
+    features: int,
+    windowing: Windowing,
+) -> ResampledTable:
+    """Resample the `readings`, of which the first `features` are averaged and a further one is the label.
+
+    Without `windowing.period`, the period is that of the fastest quantity, rounded.
+
+    Raises:
+        DataError: The period cannot be measured, or the rows would not fit into memory.
+    """
+    groups = np.zeros(table.rows, np.int64) if group is None else group.values.astype(np.int64)
+    has_time_and_group = ~time.missing & (groups >= 0)
+    rows = np.flatnonzero(has_time_and_group)
+    rows = rows[np.argsort(groups[rows], kind="stable")]
+    steps = np.diff(time.values[rows])
+    if np.count_nonzero(steps < 0) > np.count_nonzero(steps > 0):  # the file lists the newest row first
+        rows = rows[::-1]
+    ranks = np.zeros(table.rows, np.int64)
+    ranks[rows[np.lexsort((time.values[rows], groups[rows]))]] = np.arange(len(rows))
+    timeline = _Timeline(time.values, groups, ranks)
+    readings = {name: _select(found, has_time_and_group[found.rows]) for name, found in readings.items()}
+    feature_rows = {name: found.rows[~found.column.missing] for name, found in list(readings.items())[:features]}
+    intervals = {name: timeline.intervals(quantity_rows) for name, quantity_rows in feature_rows.items()}
+    period = windowing.period or _fastest_period(location, intervals, time)
+    gap = max(period, windowing.with_period(period).longest_silence)
+    _check_size(location, timeline, rows, period, gap, len(readings))
+    ticks, row_groups, values = _resample(timeline, list(readings.values()), features, period, gap)
+    columns = {name: _to_column(found.column, values[:, index]) for index, (name, found) in enumerate(readings.items())}
+    chosen = "" if windowing.period else "; data.windows.period sets another"
+    notes = [f"{location}: the readings are resampled to a row every {format_duration(period, time)}{chosen}"]
+    if repeats := max(np.count_nonzero(found == 0) for found in intervals.values()):
+        notes.append(f"{location}: up to {repeats} readings of a quantity repeat a time, where the last one counts")
+    return ResampledTable(
+        replace(time, values=ticks * period),
+        None if group is None else replace(group, values=row_groups),
+        columns,
+        period,
+        _stuck_warnings(location, timeline, feature_rows, intervals, gap) + _lost_row_warnings(location, columns),
+        notes,
+    )
+
+
+def _select(readings: Readings, mask: Array) -> Readings:
+    return Readings(readings.rows[mask], replace(readings.column, values=readings.column.values[mask]))
+
+
+def _fastest_period(location: object, intervals: Mapping[str, Array], time: Column) -> float:
+    medians = [float(np.median(found[found > 0])) for found in intervals.values() if (found > 0).any()]
+    if not medians:
+        raise DataError(
+            f"{location}: no quantity has readings at two times; give more rows",
+            "no quantity has readings at two times; give more rows",
+        )
+    return round_period(min(medians), time)
+
+
+def _check_size(location: object, timeline: _Timeline, rows: Array, period: float, gap: float, columns: int) -> None:
+    """Refuse a period at which the rows would be too many, before any is made."""
+    intervals = timeline.intervals(rows)
+    long_silences = np.count_nonzero(intervals > gap)
+    row_count = np.minimum(intervals, gap).sum() / period + long_silences
+    largest_tick = np.abs(timeline.times[rows]).max(initial=0) / period
+    remedy = "raise data.windows.period, or use fewer rows"
+    if row_count > MAX_RESAMPLED_ROWS or largest_tick > 2**48:  # beyond that, float64 blurs the times of the rows
+        raise DataError(
+            f"{location}: the period of {period:g} is too short for these times, "
+            f"or gives more than {MAX_RESAMPLED_ROWS:,} rows; {remedy}",
+            f"the period is too short for the table; {remedy}",
+        )
+    # Ordering the rows afterwards takes about ten more arrays of their length.
+    check_fits_in_memory(f"{location}, once resampled,", int(row_count) * 8 * (2 * columns + 10), remedy=remedy)
+
+
+def _resample(
+    timeline: _Timeline, readings: list[Readings], features: int, period: float, gap: float
+) -> tuple[Array, Array, Array]:
+    """Return each new row's multiple of the period, its group, and its values."""
+    rows = np.concatenate([found.rows for found in readings])
+    order = np.argsort(timeline.ranks[rows], kind="stable")
+    rows = rows[order]
+    quantities = np.repeat(np.arange(len(readings), dtype=np.int32), [len(found.rows) for found in readings])[order]
+    values = np.concatenate([np.where(found.column.missing, np.nan, found.column.values) for found in readings])[order]
+
+    def resample_group(first: int, end: int) -> Iterator[Row]:
+        resampler = Resampler(period, gap, features, len(readings) - features)
+        for start in range(first, end, _BLOCK_READINGS):
+            block = slice(start, min(end, start + _BLOCK_READINGS))
+            times = timeline.times[rows[block]]
+            for reading in zip(times.tolist(), quantities[block].tolist(), values[block].tolist(), strict=True):
+                yield from resampler.add(*reading)
+        yield from resampler.finish()
+
+    ticks, groups, row_values = array("q"), array("q"), array("d")
+    group_starts = np.flatnonzero(np.diff(timeline.groups[rows], prepend=-1)).tolist()
+    for first, end in zip(group_starts, [*group_starts[1:], len(rows)], strict=False):
+        group = int(timeline.groups[rows[first]])
+        for row in resample_group(first, end):
+            ticks.append(row.tick)
+            groups.append(group)
+            row_values.extend(row.values)
+    return np.asarray(ticks), np.asarray(groups), np.asarray(row_values).reshape(len(ticks), len(readings))
+
+
+def _to_column(original: Column, values: Array) -> Column:
+    if original.kind != "word":
+        return Column("number", values)
+    codes = np.nan_to_num(values, nan=-1).astype(np.int32)
+    return replace(original, values=codes)
+
+
+def _stuck_warnings(
+    location: object, timeline: _Timeline, rows: Mapping[str, Array], intervals: Mapping[str, Array], gap: float
+) -> list[str]:
+    """Name the quantities that used to report regularly, but fall silent long before the others."""
+    end = max((timeline.times[found].max() for found in rows.values() if len(found)), default=0.0)
+    stuck = [
+        repr(name)
+        for name, found in intervals.items()
+        if len(found) >= 20
+        and end - timeline.times[rows[name]].max() > max(gap, _STUCK_INTERVALS * np.median(found), 2 * found.max())
+    ]
+    if not stuck:
+        return []
+    return [
+        f"{location}: the readings of {format_column_names(stuck, 3)} end long before the others; "
+        "if a sensor is dead, leave it out with data.ignore"
+    ]
+
+
+def _lost_row_warnings(location: object, columns: Mapping[str, Column]) -> list[str]:
+    """Name the quantities that lack a value in more than a tenth of the rows."""
+    sparse = [repr(name) for name, column in columns.items() if 10 * column.missing.sum() > len(column.values)]
+    if not sparse:
+        return []
+    return [
+        f"{location}: many rows have no value of {format_column_names(sparse, 3)}; "
+        "to use these rows, leave the quantity out with data.ignore, or raise data.windows.gap"
+    ]

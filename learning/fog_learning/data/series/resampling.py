@@ -1,0 +1,104 @@
+"""Turn readings that come at uneven times into rows at a fixed period, one reading at a time. Does no I/O.
+
+A reading is the value of one quantity, such as a temperature, at one time. Files and live sensors both go through
+`Resampler`, so they give the same rows. The rules are these:
+
+- Rows lie at the multiples of the period. A row has the mean of each quantity's readings since the row before.
+- A quantity without a new reading keeps its last one, since many sensors report only changes.
+- Of several readings of a quantity with the same time, the last one counts.
+- Once a quantity is reported as missing, its last reading is held for at most `gap`.
+- There are no rows while all quantities have been silent for longer than `gap`.
+"""
+
+from __future__ import annotations
+
+from math import ceil, inf, isnan, nan
+from typing import Final, NamedTuple
+
+_TOLERANCE: Final = 1e-3
+"""A time that is late by this share of a period still counts as punctual, since timestamps are rounded."""
+
+
+class Row(NamedTuple):
+    """The values of all quantities at the time `tick * period`, with NaN for those that have none."""
+
+    tick: int
+    values: list[float]
+
+
+class Resampler:
+    """Resamples one series, whose readings must come in the order of their times.
+
+    Args:
+        period: The time between two rows.
+        gap: The longest silence that is bridged.
+        features: The number of measured quantities. They are numbered from 0.
+        labels: The number of further quantities, which follow those. They are never averaged, and end no silence.
+    """
+
+    def __init__(self, period: float, gap: float, features: int, labels: int = 0) -> None:
+        self.late_readings = 0
+        """The number of readings that came too late for their row."""
+        self._period = period
+        self._gap = max(gap, period)
+        self._features = features
+        self._values = [nan] * (features + labels)
+        self._times = [-inf] * (features + labels)
+        self._expiry_times: dict[int, float] = {}
+        self._last_reading_time = -inf
+        self._open_tick: int | None = None
+        # For each feature with readings in the open row, the sum and the number of all but the last one.
+        self._earlier_readings: dict[int, tuple[float, int]] = {}
+
+    def add(self, time: float, quantity: int, value: float) -> list[Row]:
+        """Take a reading, which is NaN if it is reported as missing. Return the rows that lie before it."""
+        if time < self._times[quantity]:
+            self.late_readings += 1
+            return []
+        tick = self._tick_of(time)
+        rows = [] if tick == self._open_tick else self._close_rows_before(tick)
+        if isnan(value):
+            self._expiry_times.setdefault(quantity, time + self._gap)
+            return rows
+        if quantity < self._features:
+            self._last_reading_time = max(self._last_reading_time, time)
+            if tick != self._open_tick:  # its row is gone, but the value is still held from now on
+                self.late_readings += 1
+            elif quantity not in self._earlier_readings:
+                self._earlier_readings[quantity] = (0.0, 0)
+            elif time != self._times[quantity]:
+                total, count = self._earlier_readings[quantity]
+                self._earlier_readings[quantity] = (total + self._values[quantity], count + 1)
+        self._values[quantity] = value
+        self._times[quantity] = time
+        self._expiry_times.pop(quantity, None)
+        return rows
+
+    def advance(self, time: float) -> list[Row]:
+        """Return the rows that are complete if no reading will come any more with a time before `time`."""
+        return self._close_rows_before(self._tick_of(time))
+
+    def finish(self) -> list[Row]:
+        """Return the row of the last readings, at the end of a file."""
+        return [] if self._open_tick is None else self._close_rows_before(self._open_tick + 1)
+
+    def _tick_of(self, time: float) -> int:
+        return ceil(time / self._period - _TOLERANCE)
+
+    def _close_rows_before(self, end_tick: int) -> list[Row]:
+        first_tick = end_tick if self._open_tick is None else self._open_tick
+        self._open_tick = max(first_tick, end_tick)
+        rows = []
+        for tick in range(first_tick, end_tick):
+            row_time = (tick - _TOLERANCE) * self._period
+            if row_time > self._last_reading_time + self._gap:
+                break
+            values = self._values.copy()
+            for quantity, (total, count) in self._earlier_readings.items():
+                values[quantity] = (total + values[quantity]) / (count + 1)
+            self._earlier_readings.clear()
+            for quantity, expiry_time in self._expiry_times.items():
+                if row_time > expiry_time:
+                    values[quantity] = nan
+            rows.append(Row(tick, values))
+        return rows

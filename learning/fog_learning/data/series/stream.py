@@ -1,0 +1,98 @@
+"""Cut live readings into the windows that a model takes, as `read_prediction_windows` cuts a file. Does no I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from math import inf, isfinite, nan
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from fog_common.wire.data.windows import Windowing
+from fog_learning.data.series.resampling import Resampler, Row
+
+
+class Window(NamedTuple):
+    """One example of shape (features, length), with the time of its last row."""
+
+    time: float
+    values: np.ndarray[Any, Any]
+
+
+class WindowStream:
+    """Collects the readings of one series, which must come in the order of their times.
+
+    If the model's training data was not resampled, the readings with one time make up a row, which needs all features.
+    """
+
+    def __init__(self, windowing: Windowing, features: Sequence[str]) -> None:
+        self._windowing = windowing
+        self._feature_indices = {name: index for index, name in enumerate(features)}
+        self._resampler = None
+        if windowing.resampled:
+            self._resampler = Resampler(windowing.period, windowing.longest_silence, len(features))
+        self._late_rows = 0
+        self._partial_row: dict[int, float] = {}
+        self._partial_row_time = -inf
+        # The latest rows of the current run, which is a stretch of complete rows without a gap.
+        self._rows: deque[list[float]] = deque(maxlen=windowing.length)
+        self._run_length = 0
+        self._last_row_time = -inf
+
+    @property
+    def late_readings(self) -> int:
+        """The number of readings that came too late for their row."""
+        return self._resampler.late_readings if self._resampler else self._late_rows
+
+    def add(self, time: float, values: Mapping[str, float]) -> list[Window]:
+        """Take the values of one or more quantities, and return the windows that they complete.
+
+        A value that is not finite counts as missing. Quantities that the model does not take are ignored.
+        """
+        readings = {
+            self._feature_indices[name]: value if isfinite(value) else nan
+            for name, value in values.items()
+            if name in self._feature_indices
+        }
+        if self._resampler is None:
+            return self._add_to_row(time, readings) if readings else []
+        rows = [row for index, value in readings.items() for row in self._resampler.add(time, index, value)]
+        return self._append_resampled(rows)
+
+    def advance(self, time: float) -> list[Window]:
+        """Return the windows that are complete if no reading will come any more with a time before `time`."""
+        return self._append_resampled(self._resampler.advance(time)) if self._resampler else []
+
+    def _append_resampled(self, rows: list[Row]) -> list[Window]:
+        return [window for row in rows for window in self._append(row.tick * self._windowing.period, row.values)]
+
+    def _add_to_row(self, time: float, readings: dict[int, float]) -> list[Window]:
+        if self._windowing.time:
+            if time <= self._last_row_time or time < self._partial_row_time:
+                self._late_rows += 1
+                return []
+            if self._partial_row and time != self._partial_row_time:  # the row before stays incomplete
+                self._partial_row = {}
+                self._run_length = 0
+        self._partial_row |= readings
+        self._partial_row_time = time
+        if len(self._partial_row) < len(self._feature_indices):
+            return []
+        row = [value for _, value in sorted(self._partial_row.items())]
+        self._partial_row = {}
+        return self._append(time, row)
+
+    def _append(self, time: float, row: list[float]) -> list[Window]:
+        if self._windowing.time and time - self._last_row_time > self._windowing.longest_row_distance:
+            self._run_length = 0
+        self._last_row_time = time
+        if not all(map(isfinite, row)):
+            self._run_length = 0
+            return []
+        self._rows.append(row)
+        self._run_length += 1
+        first_row = self._run_length - self._windowing.length
+        if first_row < 0 or first_row % self._windowing.step:
+            return []
+        return [Window(time, np.array(self._rows, np.float64).T)]
