@@ -72,7 +72,7 @@ class Context:
 
     With differential privacy (`privacy.dp`), the node charges the job to the privacy budgets of these data sets.
     """
-    legacy_rules: bool = field(default=False, kw_only=True, repr=False)
+    _legacy_rules: bool = field(default=False, kw_only=True, repr=False)
     """Whether the job began under a release that read data by the older rules. Only `SupervisedLearner` needs it."""
 
     def data(self, name: str) -> Path:

@@ -106,7 +106,7 @@ class SupervisedLearner(Learner):
             "evaluation": evaluation or {},
         }
         job = _job_from_arguments(sections, context.seed, self.allow_models)
-        if context.legacy_rules:
+        if context._legacy_rules:
             job = with_legacy_rules(job)
         if context.central and job.uses_all_local_rows:  # this instance needs a test part, whatever the others do
             job = structs.replace(job, evaluation=structs.replace(job.evaluation, where="central"))

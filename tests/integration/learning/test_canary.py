@@ -345,7 +345,7 @@ REVIEWED = {
     *("name", "dataset.name", "data.name", "self.names[position]", "column", "offending_column.name", "beyond"),
     *("columns", "label"),
     # The form of the columns.
-    *("kind", "offending_column.kind", "shape", "targets", "width", "dtype"),
+    *("kind", "column.kind", "offending_column.kind", "shape", "targets", "width", "dtype"),
     # Values from the job.
     *("', '.join(missing)", "format_column_names(missing)", "format_column_names(unknown)"),
     *("expected_shape", "requested_label", "sheet_name", "options.id", "windowing.time", "key", "encoding"),
@@ -357,6 +357,7 @@ REVIEWED = {
     *("', '.join(LABEL_COLUMNS)", "', '.join(_BUILT_IN_LOADERS)"),
     "'the label' if options.id == label else 'in data.features'",
     *("error.name", "error.strerror or type(error).__name__", "format_column_names((text.name for text in texts))"),
+    *("TABLE_SUFFIXES_HINT", "needed_by", "advice", "REMEDY"),
     *("title", "problem.public"),
 }
 

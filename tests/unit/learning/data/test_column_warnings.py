@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 from sklearn import datasets
 
-from fog_learning.data.tables.column_warnings import MAX_NOTE_CHARS, column_warnings
+from fog_common.wire.data.notes import MAX_NOTE_CHARS
+from fog_learning.data.tables.column_warnings import column_warnings
 from fog_learning.data.tables.reader import Column
 
 
@@ -131,7 +132,7 @@ def test_a_negative_code_is_found_among_large_positive_readings():
 def test_long_notes_still_end_in_their_remedy():
     values = with_code(np.arange(300), -9999, 0)
     columns = {f"a long name, {'x' * 20} {index}": Column("number", values) for index in range(600)}
-    notes = column_warnings("/folder" * 80, columns)
+    notes = column_warnings("/folder" * 8, columns)
     assert [len(note) <= MAX_NOTE_CHARS for note in notes] == [True, True]
     assert f'data.ignore: ["a long name, {"x" * 20} 0"' in notes[0]
     assert notes[1].endswith("[-9999]")

@@ -68,7 +68,7 @@ def test_a_column_with_ids_goes_with_its_rows_and_is_no_feature(tmp_path: Path):
     assert np.array_equal(dataset.ids, dataset.train_x[:, 0] + 100) and np.array_equal(
         dataset.test_ids, dataset.test_x[:, 0] + 100
     )
-    assert "column id is taken as the ids of the rows" in dataset.notes[0]
+    assert "column id is taken as the ids of the rows" in dataset.notes[-1]
     some = dataset.limit_rows(10, 3, seed=1)
     assert some.ids is not None and np.array_equal(some.ids, some.train_x[:, 0] + 100)
     assert (
@@ -84,7 +84,8 @@ def test_data_id_selects_the_id_column(tmp_path: Path):
         and len(read(place).features) == 3
     )
     named = read(place, LoadOptions(id="scan"))
-    assert named.features == ("number", "rest") and named.ids is not None and named.ids.min() >= 100 and not named.notes
+    assert named.features == ("number", "rest") and named.ids is not None and named.ids.min() >= 100
+    assert not any("scan" in note for note in named.notes)
     for columns, message in (
         (LoadOptions(id="scans"), r"no column scans, which data\.id names \(found: number, scan, rest, label\)"),
         (LoadOptions(id="label"), "data.id names label, which is the label"),

@@ -116,7 +116,7 @@ def test_without_evaluation_all_rows_train(tmp_path):
 @pytest.mark.parametrize(("legacy_rules", "count"), [(False, 30), (True, 24)])
 def test_a_supervised_learner_follows_the_rules_of_its_job(tmp_path, legacy_rules, count):
     write_table(tmp_path, values=VALUES[VALUES < 150])
-    context = Context(datasets={"plant": str(tmp_path)}, legacy_rules=legacy_rules)
+    context = Context(datasets={"plant": str(tmp_path)}, _legacy_rules=legacy_rules)
     learner = SupervisedLearner(context, model=MODEL, data=DATA, evaluation={"where": "federated"})
     examples, _ = learner.evaluate(learner.initial_weights())
     assert examples == count

@@ -15,7 +15,7 @@ from fog_learning.data.tables.reader import open_table
     [
         ("number", "1,987.5", "the decimal mark is a point, and commas group digits"),
         ("number", "1.987,5", "the decimal mark is a comma, and points group digits"),
-        ("time", "19870304", "year, month and day"),
+        ("time", "19870304", "digits are read as times"),
         ("time", "03/24/1987", "the month first"),
         ("time", "03.04.1987", "the day first"),
     ],
