@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import msgspec
 
 from fog_common.sealing.signed_tables import fields_digest, signed_fields
@@ -35,6 +37,15 @@ TABLE = {
 """A serving job's table as it travels. It sets the fields whose names in the code differ from those on the wire."""
 RELEASED_DIGEST = "8156a87c9b22724286bdb96d00401492e563c51db10b76b002bddd5472b420a7"
 """What `digest_of(terms_of(table))` of `fog_common.sealing.grants` returns in 0.2.0 (commit 4b06a47d)."""
+
+
+def test_an_older_agent_need_not_know_how_times_were_read_but_must_know_the_missing_marks():
+    def digest_with(conventions):
+        text = json.dumps(TABLE).replace('"signature": {', f'"signature": {{"conventions": {json.dumps(conventions)}, ')
+        return fields_digest(signed_fields(msgspec.json.decode(text, type=DesiredJob))).hex()
+
+    assert digest_with({"day_first": True, "time_format": "%Y%m%d"}) == RELEASED_DIGEST
+    assert digest_with({"missing": ["-9999"]}) != RELEASED_DIGEST
 
 
 def test_a_table_has_the_digest_that_release_0_2_signs():

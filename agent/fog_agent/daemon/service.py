@@ -231,6 +231,8 @@ class Daemon:
                 self._measure_node(now, rss_by_job)
             self._measure_link(now)
             self._core.on_memory(rss_by_job, now)
+            if has_memory_limit:
+                self._workers.share_memory_limit()
             self._core.privacy_ledgers = self._privacy_ledgers.states()
             self._core.on_warning("disk", self._state_dir.disk_full_warning(), now)
             local_time = time.localtime()

@@ -42,6 +42,7 @@ from fog_agent.shared.pipe_frames import (
     EXIT_NEEDS_FULL_WORKER,
     Assign,
     LinkLimits,
+    OtherWorkers,
     StateReport,
     Stop,
     Throttle,
@@ -262,15 +263,15 @@ class WorkerProcesses:
 
     def resident_bytes(self) -> dict[str, int]:
         """Return each running worker's resident memory by job, including the child processes that run user code."""
-        sizes = {}
+        sizes = {job: sum(map(resident_bytes, worker.pids())) for job, worker in self._running.items()}
+        return {job: size for job, size in sizes.items() if size}
+
+    def share_memory_limit(self) -> None:
+        """Tell each worker the others' processes, so that it refuses what would exceed `memory_mb` together with them."""
+        pids_by_job = {job: worker.pids() for job, worker in self._running.items()}
         for job, worker in self._running.items():
-            size = resident_bytes(worker.pid) if worker.pid else 0
-            if not size:
-                continue
-            if worker.has_children:
-                size += sum(map(resident_bytes, child_pids(worker.pid)))
-            sizes[job] = size
-        return sizes
+            other_pids = (pid for other_job, pids in pids_by_job.items() if other_job != job for pid in pids)
+            worker.set_other_workers(OtherWorkers(tuple(other_pids)))
 
     def kill_all(self) -> None:
         for worker in self._running.values():
@@ -297,6 +298,8 @@ class _WorkerProcess:
         self._pending_assignment: deque[DesiredJob] = deque(maxlen=1)
         self._pending_throttle: deque[Throttle] = deque(maxlen=1)
         self._pending_link_limits: deque[LinkLimits] = deque(maxlen=1)
+        self._pending_other_workers: deque[OtherWorkers] = deque(maxlen=1)
+        self._other_workers = OtherWorkers()
         self._writer_wakeups: queue.SimpleQueue[bool] = queue.SimpleQueue()
         """Wakes the `write` thread with True after each change, and ends it with False."""
         self._stop_requested = False
@@ -329,6 +332,18 @@ class _WorkerProcess:
     def set_link_limits(self, limits: LinkLimits) -> None:
         self._pending_link_limits.append(limits)
         self._writer_wakeups.put(True)
+
+    def set_other_workers(self, others: OtherWorkers) -> None:
+        if others != self._other_workers:
+            self._other_workers = others
+            self._pending_other_workers.append(others)
+            self._writer_wakeups.put(True)
+
+    def pids(self) -> list[int]:
+        """Return the worker's process and its children that run user code, or nothing if it is not running."""
+        if not (pid := self.pid):
+            return []
+        return [pid, *(child_pids(pid) if self.has_children else ())]
 
     def stop(self) -> None:
         self._stop_requested = True
@@ -451,6 +466,8 @@ class _WorkerProcess:
                     pipe.send(self._daemon_socket, self._pending_throttle.popleft())
                 if self._pending_link_limits:
                     pipe.send(self._daemon_socket, self._pending_link_limits.popleft())
+                if self._pending_other_workers:
+                    pipe.send(self._daemon_socket, self._pending_other_workers.popleft())
                 while self._pending_assignment and not self._stop_requested:
                     pipe.send(self._daemon_socket, Assign(self._pending_assignment.popleft()))
                 if self._stop_requested:

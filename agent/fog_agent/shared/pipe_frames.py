@@ -112,6 +112,12 @@ class LinkLimits(Struct, frozen=True, tag="link"):
         return max(broker.keepalive_s, METERED_KEEPALIVE_S) if self.metered else broker.keepalive_s
 
 
+class OtherWorkers(Struct, frozen=True, tag="others"):
+    """Tells a worker the processes with which it shares the agent's `memory_mb`."""
+
+    pids: tuple[int, ...] = ()
+
+
 class Stop(Struct, frozen=True, tag="stop"):
     """Tells a worker to exit now. Its state on disk is kept."""
 
@@ -129,4 +135,4 @@ class StateReport(Struct, frozen=True, tag="state"):
     transfers: tuple[TransferState, ...] = ()
 
 
-Frame = WorkerSetup | Assign | Throttle | LinkLimits | Stop | StateReport
+Frame = WorkerSetup | Assign | Throttle | LinkLimits | OtherWorkers | Stop | StateReport

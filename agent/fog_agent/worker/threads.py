@@ -38,7 +38,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.shared import hardware_probes, pipe, withheld_errors
-from fog_agent.shared.pipe_frames import Assign, LinkLimits, StateReport, Stop, Throttle, WorkerSetup
+from fog_agent.shared.pipe_frames import Assign, LinkLimits, OtherWorkers, StateReport, Stop, Throttle, WorkerSetup
 from fog_agent.worker import hosting
 from fog_agent.worker.backend_choice import open_initial_backend, with_providers
 from fog_agent.worker.checkpoint_store import (
@@ -309,6 +309,8 @@ class Worker:
             case LinkLimits():
                 self._link_limits = item
                 self._apply_link_limits()
+            case OtherWorkers(pids):
+                set_memory_limit(self._setup.memory_bytes, pids)
             case FeedbackReply(device, reply):
                 core.on_feedback_reply(device, reply)
             case OpSucceeded(compute, outputs, metrics, seconds):

@@ -18,6 +18,7 @@ from msgspec.structs import astuple, fields, replace
 from fog_common.errors import WireError
 from fog_common.identity.interfaces import IdentityKeys
 from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.serving.deployment import Deployment, Release
 
@@ -85,17 +86,28 @@ def _without_file_flags(deployment: Deployment | None) -> Deployment | None:
     """
 
     def clear_flags(release: Release) -> Release:
-        return release.mark_stored_files(lambda file: False)  # marks none as stored
+        return _without_time_conventions(release.mark_stored_files(lambda file: False))  # marks none as stored
 
     if deployment is None:
         return None
     standby = None if deployment.standby is None else clear_flags(deployment.standby)
+    stable = deployment.stable_release and _without_time_conventions(deployment.stable_release)
     return replace(
         deployment,
         active=clear_flags(deployment.active),
         standby=standby,
+        stable_release=stable,
         other_releases=tuple(map(clear_flags, deployment.other_releases)),
     )
+
+
+def _without_time_conventions(release: Release) -> Release:
+    """Leave out how the training tables wrote their times. Only clients use that, and an older agent drops it."""
+    signature = release.export.signature
+    if not signature.conventions:
+        return release
+    conventions = TableConventions(missing=signature.conventions.missing) or msgspec.UNSET
+    return replace(release, export=replace(release.export, signature=replace(signature, conventions=conventions)))
 
 
 def _canonical_form(value: Any) -> Any:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import resource
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +16,9 @@ from fog_common.system.child_process import resident_bytes
 from fog_common.system.sysfs import parse_int, read_int, read_string
 
 _LIMIT_ENV_VAR: Final = "_FOGLEARN_MEMORY_LIMIT"
-"""Holds `PID:BYTES`. It is in the environment so that a worker's children, such as a Learner's process, inherit it."""
+"""Holds the limit and the processes that share it, as `BYTES PID…`. A worker's children, such as a Learner's process,
+inherit it.
+"""
 _MAX_BYTES: Final = 2**53 - 1
 """No machine has more, and JSON cannot carry more."""
 
@@ -24,21 +26,21 @@ _MAX_BYTES: Final = 2**53 - 1
 def available_bytes(root: Path = Path("/")) -> int:
     """Return the memory that this process can still take before the system or the agent stops it.
 
-    This is the least that is left of the machine's memory, of the limits of its control groups, of `ulimit -v` and
+    This is the least that is left of the machine's memory and swap, of the limits of its control groups, of `ulimit -v` and
     `ulimit -d`, and of the limit given to `set_memory_limit`. A call reads a few files in /proc and /sys.
     """
-    total, free = machine_memory(root)
+    total, free = machine_memory(root, with_swap=True)
     return max(0, min(free if total else _MAX_BYTES, *_left_of_resource_limits(root), _left_of_set_limit()))
 
 
-def set_memory_limit(limit_bytes: int) -> None:
-    """Declare how much this process may hold, together with a child, as an agent's `memory_mb` does. 0 lifts it."""
-    os.environ.update(memory_limit_variables(limit_bytes))
+def set_memory_limit(limit_bytes: int, other_pids: Iterable[int] = ()) -> None:
+    """Declare how much this process, a child and `other_pids` may hold together, as `memory_mb` does. 0 lifts it."""
+    os.environ.update(memory_limit_variables(limit_bytes, (os.getpid(), *other_pids)))
 
 
-def memory_limit_variables(limit_bytes: int) -> dict[str, str]:
+def memory_limit_variables(limit_bytes: int, sharing_pids: Iterable[int] = ()) -> dict[str, str]:
     """Return the environment variables that put a child under that limit, without changing this process."""
-    return {_LIMIT_ENV_VAR: f"{os.getpid()}:{limit_bytes}"}
+    return {_LIMIT_ENV_VAR: " ".join(map(str, (limit_bytes, *sharing_pids)))}
 
 
 def has_resource_limit() -> bool:
@@ -47,7 +49,7 @@ def has_resource_limit() -> bool:
     return any(soft != resource.RLIM_INFINITY for soft, _ in limits)
 
 
-def machine_memory(root: Path = Path("/")) -> tuple[int, int]:
+def machine_memory(root: Path = Path("/"), with_swap: bool = False) -> tuple[int, int]:
     """Return the total and the available memory, within the limits of the control groups. Both are 0 if unknown."""
     if root == Path("/") and sys.platform != "linux":
         import psutil  # only without /proc, because it takes 1.5 MB
@@ -56,7 +58,10 @@ def machine_memory(root: Path = Path("/")) -> tuple[int, int]:
         return memory.total, memory.available
     kilobytes = _read_counters(root / "proc/meminfo")
     total = kilobytes.get("MemTotal", 0) * 1024
-    free = min(total, kilobytes.get("MemAvailable", 0) * 1024)
+    estimate_kb = kilobytes.get("MemFree", 0) + kilobytes.get("Cached", 0)  # for sandboxes that lack MemAvailable
+    free = min(total, kilobytes.get("MemAvailable", estimate_kb) * 1024)
+    if with_swap:  # only half, because compressed swap (zram) takes memory itself
+        free += kilobytes.get("SwapFree", 0) * 1024 // 2
     for limit, used in _control_group_usage(root, total):
         total = min(total, limit)
         free = min(free, max(0, limit - used))
@@ -104,8 +109,7 @@ def _left_of_resource_limits(root: Path) -> Iterator[int]:
 
 
 def _left_of_set_limit() -> int:
-    owner_text, _, limit_text = os.environ.get(_LIMIT_ENV_VAR, "").partition(":")
-    owner, limit = parse_int(owner_text), parse_int(limit_text)
-    if not owner or not limit:
+    limit, *pids = map(parse_int, os.environ.get(_LIMIT_ENV_VAR, "").split(" "))
+    if not limit:
         return _MAX_BYTES
-    return limit - sum(map(resident_bytes, {owner, os.getpid()}))
+    return limit - sum(map(resident_bytes, {*filter(None, pids), os.getpid()}))

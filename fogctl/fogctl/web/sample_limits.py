@@ -53,7 +53,9 @@ def limited_memory() -> Iterator[None]:
 
 def check_sample_size(file: Path, signature: Signature) -> None:
     """Raise `ConfigError` if the file has too many rows or values. A malformed file is left to its reader."""
-    max_rows = max(1, min(MAX_ROWS, MAX_OUTPUT_VALUES // _row_width(signature.outputs)))
+    max_answers = max(1, MAX_OUTPUT_VALUES // _row_width(signature.outputs))
+    rows_per_answer = signature.windows.step if signature.windows and table_suffix(file) else 1
+    max_rows = min(MAX_ROWS, max_answers * rows_per_answer)
     suffix = file.suffix.lower()
     rows = 0
     if suffix == ".json":

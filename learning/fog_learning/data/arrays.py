@@ -10,6 +10,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any, Final
 
 from fog_common.system import memory
+from fog_common.system.headroom import SMALL_BYTES
 from fog_common.system.heap import return_freed_memory
 from fog_learning.data.errors import DataError
 from fog_learning.data.lazy import LazyRows
@@ -39,8 +40,8 @@ MIN_FLOAT32_STEPS: Final = 1000
 
 
 def memory_bytes() -> int:
-    """Return the memory that this process can still take."""
-    return memory.available_bytes()
+    """Return the memory that this process can still take. A small input is never refused."""
+    return max(SMALL_BYTES, memory.available_bytes())
 
 
 def check_fits_in_memory(location: object, size: int, *, remedy: str = "divide it") -> None:

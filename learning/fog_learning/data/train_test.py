@@ -70,6 +70,7 @@ def validation_entries(entries: list[Path]) -> list[Path]:
     """Return the paths that are named as validation data, provided that another is named as training data."""
     train, _, others = group_by_train_test(entries)
     words = _distinguishing_words(entries)
+    others = [entry for entry in others if not re.search(r"(?i)dev[-_ ]?\d", entry.stem)]  # dev1 is a device
     return [entry for entry in others if train and any(map(_VALIDATION_WORD.fullmatch, words[entry]))]
 
 

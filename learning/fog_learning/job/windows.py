@@ -40,7 +40,7 @@ class Windows(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     """
     period: Annotated[float, Meta(gt=0, le=1e12)] | None = None
     """Resamples readings that come at uneven times to one row for each period, in the unit of `gap`. If it is left out,
-    only a long table is resampled, at the rate of its fastest quantity.
+    only a long table is resampled, at the rate of the quantity with the most readings.
     """
     quantity: ColumnName | Annotated[tuple[ColumnName, ...], Meta(min_length=1, max_length=16)] | None = None
     """The column, or the list of columns, that names what each row of a long table has measured. Each quantity becomes

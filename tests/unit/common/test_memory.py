@@ -55,3 +55,15 @@ def test_a_child_shares_the_limit_that_its_parent_has_set(monkeypatch):
     assert 90_000_000 < memory.available_bytes() < 110_000_000
     code = "from fog_common.system.memory import available_bytes; print(available_bytes())"
     assert 0 < int(subprocess.check_output([sys.executable, "-c", code], env=os.environ)) < 97_000_000
+
+
+def test_other_workers_share_the_limit(monkeypatch):
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(memory, "resident_bytes", lambda pid: 250_000_000)
+    memory.set_memory_limit(600_000_000, [1])
+    assert memory.available_bytes() == 100_000_000
+
+
+def test_free_swap_counts_half_and_free_pages_stand_in_for_the_available_memory(tmp_path):
+    meminfo = "MemTotal: 8000 kB\nMemFree: 100 kB\nCached: 200 kB\nSwapFree: 1000 kB"
+    assert memory.available_bytes(write_tree(tmp_path, **{"proc/meminfo": meminfo})) == 800 * KB

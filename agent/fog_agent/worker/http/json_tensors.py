@@ -37,7 +37,8 @@ _FORMATS: Final[dict[Datatype, tuple[str, msgspec.json.Decoder[Any]]]] = {
 }
 """For each datatype, its `struct` code and a decoder for a flat array. FP16 cannot be sent as JSON."""
 _NON_STRUCTURAL_BYTES: Final = bytes(set(range(256)) - set(b"[],"))
-_STRING: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+")')
+_STRING: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+"?)', re.DOTALL)
+"""Matches a JSON string, even one that is never closed, so that malformed text is scanned only once."""
 
 
 def nan_as_null(text: bytes) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
-from math import isfinite
+from math import isnan
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -33,8 +33,8 @@ class TableConventions(Struct, frozen=True, omit_defaults=True):
         numbers = []
         for mark in self.missing:
             with suppress(ValueError):
-                numbers.append(float(mark))
-        numbers = list(filter(isfinite, numbers))
+                numbers.append(float(mark.replace(",", ".")))
+        numbers = [number for number in numbers if not isnan(number)]
         rounded = [struct.unpack("f", struct.pack("f", number))[0] for number in numbers if abs(number) < 1e38]
         return tuple(dict.fromkeys((*numbers, *rounded)))
 

@@ -55,6 +55,8 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
     """The columns that name each row's quantity in a long table, which has one row for each reading."""
     value: Text = ""
     """The column with the readings of a long table."""
+    time_partner: Text = ""
+    """The column with the date if `time` has only the clock, or the reverse."""
 
     def with_period(self, period: float) -> Windowing:
         return replace(self, period=period)
@@ -73,8 +75,10 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
 
     def is_compatible_with(self, other: Windowing) -> bool:
         """Whether both cut their windows in the same way, from rows that are sampled at the same rate."""
-        # A long and a wide table may give the same windows.
-        cut, other_cut = (replace(entry, period=0.0, label="", quantity=(), value="") for entry in (self, other))
+        # Tables with different layouts may give the same windows.
+        cut, other_cut = (
+            replace(entry, period=0.0, label="", quantity=(), value="", time_partner="") for entry in (self, other)
+        )
         return cut == other_cut and is_same_rate(self.period, other.period)
 
     def __str__(self) -> str:

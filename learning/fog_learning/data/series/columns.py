@@ -25,7 +25,9 @@ from fog_learning.data.series import long_table
 from fog_learning.data.series.long_table import LongLayout, MixedValues, Readings
 from fog_learning.data.series.resampled_table import resample_table
 from fog_learning.data.series.time_column import (
+    check_not_ambiguous_digits,
     find_time_partner,
+    has_remembered_format,
     join_date_and_clock,
     numbers_as_times,
     with_order_of_dates,
@@ -39,6 +41,7 @@ from fog_learning.data.tables.column_roles import (
     format_column_names,
     named_column_positions,
 )
+from fog_learning.data.tables.column_warnings import column_warnings
 from fog_learning.data.tables.dataset import check_numeric_column
 from fog_learning.data.tables.reader import Column, Table, open_table
 
@@ -86,7 +89,14 @@ class _SeriesReader:
         self.location = files[0] if len(files) == 1 else files[0].parent
         self.warnings: list[str] = []
         self.notes: list[str] = []
-        other_names = (options.label, windowing.label, windowing.time, windowing.group, windowing.value)
+        other_names = (
+            options.label,
+            windowing.label,
+            windowing.time,
+            windowing.time_partner,
+            windowing.group,
+            windowing.value,
+        )
         expected_names = [name for name in (*options.features, *other_names, *windowing.quantity) if name]
         self.source = open_table(files, options.format, expected_names)
         if not any(self.source.names):
@@ -97,8 +107,9 @@ class _SeriesReader:
             self.positions = _ignoring_case(self.positions, expected_names)
         self._require("data.windows.time", [windowing.time], self.positions)
         self._require("data.windows.group", [windowing.group], self.positions)
-        taken = (*options.features, options.label, windowing.label, windowing.group)
-        self.time_partner = find_time_partner(self.source, self.positions, windowing, taken)
+        self.time_partner = find_time_partner(self.source, self.positions, windowing, options)
+        if not options.legacy_rules:  # the job's older agents would reject a description of the model with this field
+            self.windowing = replace_in_struct(windowing, time_partner=self.time_partner)
         self.conventions = options.conventions or TableConventions()
         if self.time_partner and options.format.day_first is None:
             pair = [self.positions[windowing.time], self.positions[self.time_partner]]
@@ -150,8 +161,17 @@ class _SeriesReader:
         assert time is not None
         group = columns.get(self.windowing.group)
         rows_by_name = long_table.rows_by_quantity(table, [columns[name] for name in layout.quantity])
+        if quality := next((name for name in layout.tags if name.lower() == "quality"), None):
+            columns[layout.value] = long_table.without_bad_readings(columns[layout.value], columns[quality])
+            self.notes.append(f"{self.location}: readings whose {quality} is Bad count as missing")
         values = MixedValues(table, layout.value, columns[layout.value], self.options)
         numeric = [name for name, rows in rows_by_name.items() if values.are_numbers(rows)]
+        absent = [repr(name) for name in self.options.features if name not in numeric and name not in rows_by_name]
+        if absent and self.purpose == "prediction":
+            raise DataError(
+                f"{self.location} has no readings of {format_column_names(absent)}, on which the model was trained; "
+                "export all its quantities, each from the last reading before the time that you ask about"
+            )
         try:
             features = self._choose_features(numeric, dict.fromkeys((*rows_by_name, *label_columns)))
         except (
@@ -161,7 +181,7 @@ class _SeriesReader:
         label = self.windowing.label
         readings = {name: values.numbers(rows_by_name[name]) for name in features}
         if self.purpose != "prediction":
-            tags = {name: columns[name] for name in layout.tags}
+            tags = {name: columns[name] for name in layout.tags if name != quality}
             long_table.check_tags(self.location, tags, group, readings.values())
         if label in label_columns:
             readings[label] = Readings(np.arange(table.rows), columns[label])
@@ -195,14 +215,14 @@ class _SeriesReader:
     def _report_layout(self, layout: LongLayout, features: Sequence[str], text_quantities: Sequence[str]) -> None:
         if self.options.features:
             return
-        unused = f"; column {format_column_names(layout.unused, 4)} is not used" if layout.unused else ""
+        unused = f"; not used: {format_column_names(layout.unused, 4)}" if layout.unused else ""
         self.notes.append(
             f"{self.location}: each name in {format_column_names(layout.quantity)} becomes a column "
-            f"with the readings in {layout.value}, which gives {len(features)} columns{unused}"
+            f"with the readings in {layout.value} ({len(features)} columns){unused}"
         )
         if left_out := [repr(name) for name in text_quantities if name not in self.options.ignore]:
             self.notes.append(
-                f"{self.location}: {format_column_names(left_out, 4)} is left out, since its readings are not numbers"
+                f"{self.location}: quantities without numbers are left out: {format_column_names(left_out, 4)}"
             )
 
     # -- steps for both ------------------------------------------------------------------------
@@ -273,7 +293,11 @@ class _SeriesReader:
 
     def _read_columns(self, value_kinds: Mapping[str, ColumnKind | None]) -> tuple[Table, dict[str, Column]]:
         """Read these columns as far as the table has them, and those of the time and the group."""
-        time_kind: ColumnKind | None = "time" if self.time_partner else None
+        time_position = self.positions.get(self.windowing.time)
+        is_remembered = time_position is not None and has_remembered_format(
+            self.source, time_position, self.conventions
+        )
+        time_kind: ColumnKind | None = "time" if self.time_partner or is_remembered else None
         kinds: dict[str, ColumnKind | None] = {self.windowing.time: time_kind, self.time_partner: time_kind}
         kinds |= {**value_kinds, self.windowing.group: "word"}
         names = [name for name in kinds if name in self.positions]
@@ -294,10 +318,17 @@ class _SeriesReader:
                 "but data.windows.time needs timestamps or numbers; data.format.time_format gives an unusual spelling",
                 f"column {name} holds neither timestamps nor numbers, which data.windows.time needs",
             )
+        if time.missing.all():
+            raise DataError(
+                f"{self.location}: column {name} is empty, but data.windows.time needs a time in each row",
+                f"column {name} is empty, but data.windows.time needs a time in each row",
+            )
         if self.time_partner:
             self.notes.append(f"{self.location}: the columns {name} and {self.time_partner} are joined as the time")
             return join_date_and_clock(time, columns[self.time_partner])
         _check_finite(table, name, time)
+        if self.windowing.resampled:
+            check_not_ambiguous_digits(self.location, name, time)
         time, note = numbers_as_times(time, self.windowing, self.options.legacy_rules)
         if note:
             self.notes.append(f"{self.location}: in column {name}, {note}")
@@ -315,7 +346,8 @@ class _SeriesReader:
             _check_finite(table, name, found.column, found.rows)
         resampled = resample_table(self.location, table, time, group, readings, len(features), self.windowing)
         self.windowing = self.windowing.with_period(resampled.period)
-        self.warnings += resampled.warnings
+        if self.purpose != "prediction":
+            self.warnings += [*resampled.warnings, *self._reading_warnings(readings)]
         self.notes += resampled.notes
         new_table = Table(
             len(resampled.time.values),
@@ -323,6 +355,16 @@ class _SeriesReader:
             lambda row: f"{self.location}, at {format_time(resampled.time, row)}",
         )
         return self._in_order(new_table, resampled.time, resampled.group, resampled.columns, features)
+
+    def _reading_warnings(self, readings: Mapping[str, Readings]) -> list[str]:
+        """Name counters and error codes before resampling averages them with other readings."""
+        columns_by_length: dict[int, dict[str, Column]] = {}
+        for name, found in readings.items():
+            columns_by_length.setdefault(len(found.rows), {})[name] = found.column
+        label = self.windowing.label
+        return [
+            note for columns in columns_by_length.values() for note in column_warnings(self.location, columns, label)
+        ]
 
     def _in_order(
         self,
@@ -342,9 +384,12 @@ class _SeriesReader:
             if not is_optional:
                 usable &= ~self._missing_rows(table, name, column)
         if not usable.any():
+            empty = format_column_names(repr(name) for name, column in values.items() if column.missing.all())
+            remedy = "give rows with all values"
+            if self.purpose != "prediction":
+                remedy = "leave the empty columns out with data.ignore"
             raise DataError(
-                f"{self.location}: each of its {table.rows} rows lacks a value; "
-                "leave the empty columns out with data.ignore",
+                f"{self.location}: each of its {table.rows} rows lacks a value{empty and f' (empty: {empty})'}; {remedy}",
                 "every row lacks a value; leave the empty columns out with data.ignore",
             )
         series = build_series(self.location, table, time, group, usable, windowing)
@@ -410,7 +455,7 @@ def _check_feature_kinds(table: Table, features: Mapping[str, Column], windowing
         key = "group" if column.kind == "word" else "time"
         remedy = "leave it out with data.ignore"
         if column.kind == "word":
-            remedy += "; if it names what each row has measured, set data.windows.quantity"
+            remedy += "; if a column names what each row has measured, set data.windows.quantity"
         if not getattr(windowing, key):
             remedy = f"name the column in data.windows.{key}, or {remedy}"
         raise AmbiguousDataError(

@@ -28,9 +28,13 @@ _MAX_SPREAD_RATIO: Final = 5
 
 def series_warnings(columns: SeriesColumns, width: int) -> list[str]:
     """Return the warnings about a training table, for windows of `width` rows."""
-    ordered = {
-        name: replace(found, values=found.values[columns.series.rows]) for name, found in columns.features.items()
-    }
+    ordered = (
+        {}
+        if columns.windowing.resampled
+        else {
+            name: replace(found, values=found.values[columns.series.rows]) for name, found in columns.features.items()
+        }
+    )
     return [
         *_mixed_quantity_warnings(columns),
         *_lost_row_warnings(columns, width),
@@ -53,6 +57,8 @@ def summarise_windows(columns: SeriesColumns, windows: int, width: int) -> str:
             remedy += ", a shorter data.windows.period or a higher data.windows.gap"
         else:
             remedy += " or a higher data.windows.gap, or resample uneven times with data.windows.period"
+        if columns.time is not None and columns.time.kind == "number":
+            remedy += "; if the times are the digits of a date, set data.format.time_format"
         raise DataError(
             f"{columns.location} gives no window: one needs {width} rows, "
             f"and the longest stretch has {lengths.max(initial=0)} ({groups} series, {gaps}); {remedy}; {DOCS_HINT}",

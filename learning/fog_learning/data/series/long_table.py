@@ -15,6 +15,7 @@ import numpy as np
 
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
+from fog_learning.data.ids import DEFAULT_ID_COLUMN
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS, format_column_names
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles
@@ -58,7 +59,7 @@ def find_long_layout(
     source: TableFiles, positions: Mapping[str, int], options: LoadOptions, windowing: Windowing
 ) -> LongLayout | None:
     """Return the layout of a long table, or None for a wide one. `positions` has the columns without another use."""
-    if options.features and set(options.features) <= set(source.names):
+    if options.features and set(options.features) <= set(positions):
         return None
     names = [
         name
@@ -83,18 +84,27 @@ def find_long_layout(
     if not value:
         return None
     names = [name for name in names if name != value and name not in ("result", "table")]  # InfluxDB adds these two
+    names = [name for name in names if name != options.id and name.lower() != DEFAULT_ID_COLUMN]
     samples = source.first_texts([positions[name] for name in names]) if names else []
     texts = [name for name, sample in zip(names, samples, strict=True) if _holds_text(sample)]
+    # Resampling would average the readings of numbered sensors, so a column such as `sensor_id` need not be text.
+    named_columns = quantity_columns(texts) or quantity_columns(names if windowing.resampled else ())
+    has_other_measurements = any(
+        name not in (*texts, *named_columns) and any(map(is_number, sample))
+        for name, sample in zip(names, samples, strict=True)
+    )
     if is_declared:
         quantity = windowing.quantity
-    elif named_columns := quantity_columns(texts):
+    elif has_other_measurements and "entity_id" not in named_columns:  # Home Assistant adds a thermostat's attributes
+        return None
+    elif named_columns:
         quantity = (named_columns[0],)
     elif len(names) == len(texts) == 1 and value.casefold() != "state":  # a machine's state is no reading
         quantity = (texts[0],)
     else:
         return None
     tags = tuple(name for name in texts if name not in quantity)
-    return LongLayout(quantity, value, tags, tuple(name for name in names if name not in texts))
+    return LongLayout(quantity, value, tags, tuple(name for name in names if name not in (*texts, *quantity)))
 
 
 def _is_label(name: str) -> bool:
@@ -156,6 +166,12 @@ def _varies_within(values: Array, keys: Array) -> bool:
     present = values >= 0
     pairs = keys[present] * (int(values.max(initial=0)) + 1) + values[present]
     return len(np.unique(pairs)) > len(np.unique(keys[present]))
+
+
+def without_bad_readings(values: Column, quality: Column) -> Column:
+    """Make the values missing whose quality is `Bad`, `BadCommunicationError` or the like, as historians write it."""
+    is_bad = np.array([*(word.lower().startswith("bad") for word in quality.words), False])[quality.values]
+    return replace(values, values=np.where(is_bad, -1 if values.kind == "word" else np.nan, values.values))
 
 
 def check_tags(

@@ -68,7 +68,7 @@ def resample_table(
 ) -> ResampledTable:
     """Resample the `readings`, of which the first `features` are averaged and a further one is the label.
 
-    Without `windowing.period`, the period is that of the fastest quantity, rounded.
+    Without `windowing.period`, the period is that of the quantity with the most readings, rounded.
 
     Raises:
         DataError: The period cannot be measured, or the rows would not fit into memory.
@@ -86,21 +86,30 @@ def resample_table(
     readings = {name: _select(found, has_time_and_group[found.rows]) for name, found in readings.items()}
     feature_rows = {name: found.rows[~found.column.missing] for name, found in list(readings.items())[:features]}
     intervals = {name: timeline.intervals(quantity_rows) for name, quantity_rows in feature_rows.items()}
-    period = windowing.period or _fastest_period(location, intervals, time)
+    period = windowing.period or _busiest_period(location, intervals, time)
     gap = max(period, windowing.with_period(period).longest_silence)
     _check_size(location, timeline, rows, period, gap, len(readings))
     ticks, row_groups, values = _resample(timeline, list(readings.values()), features, period, gap)
     columns = {name: _to_column(found.column, values[:, index]) for index, (name, found) in enumerate(readings.items())}
     chosen = "" if windowing.period else "; data.windows.period sets another"
     notes = [f"{location}: the readings are resampled to a row every {format_duration(period, time)}{chosen}"]
-    if repeats := max(np.count_nonzero(found == 0) for found in intervals.values()):
-        notes.append(f"{location}: up to {repeats} readings of a quantity repeat a time, where the last one counts")
+    warnings = _stuck_warnings(location, timeline, feature_rows, intervals, gap) + _lost_row_warnings(location, columns)
+    repeats = max((found == 0 for found in intervals.values()), key=np.count_nonzero)
+    if repeats.any():
+        note = f"{location}: up to {repeats.sum()} readings of a quantity repeat a time, where only the last one counts"
+        if repeats.mean() > 0.1:
+            warnings.append(
+                f"{note}; check that the time has its date, and if the table holds several series, "
+                "name their column in data.windows.group or data.windows.quantity"
+            )
+        else:
+            notes.append(note)
     return ResampledTable(
         replace(time, values=ticks * period),
         None if group is None else replace(group, values=row_groups),
         columns,
         period,
-        _stuck_warnings(location, timeline, feature_rows, intervals, gap) + _lost_row_warnings(location, columns),
+        warnings,
         notes,
     )
 
@@ -109,14 +118,14 @@ def _select(readings: Readings, mask: Array) -> Readings:
     return Readings(readings.rows[mask], replace(readings.column, values=readings.column.values[mask]))
 
 
-def _fastest_period(location: object, intervals: Mapping[str, Array], time: Column) -> float:
-    medians = [float(np.median(found[found > 0])) for found in intervals.values() if (found > 0).any()]
-    if not medians:
+def _busiest_period(location: object, intervals: Mapping[str, Array], time: Column) -> float:
+    busiest = max((found[found > 0] for found in intervals.values()), key=len)
+    if not len(busiest):
         raise DataError(
             f"{location}: no quantity has readings at two times; give more rows",
             "no quantity has readings at two times; give more rows",
         )
-    return round_period(min(medians), time)
+    return round_period(float(np.median(busiest)), time)
 
 
 def _check_size(location: object, timeline: _Timeline, rows: Array, period: float, gap: float, columns: int) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -10,12 +10,14 @@ import numpy as np
 from msgspec.structs import replace as replace_in_struct
 
 from fog_common.wire.data.conventions import TableConventions, common_conventions
+from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.windows import Windowing, is_same_rate
+from fog_learning.data.base import AmbiguousDataError, LoadOptions
 from fog_learning.data.series.timeline import measure_period
 from fog_learning.data.tables.reader import Column, TableFiles
-from fog_learning.data.tables.reader.digit_times import parse_digit_times
+from fog_learning.data.tables.reader.digit_times import parse_digit_times, possible_digit_format
 from fog_learning.data.tables.reader.field_values import is_missing
-from fog_learning.data.tables.reader.times import is_clock, is_date
+from fog_learning.data.tables.reader.times import is_clock, is_date, parse_timestamp_as
 from fog_learning.data.tables.reader.typed import are_days_in_a_row, to_epoch_seconds
 
 _MIN_EPOCH_SECONDS: Final = 1e9
@@ -25,30 +27,62 @@ _SPREADSHEET_DAYS: Final = (36_526, 54_789)
 
 
 def find_time_partner(
-    source: TableFiles, positions: Mapping[str, int], windowing: Windowing, taken: Collection[str | None]
+    source: TableFiles, positions: Mapping[str, int], windowing: Windowing, options: LoadOptions
 ) -> str:
     """Return the column with the date if `windowing.time` has only the clock, or the reverse, or else ''.
 
-    Of several such columns it is the nearest one. Those in `taken` have another use.
+    Of several such columns it is the nearest one. One that the job leaves out is taken only if the rows need it.
     """
     if windowing.time not in positions:
         return ""
     time_position = positions[windowing.time]
     (times,) = source.first_texts([time_position])
-    first_time = _first_value(times)
-    if not (is_clock(first_time) or is_date(first_time)):
+    has_clocks = _all_are(is_clock, times)
+    if not (has_clocks or _all_are(is_date, times)):
         return ""
-    is_other_half = is_date if is_clock(first_time) else is_clock
     texts = dict(zip(positions, source.first_texts(list(positions.values())), strict=True))
-    candidates = [name for name in positions if name not in taken and is_other_half(_first_value(texts[name]))]
+    taken = (*options.features, options.label, windowing.label, windowing.group)
+    is_other_half = is_date if has_clocks else is_clock
+    candidates = [name for name in positions if name not in taken and _all_are(is_other_half, texts[name])]
+    if windowing.time_partner and windowing.time_partner in candidates:
+        return windowing.time_partner
     partner = min(candidates, key=lambda name: abs(positions[name] - time_position), default="")
-    if not partner or is_clock(first_time):
+    if not partner:
+        return ""
+    could_be_feature = _first_value(texts[partner]).isdigit()
+    is_left_out = bool(options.features) or partner in options.ignore
+    if not (is_left_out or could_be_feature):
         return partner
-    # The first rows of a table may be at midnight, and a table with one row a day needs no clock.
+    if has_clocks:
+        return "" if _clock_orders_rows(source, time_position, positions.get(windowing.group)) else partner
     groups = texts.get(windowing.group, [""] * len(times))
     days = set(zip(groups, times, strict=True))
-    has_only_dates = all(is_date(text) or is_missing(text) for text in times)
-    return partner if has_only_dates and len(days) < len(set(zip(groups, times, texts[partner], strict=True))) else ""
+    return partner if len(days) < len(set(zip(groups, times, texts[partner], strict=True))) else ""
+
+
+def _all_are(is_kind: Callable[[str], bool], texts: list[str]) -> bool:
+    present = [text for text in dict.fromkeys(texts) if not is_missing(text)]
+    return bool(present) and all(map(is_kind, present))
+
+
+def _clock_orders_rows(source: TableFiles, clock_position: int, group_position: int | None) -> bool:
+    """Whether the clock of each group runs in one direction, and so never passes midnight."""
+    kinds: dict[int, ColumnKind | None] = {clock_position: "time"}
+    if group_position is not None:
+        kinds[group_position] = "word"
+    table = source.read(kinds)
+    groups = np.zeros(table.rows) if group_position is None else table.columns[group_position].values
+    order = np.argsort(groups, kind="stable")
+    steps = np.diff(table.columns[clock_position].values[order])[np.diff(groups[order]) == 0]
+    return bool((steps > 0).any() != (steps < 0).any())
+
+
+def has_remembered_format(source: TableFiles, position: int, conventions: TableConventions) -> bool:
+    """Whether a column's times are spelled in the unusual format that a model remembers."""
+    if not conventions.time_format:
+        return False
+    (times,) = source.first_texts([position])
+    return parse_timestamp_as(_first_value(times), conventions.time_format) is not None
 
 
 def _first_value(texts: list[str]) -> str:
@@ -93,10 +127,25 @@ def numbers_as_times(time: Column, windowing: Windowing, keeps_digits: bool) -> 
     if windowing.resampled and np.nanmin(time.values, initial=np.inf) >= _MIN_EPOCH_SECONDS:
         seconds, note = to_epoch_seconds(time.values)
         return replace(time, kind="time", values=seconds), note or None
+    if possible_format := possible_digit_format(time.values):
+        return time, f"the times are taken as plain numbers; {_digit_remedy(possible_format)}"
     present = time.values[~time.missing]
     if (present % 1).any() and _SPREADSHEET_DAYS[0] <= present.min() and present.max() <= _SPREADSHEET_DAYS[1]:
         return time, "the times are taken as plain numbers; if a spreadsheet has saved them, format its cells as dates"
     return time, None
+
+
+def check_not_ambiguous_digits(location: object, name: str, time: Column) -> None:
+    """Refuse numbers that may spell dates such as 2603140030, which resampling would take for times since 1970."""
+    if time.kind == "number" and not parse_digit_times(time.values) and (found := possible_digit_format(time.values)):
+        raise AmbiguousDataError(
+            f"{location}: the numbers in column {name} may be dates; {_digit_remedy(found)}",
+            f"the numbers in column {name} may be dates; set data.format.time_format",
+        )
+
+
+def _digit_remedy(time_format: str) -> str:
+    return f'if they spell dates, set data.format.time_format, for example to "{time_format}"'
 
 
 def _is_measured_in_digits(time: Column, seconds: np.typing.NDArray[np.float64], windowing: Windowing) -> bool:

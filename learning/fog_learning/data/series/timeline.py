@@ -240,7 +240,7 @@ def _drop_duplicate_rows(
         if time.kind == "time" and np.abs(time.values[rows]).max() <= 48 * HOUR_S:
             hint += "the column has no date, and no other column holds one; "
         if not windowing.group:
-            hint += "if the table holds several series, name their column with data.windows.group; "
+            hint += "if the table holds several series, name their column with data.windows.group or quantity; "
         if time.kind == "time":
             hint += "if the clock was put back, write the times in UTC or with their offset; "
         raise DataError(

@@ -188,5 +188,6 @@ def find_label_column(file: Path, columns: list[str], requested_label: str | Non
 
 def format_column_names(columns: Iterable[str], max_names: int = 8) -> str:
     """Format the first few names for a message."""
-    names = [name[:40] for name in columns]
+    # A quoted value keeps its closing quote, by which it is found and masked before it leaves the node.
+    names = [name[:39].rstrip("\\") + name[0] if name[40:] and name[0] in "'\"" else name[:40] for name in columns]
     return ", ".join(names[:max_names]) + (f" and {len(names) - max_names} more" if len(names) > max_names else "")

@@ -212,9 +212,14 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
 
 def table_conventions(columns: Iterable[Column], options: LoadOptions) -> TableConventions:
     """Return what a model must remember of how these columns were read."""
-    # A job under the older rules may have agents that would reject the description of a model with conventions.
-    conventions = common_conventions(column.conventions for column in columns if not options.legacy_rules)
-    return replace_in_struct(conventions, missing=options.format.missing_marks)
+    format = options.format
+    if options.legacy_rules:  # the job's older agents would reject a description of the model with conventions
+        conventions = TableConventions()
+    elif options.private:  # a single row may have decided what was inferred
+        conventions = TableConventions(format.day_first, format.time_format or "")
+    else:
+        conventions = common_conventions(column.conventions for column in columns)
+    return replace_in_struct(conventions, missing=format.missing_marks)
 
 
 def _training_warnings(source: TableFiles, table: Table, selection: ColumnSelection) -> list[str]:

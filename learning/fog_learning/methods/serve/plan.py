@@ -46,8 +46,8 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """How many seconds an answer stays cached."""
     run_mb: Annotated[int, Meta(ge=1, le=1 << 20)] = 256
     """The memory, in MB, for running a model whose inputs can have any size. A request that needs more fails with
-    status 500. This memory is not reserved, so include it in `resources.memory_mb`. A run gets at most half of the
-    worker's free memory.
+    status 500. This memory is not reserved, so include it in `resources.memory_mb`. Beyond 64 MB, a run gets at
+    most half of the memory that was free when the model was loaded.
     """
     shadow_budget: Annotated[float, Meta(gt=0, le=1)] = 0.2
     """During a rollout, the fraction of its time that a canary may spend on shadowed requests, or on its labelled

@@ -23,6 +23,8 @@ MEM_PATTERN_MAX_ROW_BYTES: Final = 500_000
 
 They speed up a small model, but double the memory of a batch.
 """
+MIN_RUN_BYTES: Final = 64_000_000
+"""A session keeps its limit, so a moment of little free memory must not lower that any further."""
 
 
 class OnnxBackend(SessionBackend):
@@ -40,7 +42,7 @@ class OnnxBackend(SessionBackend):
         """
         memory_limit = 0
         if has_varying_cost(export.signature):
-            memory_limit = export.memory_bytes + max(1, min(run_bytes, usable_bytes() // 2))
+            memory_limit = export.memory_bytes + min(run_bytes, max(MIN_RUN_BYTES, usable_bytes() // 2))
         options = session_options(self._threads, memory_limit)
         if export.memory and export.memory.row_bytes > MEM_PATTERN_MAX_ROW_BYTES:
             options.enable_mem_pattern = False

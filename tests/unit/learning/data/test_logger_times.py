@@ -161,3 +161,32 @@ def test_a_long_forecast_is_refused_before_it_is_made(tmp_path: Path):
     file.write_text("at,level\n" + "".join(f"{row},{row % 97}\n" for row in range(60_000)))
     with pytest.raises(DataError, match=r"a forecast of 5000, but the limit is .* lower data\.windows\.forecast"):
         load(file, Windowing(10, 1, "at", forecast=5000), label="level", labelled=True, regression=True)
+
+
+def test_a_column_that_looks_like_dates_is_not_joined_to_a_clock_that_needs_none(tmp_path: Path):
+    file = write_log(tmp_path, "%m/%d/%Y,%H:%M,20050101", "date,at,serial", hours=0.25)
+    dataset = load(file, ignore=("date",))
+    assert (dataset.features, len(dataset.train_x)) == (("level", "serial"), 18)
+
+
+def test_the_remembered_format_makes_no_times_of_a_feature(tmp_path: Path):
+    dataset = load(write_log(tmp_path, "%Y%m%d,20090000", "at,meter", hours=24))
+    assert predict(write_log(tmp_path, "%Y%m%d,20100101", "at,meter", hours=24), dataset).x[0, 1, 0] == 20100101
+
+
+@pytest.mark.parametrize("spelling", ["%y%m%d%H%M", "%y%m%d%H%M%S", "%d%m%Y%H%M"])
+def test_digits_in_another_order_ask_for_the_format(tmp_path: Path, spelling):
+    file = write_log(tmp_path, spelling)
+    assert any(spelling in note for note in load(file).notes)
+    with pytest.raises(DataError, match=r"may be dates; .* data\.format\.time_format"):
+        load(file, Windowing(4, 4, "at", period=7200, resampled=True))
+    assert load(file, format=TableFormat(time_format=spelling)).windows.period == 7200
+
+
+def test_marks_may_be_infinite_or_have_a_decimal_comma(tmp_path: Path):
+    file = tmp_path / "log.csv"
+    file.write_text("a;b\n" + "1,5;2\nINF;3\n4;-999,9\n" * 4)
+    assert (
+        load(file, None, format=TableFormat(missing=("INF", "-999,9")), missing="drop").train_x.tolist()
+        == [[1.5, 2]] * 4
+    )

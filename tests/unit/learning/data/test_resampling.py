@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from fog_common.disclosure import problem_of
 from fog_common.errors import ConfigError
+from fog_common.wire.data.notes import with_unsealed_form
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data import DataError, LoadOptions
 from fog_learning.data.loading import load_dataset
@@ -98,7 +99,7 @@ def test_an_export_of_home_assistant_becomes_a_column_for_each_entity(tmp_path: 
     assert dataset.train_x[0].tolist() == [[1500, 1500, 1508, 1508], [21, 22, 23, 21], [0, 0, 1, 1]]
     assert len(dataset.train_x) == 10
     assert (dataset.windows.period, dataset.windows.resampled) == (60, True)
-    assert any("'climate.hall' is left out" in note for note in dataset.notes)
+    assert any("left out: 'climate.hall'" in note for note in dataset.notes)
 
 
 def influx_export(folder, series):
@@ -274,3 +275,66 @@ def test_contradicting_keys_are_refused(keys, message):
     data = {"name": "log", "windows": {"length": 4, **keys}}
     with pytest.raises(ConfigError, match=message):
         job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": data})
+
+
+def test_wide_tables_with_a_column_called_value_stay_wide(tmp_path: Path):
+    dataset = load(write(tmp_path, "id,value,time", two_sensors()[:40]))
+    assert dataset.features == ("value",)
+    assert len(predict(write(tmp_path, "name,Value,time", two_sensors()[:40]), dataset).x) == 10
+
+
+def test_a_long_name_from_the_rows_is_masked_in_an_unsealed_note(tmp_path: Path):
+    rows = [*two_sensors(), ("device_tracker.annas_phone_at_the_clinic_in_town", "home", iso(0))]
+    notes = [note for note in load(write(tmp_path, "entity_id,state,time", rows)).notes if "annas" in note]
+    assert ["annas" in with_unsealed_form(note).unsealed for note in notes] == [False]
+
+
+@pytest.mark.parametrize("thermostat_rows", [2, 200])
+def test_home_assistant_writes_attributes_only_for_a_thermostat(tmp_path: Path, thermostat_rows):
+    thermostat = [
+        ("climate.hall", "heat", iso(row), 21.5, ["idle", "heating"][row % 2]) for row in range(thermostat_rows)
+    ]
+    file = write(tmp_path, "entity_id,state,last_changed,current_temperature,hvac_action", thermostat + two_sensors())
+    dataset = load(file, replace(WINDOWS, time="last_changed"))
+    assert (dataset.features, len(dataset.train_x)) == (("sensor.power", "sensor.temperature"), 10)
+
+
+def test_a_short_influx_table_is_not_dropped_for_a_longer_one_with_more_tags(tmp_path: Path):
+    rows = [("", "", 0, iso(row), 1.5, "temp") for row in range(8)]
+    rows += [("", "result", "table", "time", "_value", "_field", "host")]
+    rows += [("", "", 1, iso(row), 2.5, "rpm", "a") for row in range(80)]
+    with pytest.raises(DataError, match="line 10: an InfluxDB table with other columns"):
+        load(write(tmp_path, ",result,table,time,_value,_field", rows))
+
+
+def test_an_error_code_is_named_before_it_is_averaged(tmp_path: Path):
+    rows = [("temp", -127 if row % 50 == 7 else 21 + row * 7 % 5, iso(10 * row)) for row in range(400)]
+    dataset = load(write(tmp_path, "name,value,time", rows), replace(WINDOWS, period=60, resampled=True))
+    assert "-127 in column temp" in dataset.notes[0]
+
+
+def test_numbered_sensors_are_not_averaged_together(tmp_path: Path):
+    file = write(tmp_path, "sensor_id,value,time", [(1 + ("power" in name), *rest) for name, *rest in two_sensors()])
+    assert load(file, replace(WINDOWS, period=60, resampled=True)).train_x[0, :, 0].tolist() == [21, 1500]
+
+
+def test_a_wide_table_with_a_sensor_and_a_state_is_not_taken_for_a_long_one(tmp_path: Path):
+    file = write(tmp_path, "time,sensor,temp,state", [(iso(row), "a", 20 + row % 3, row % 2) for row in range(40)])
+    with pytest.raises(DataError, match="column sensor: windows hold numbers"):
+        load(file)
+
+
+def test_readings_of_bad_quality_are_missing(tmp_path: Path):
+    rows = [("flow", iso(row), *((0, "Bad") if row == 2 else (5 + row, "Good"))) for row in range(8)]
+    assert load(write(tmp_path, "TagName,time,Value,Quality", rows)).train_x[0, 0].tolist() == [5, 6, 6, 8]
+
+
+def test_a_few_quick_pulses_do_not_set_the_period(tmp_path: Path):
+    pulses = [("motion", state, iso(second)) for state, second in (("off", 0), ("on", 100), ("off", 102), ("on", 104))]
+    assert load(write(tmp_path, "entity_id,state,time", two_sensors() + pulses)).windows.period == 60
+
+
+def test_a_file_that_lacks_a_quantity_of_the_model_is_refused(tmp_path: Path):
+    dataset = load(write(tmp_path, "entity_id,state,time", two_sensors()))
+    with pytest.raises(DataError, match=r"has no readings of 'sensor\.power'"):
+        predict(write(tmp_path, "entity_id,state,time", two_sensors()[:40]), dataset)

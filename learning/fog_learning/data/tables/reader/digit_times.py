@@ -6,11 +6,36 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_learning.data.tables.reader.times import parse_timestamp_as
+
 Array = np.ndarray[Any, Any]
 
 _FORMAT_BY_DIGITS: Final = {8: "%Y%m%d", 10: "%Y%m%d%H", 12: "%Y%m%d%H%M", 14: "%Y%m%d%H%M%S"}
 _MIN_DISTINCT_HOURS: Final = 25
 """Ten digits may also be seconds since 1970, but those cannot all spell an hour if there are this many of them."""
+_AMBIGUOUS_FORMATS: Final = {
+    "%y%m%d%H%M": 10,
+    "%y%m%d%H%M%S": 12,
+    "%d%m%Y%H%M": 12,
+    "%m%d%Y%H%M": 12,
+    "%d%m%Y%H%M%S": 14,
+    "%m%d%Y%H%M%S": 14,
+}
+"""Formats that digits alone do not prove, with their lengths."""
+
+
+def possible_digit_format(numbers: Array) -> str | None:
+    """Return a format that a sample of the numbers fits, though they do not begin with a year of four digits."""
+    distinct = np.unique(numbers[np.isfinite(numbers)])
+    # Seconds or milliseconds since 1970 may also fit for a minute, but hardly for this many values.
+    if len(distinct) <= 60 or distinct[0] < 1e9 or (distinct % 1).any():
+        return None
+    sample = distinct[np.linspace(0, len(distinct) - 1, 61).astype(int)]
+    for time_format, length in _AMBIGUOUS_FORMATS.items():
+        texts = [f"{number:0{length}.0f}" for number in sample]
+        if all(len(text) == length and text[-2] < "6" and parse_timestamp_as(text, time_format) for text in texts):
+            return time_format
+    return None
 
 
 def parse_digit_times(numbers: Array) -> tuple[Array, str] | None:

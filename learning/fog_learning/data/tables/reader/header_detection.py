@@ -92,6 +92,16 @@ class Layout:
         # A cheap test on the first field comes before the comparison of the whole row.
         if first_field.strip('"') in self.header_fields:
             row_fields = (first_field.strip('"'), *(field.strip() for field in fields[1:count]))
+            if (
+                not first_field
+                and fields[1:3] == ["result", "table"]
+                and _filled_fields(fields) != _filled_fields([*self.header])
+            ):
+                raise DataError(
+                    f"{location}, line {row.line}: an InfluxDB table with other columns begins here; "
+                    "export one measurement at a time, or keep() the same columns of each",
+                    "it holds InfluxDB tables with different columns; export one measurement at a time",
+                )
             if row_fields == self.header[:count] and not all(map(is_number, row_fields)):
                 skipped_counts["repeated header"] += 1
                 return True
@@ -101,14 +111,9 @@ class Layout:
                     "split the file there",
                     "the header is repeated with its columns in another order; split the file there",
                 )
-            if not first_field and fields[1:3] == ["result", "table"]:
-                raise DataError(
-                    f"{location}, line {row.line}: an InfluxDB table with other columns begins here; "
-                    "export one measurement at a time, or keep() the same columns of each",
-                    "it holds InfluxDB tables with different columns; export one measurement at a time",
-                )
         if self.units_rows and (first_field.strip('"') == _TOA5 or _filled_fields(fields) in self.units_rows):
             return True
+        fields += _omitted_attributes(self.header, fields)  # completes the row in place
         # Extra fields are tolerated if they are empty, or lie under an unnamed end of the header.
         if len(fields) < count or (len(fields) > count and "".join(fields[max(count, len(self.header)) :]).strip()):
             first_row = "the header" if self.header else "the table"
@@ -134,6 +139,19 @@ class Layout:
             and fields[0].startswith("# ")
             and not any(is_number(text) or is_missing(text) for text in texts)
         )
+
+
+def _omitted_attributes(header: Sequence[str], fields: Sequence[str]) -> list[str]:
+    """Return the empty fields that Home Assistant leaves out for an entity without attributes, or none."""
+    is_home_assistant = tuple(header[:3]) == ("entity_id", "state", "last_changed")
+    return [""] * (len(header) - 3) if is_home_assistant and len(fields) == 3 else []
+
+
+def _first_influx_table(rows: list[Row]) -> list[Row]:
+    """Cut off an InfluxDB export where a table with other columns begins, which would outvote the first one."""
+    if rows[0].fields[:3] != ["", "result", "table"]:
+        return rows
+    return list(takewhile(lambda row: row.fields[1:3] != ["result", "table"] or row.fields == rows[0].fields, rows))
 
 
 def _filled_fields(fields: list[str]) -> list[str]:
@@ -178,7 +196,8 @@ def find_layout(
     rows = [row for row in non_empty_rows(first_rows) if not _ANNOTATION.match(row.fields[0])]
     if not rows:
         raise Empty(f"{location} is empty; its first line must be the names of the columns", "a file is empty")
-    is_toa5, rows, units_rows = _split_toa5_header(rows, format)
+    rows = [Row(line, fields + _omitted_attributes(rows[0].fields, fields)) for line, fields in rows]
+    is_toa5, rows, units_rows = _split_toa5_header(_first_influx_table(rows), format)
     # Refuse a table that is too wide. The last argument is the remedy that the error suggests.
     source.check_limit(
         location, max(len(row.fields) for row in rows), source.MAX_COLUMNS, "columns", "put the rows into an npz file"

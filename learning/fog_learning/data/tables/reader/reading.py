@@ -128,7 +128,6 @@ def read_table(
 ) -> Table:
     """Implement `TableFiles.read`. Each file is paired with the positions that the table's columns have in it."""
     location = files[0][0].location + (f" with {len(files) - 1} more files" if len(files) > 1 else "")
-    format = replace(format, time_format=format.time_format or conventions.time_format or None)
     conventions = replace(conventions, missing=format.missing_marks or conventions.missing)
     try:
         budget = MemoryBudget(location, len(kinds))
@@ -186,7 +185,7 @@ def _read_table(
         texts = [chunk for file in loaded_files for chunk in file.texts.get(position, ())]
         check_distinct_texts_fit(f"{first_source.location}, column {name},", texts)
         try:
-            column, column_notes = _build_column(loaded_files, position, kind, format, conventions.day_first)
+            column, column_notes = _build_column(loaded_files, position, kind, format, conventions)
             columns[position] = without_marked_numbers(column, conventions)
             _check_not_truncated(loaded_files, position, columns[position])
         except typed.Wrong as error:
@@ -215,7 +214,7 @@ def _build_column(
     position: int,
     kind: ColumnKind | None,
     format: TableFormat,
-    known_day_first: bool | None,
+    conventions: TableConventions,
 ) -> tuple[Column, list[tuple[_FileColumns, str]]]:
     """Convert one column across all files, inferring its kind if necessary. Return it with notes."""
     if kind is None:
@@ -240,7 +239,8 @@ def _build_column(
         ]
     if kind != "time":
         return Column(kind, typed.parse_booleans(chunks)), []
-    column, note = typed.parse_times(chunks, format, known_day_first)
+    format = replace(format, time_format=format.time_format or conventions.time_format or None)
+    column, note = typed.parse_times(chunks, format, conventions.day_first)
     return column, [(loaded_files[0], note)] if note else []
 
 

@@ -202,7 +202,8 @@ def parse_numbers(
                     reason = f"{text[:40]!r} may be {point:g} or {comma:g}; {remedy}"
                     raise Wrong(texts.first_row(text), reason, f"the decimal mark is unclear; {remedy}", ambiguous=True)
     mark = decimal or "."
-    values = texts.parse_all(lambda text: parse_number(text, mark), f"is not a number; {_REMEDY}")
+    reason = f"is not a number; {_REMEDY}; if it means no value, list it in data.format.missing"
+    values = texts.parse_all(lambda text: parse_number(text, mark), reason)
     thousands_mark = "," if mark == "." else "."
     if not configured_decimal and any(thousands_mark in text and not is_missing(text) for text in texts.distinct):
         note = (
