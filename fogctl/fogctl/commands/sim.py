@@ -29,6 +29,7 @@ from fogctl.commands.ui import require_web_packages, start_web_server
 from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
 from fogctl.session import Session
 from fogctl.show.output import (
+    Output,
     align_columns,
     format_bytes,
     format_duration,
@@ -210,7 +211,7 @@ def sim(
         show_progress = partial(view.show, spec["name"])
         with breakpoints_allowed(view.paused):
             if seeds == 1:
-                results = [_simulate(setting, show_progress, trace_file, out, simulations.append, write_note)]
+                results = [_simulate(setting, show_progress, trace_file, out, simulations.append, session.out)]
             else:
                 results = _simulate_seeds(setting, tuple(session.methods()), seeds, parallel, show_progress)
     heading = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
@@ -224,7 +225,7 @@ def sim(
         )
         # The seeds read the same files, so their notes differ at most in numbers.
         for note in max((result.data.get("notes", ()) for result in results), key=len):
-            write_note(f"note: {note}")
+            session.out.note(f"note: {note}")
         all_warnings = dict.fromkeys(text for result in results for text in result.data.get("warnings", ()))
         for warning in WarningDeduplicator().new_in_lines(all_warnings):
             write_note(f"warning: {warning}")
@@ -294,12 +295,12 @@ def _simulate(
     trace: TextIO | None = None,
     out: Path | None = None,
     on_finished: Callable[[Simulation], None] = lambda simulation: None,
-    print_remark: Callable[[str], None] = lambda line: None,
+    output: Output | None = None,
 ) -> SimResult:
     """Simulate the job once, and write its result to `out` if that is given.
 
-    `show_progress` is called with the fraction done and texts that describe it, and `print_remark` with the line of
-    each note and warning. The errors are those of `foglearn.simulate`.
+    `show_progress` is called with the fraction done and texts that describe it. Notes and warnings are printed to
+    `output`, if that is given. The errors are those of `foglearn.simulate`.
     """
     from fog_coordinator.state.jobs.job_notes import note_lines
     from fog_coordinator.state.jobs.job_warnings import warning_lines
@@ -314,11 +315,11 @@ def _simulate(
     def on_progress(simulation: Simulation, closed_rounds: int, rounds: int, ended: bool = False) -> None:
         core = simulation.coordinator.core  # the coordinator's state, or None before it has booted
         entry = core.job_table.get(setting.spec["name"]) if core is not None else None
-        if entry and entry.job.started_at is not None:
+        if output and entry and entry.job.started_at is not None:
             for note in notes.new_in_lines(note_lines(entry.job)):
-                print_remark(f"note: {note}")
+                output.note(f"note: {note}")
             for warning in warnings.new_in_lines(warning_lines(entry.job)):
-                print_remark(f"warning: {warning}")
+                write_note(f"warning: {warning}")
         texts = [f"round {closed_rounds} of {rounds}"]
         if not setting.local:
             texts.append(f"{format_duration(simulation.kernel.now)} simulated")

@@ -73,7 +73,7 @@ _DURATION_PATTERN = re.compile(r"\b\d+(\.\d+)? (s|min|h)\b")
 class JobProgressView:
     """Shows the progress of one job. Use it as a context manager, and call `show` with each new status.
 
-    With --json it prints only warnings and notes.
+    With --json it prints only warnings.
     """
 
     def __init__(self, out: Output, initial_status: JobStatus | None = None) -> None:
@@ -117,7 +117,7 @@ class JobProgressView:
         new_rounds = [entry for entry in new_rounds if entry.counted != "pending"]
         self._history += new_rounds
         for note in self._notes.new_in_status(status):
-            write_note(f"note: {note}")
+            self.out.note(f"note: {note}")
         for warning in self._warnings.new_in_status(status):
             write_note(f"warning: {warning}")
         if self.out.json:

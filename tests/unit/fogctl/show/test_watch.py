@@ -48,7 +48,8 @@ def test_each_note_is_printed_once_when_the_nodes_have_checked_their_data(
         status_of("finished", 3, notes=("pi-1, pi-2, pi-3: 2 lines are left out", late_note)),
         json=json,
     )
-    assert capsys.readouterr().err.splitlines() == ["note: pi-1, pi-2: 2 lines are left out", f"note: {late_note}"]
+    printed = [line for line in capsys.readouterr().err.splitlines() if line.startswith("note: ")]
+    assert printed == ([] if json else ["note: pi-1, pi-2: 2 lines are left out", f"note: {late_note}"])
     assert f"  note: {late_note}" in job_status_lines(end)
 
 

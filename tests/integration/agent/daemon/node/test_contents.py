@@ -35,6 +35,6 @@ def test_class_counts_that_the_policy_withholds_are_not_announced():
 
 
 def test_a_table_that_exceeds_the_agents_memory_limit_is_reported(tmp_path):
-    (file := tmp_path / "t.csv").write_text("a,label\n" + "1,0\n" * 1000)
+    (file := tmp_path / "t.csv").write_text("a,label\n" + "1,0\n" * 100_000)
     (found,) = inspect_datasets({"t": str(file)}, memory_mb=1)
     assert "of memory" in found.problem and "memory_mb" in found.problem
