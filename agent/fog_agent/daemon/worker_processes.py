@@ -215,6 +215,8 @@ class WorkerProcesses:
             http=http,
             providers=config.providers,  # of ONNX Runtime
             capture=config.policy.capture,  # which inference requests may be stored for labelling
+            sources=config.sources,
+            brokers=config.brokers,
         )
         try:
             (self._state_dir / "logs").mkdir(parents=True, exist_ok=True)

@@ -24,6 +24,7 @@ from msgspec import Meta, Struct
 
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.policy import Policy
+from fog_agent.shared.source_config import SiteBroker, SourceConfig
 from fog_common.bus.base import BrokerConfig
 from fog_common.config import read
 from fog_common.config.empty_keys import empty_key_warnings
@@ -36,6 +37,7 @@ from fog_common.ids import Id
 from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.facts import Link
 from fog_common.wire.serving.deployment import Provider
+from fog_common.wire.serving.sources import MAX_SOURCES
 
 AllowedModule = Annotated[
     str,
@@ -222,6 +224,10 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     The CPU is always the last resort, and `[cpu]` uses nothing else. Without this key the node tries those of
     `tensorrt`, `cuda` and `openvino` that its build of ONNX Runtime has. `fog-agent check` says which of them work.
     """
+    sources: Annotated[dict[Id, SourceConfig], Meta(max_length=MAX_SOURCES)] = {}
+    """The cameras and sensors that may feed a served model, by name. `fog-agent check` opens each of them."""
+    brokers: Annotated[dict[Id, SiteBroker], Meta(max_length=MAX_SOURCES)] = {}
+    """The site's own MQTT brokers, by name. Sensors are read from them, and events are published on them."""
 
     def __post_init__(self) -> None:
         if self.node == "coordinator":
@@ -247,6 +253,11 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
                 raise ValueError(
                     "providers: name one or more, each once, and `cpu` only as the last; "
                     "leave the key out to let the node choose"
+                )
+        for name, source in self.sources.items():
+            if source.mqtt is not None and source.mqtt.broker not in self.brokers:
+                raise ValueError(
+                    f"sources.{name}.mqtt.broker: there is no broker {source.mqtt.broker}; add it under `brokers`"
                 )
         check_reader(self.energy.reader)
 

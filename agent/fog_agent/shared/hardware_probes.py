@@ -76,6 +76,8 @@ def measure_profile(
         datasets=tuple(sorted(datasets)),
         energy_source=energy_source,
         labels=config.labels,
+        sources={name: source.kind for name, source in config.sources.items()} or msgspec.UNSET,
+        event_brokers=tuple(name for name, broker in config.brokers.items() if broker.publish_under) or msgspec.UNSET,
         links=dict(config.links),
         rows=config.policy.rows,  # the nodes with which this one may exchange training examples
         insecure=config.broker.insecure,

@@ -13,6 +13,7 @@ from msgspec import Struct, field
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.module_trust import ModuleTrust
+from fog_agent.shared.source_config import SiteBroker, SourceConfig
 from fog_common.bus.base import BrokerConfig, LinkStats
 from fog_common.energy.model import EnergyConfig, PowerModel
 from fog_common.identity.config import IdentityConfig
@@ -84,6 +85,10 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     """Which inference requests the node may keep, to be labelled and trained on."""
     max_row_share: float | None = None
     """The largest share of the examples in a secure aggregate that may come from this node, or None for no limit."""
+    sources: dict[str, SourceConfig] = {}
+    """The node's cameras and sensors, by name."""
+    brokers: dict[str, SiteBroker] = {}
+    """The site's own brokers, by name."""
 
 
 class Assign(Struct, frozen=True, tag="assign"):

@@ -48,6 +48,7 @@ from fog_common.wire.security.privacy import NoiseSetting, PrivacyLedgerStates
 from fog_common.wire.security.signatures import RequestProof, SealedEnvelope
 from fog_common.wire.serving.deployment import Deployment, FileState, ServingState, StoredFile
 from fog_common.wire.serving.devices import DeviceTable
+from fog_common.wire.serving.sources import MAX_SOURCES, SourceKind, SourceState
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
     MAX_ITEMS,
@@ -123,6 +124,10 @@ class Profile(NodeFacts, frozen=True):
     """The largest fraction of the training rows in a securely aggregated sum that may come from this node. The node
     enforces this itself.
     """
+    sources: Annotated[dict[Id, SourceKind], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
+    """The node's cameras and sensors, by name. It is unset if there are none."""
+    event_brokers: Annotated[tuple[Id, ...], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
+    """The names of the site's brokers on which the node may publish events. It is unset if there are none."""
 
 
 class Presence(Struct, frozen=True, tag="Presence"):
@@ -267,6 +272,8 @@ class WorkerState(Struct, frozen=True):
     """The noise settings that the job uses on this node for differential privacy. They are known before it trains."""
     warnings: Annotated[tuple[Text, ...], Meta(max_length=MAX_WARNINGS)] | UnsetType = UNSET
     """What the user should know although the job continues. These texts are only displayed."""
+    sources: Annotated[tuple[SourceState, ...], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
+    """The cameras and sensors that feed the job's model on this node."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):

@@ -12,7 +12,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from fog_common.ids import Id
 from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH
+from fog_common.wire.serving.sources import MAX_SOURCES
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.op_table import AgreeBy
@@ -64,6 +66,18 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The absolute tolerance, in the unit of the output."""
     drift: Drift = Drift()
     """How each node compares its requests with the first ones that it answered with this version."""
+    sources: Annotated[tuple[Id, ...], Meta(max_length=MAX_SOURCES)] = ()
+    """The cameras and sensors that feed the model, by their names under `sources` in the agents' configuration. Each
+    node reads those of them that it has, and a node that has none does not join the job.
+    """
+    events: Id | None = None
+    """The broker on which the answers for `sources` are published, by its name under `brokers` in the agents'
+    configuration.
+    """
+    hold_s: Annotated[float, Meta(ge=0, le=86_400)] | None = None
+    """Publish an event only when the class, or whether there is an anomaly, has changed and has stayed so for this many
+    seconds. `null` publishes every answer.
+    """
 
     @property
     def queue_bytes(self) -> int:

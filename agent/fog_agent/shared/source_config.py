@@ -1,0 +1,169 @@
+"""The sections `sources` and `brokers` of the agent's configuration.
+
+In them the node's owner says what may be read, and where events may go. A job only names their entries, so it can never
+make the node open an address of its own choice.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+from urllib.parse import urlsplit
+
+from msgspec import Meta, Struct
+
+from fog_common.bus.base import BrokerConfig
+from fog_common.ids import Id
+from fog_common.wire.serving.sources import SourceKind
+
+Fraction = Annotated[float, Meta(ge=0, le=1)]
+DEFAULT_FRAME_RATE: Final = 5.0
+_KINDS: Final[tuple[SourceKind, ...]] = ("rtsp", "device", "video", "folder", "mqtt")
+
+
+class SiteBroker(Struct, frozen=True, forbid_unknown_fields=True):
+    """An MQTT broker of the site, which carries the readings of sensors and the events of models."""
+
+    host: str
+    """The broker's host name or address."""
+    port: Annotated[int, Meta(ge=1, le=65_535)] | None = None
+    """The broker's port. `null` means 1883, or 8883 with TLS."""
+    username: str = ""
+    """The user name at the broker."""
+    password_file: str = ""
+    """A file with the password. It is found in the same way as `broker.password_file`."""
+    tls: bool = False
+    """Turn TLS on, and trust the system's CAs. Without TLS, password, readings and events travel in the clear."""
+    tls_ca: str = ""
+    """A PEM file with the CA certificate by which the broker is verified. Setting it turns TLS on."""
+    tls_cert: str = ""
+    """A PEM file with the client certificate, for a broker that asks for one."""
+    tls_key: str = ""
+    """A PEM file with the private key for `tls_cert`."""
+    publish_under: Annotated[str, Meta(max_length=200)] = ""
+    """The topic under which served models may publish their events, such as `hall/alarms`. Without it, the node
+    publishes nothing on this broker.
+    """
+    discovery: bool | Annotated[str, Meta(min_length=1, max_length=200)] = False
+    """Announce each model to Home Assistant, under the topic `homeassistant`. Give a topic instead of `true` if your
+    Home Assistant has another discovery prefix.
+    """
+
+    def __post_init__(self) -> None:
+        for key, topic in (("publish_under", self.publish_under), ("discovery", self.discovery_prefix)):
+            if topic and not _is_plain_topic(topic):
+                raise ValueError(
+                    f"{key}: expected a topic such as hall/alarms, without + or # and without / at its end"
+                )
+        if self.discovery and not self.publish_under:
+            raise ValueError("discovery: there are no events to announce; set `publish_under` too")
+        self.connection()  # checks the host and the keys of TLS
+
+    @property
+    def discovery_prefix(self) -> str:
+        """Home Assistant's discovery prefix, or an empty string if discovery is off."""
+        return "homeassistant" if self.discovery is True else self.discovery or ""
+
+    def connection(self) -> BrokerConfig:
+        """Return the settings for a bus. The site's broker is not ours, so it may lack TLS."""
+        return BrokerConfig(
+            host=self.host,
+            port=self.port or (8883 if self.tls or self.tls_ca else 1883),
+            username=self.username,
+            password_file=self.password_file,
+            tls=self.tls,
+            tls_ca=self.tls_ca,
+            tls_cert=self.tls_cert,
+            tls_key=self.tls_key,
+            insecure=True,
+        )
+
+
+class SensorTopics(Struct, frozen=True, forbid_unknown_fields=True):
+    """Where the readings of an MQTT source arrive."""
+
+    broker: Id
+    """The name of a broker under `brokers`."""
+    topic: str | Annotated[tuple[str, ...], Meta(min_length=1, max_length=64)]
+    """A topic filter such as `hall/pump-1/#`, or a list of them."""
+
+    @property
+    def filters(self) -> tuple[str, ...]:
+        return (self.topic,) if isinstance(self.topic, str) else self.topic
+
+
+class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
+    """A camera or a sensor. It has exactly one of the keys `rtsp`, `device`, `video`, `folder` and `mqtt`."""
+
+    rtsp: str = ""
+    """The address of a network camera, such as `rtsp://10.0.0.9/main`."""
+    device: str = ""
+    """A V4L2 camera, such as `/dev/video0`. A path under `/dev/v4l/by-id` stays the same when cameras are added."""
+    video: str = ""
+    """A video file, which stands in for a camera. It is played at its own speed, again and again."""
+    folder: str = ""
+    """A folder into which a camera drops photos. Each new one is read once, and none is changed or deleted."""
+    mqtt: SensorTopics | None = None
+    """The topics of a sensor on a broker of the site."""
+    username: str = ""
+    """The user name at an RTSP camera."""
+    password_file: str = ""
+    """A file with the password of an RTSP camera. It is found in the same way as `broker.password_file`."""
+    region: tuple[Fraction, Fraction, Fraction, Fraction] | None = None
+    """The part of each image that the model sees, as its left, top, right and bottom edge in fractions of the width and
+    height. `[0.5, 0, 1, 1]` is the right half, and `null` is the whole image.
+    """
+    rate: Annotated[float, Meta(gt=0, le=1000)] | None = None
+    """The most frames per second that are taken from a camera or a video. `null` means 5."""
+
+    def __post_init__(self) -> None:
+        if sum(bool(getattr(self, kind)) for kind in _KINDS) != 1:
+            raise ValueError(f"give exactly one of {', '.join(_KINDS)}")
+        if self.rtsp and not _is_rtsp_address(self.rtsp):  # the address may hold a password, so it is not quoted
+            raise ValueError("rtsp: expected an address such as rtsp://10.0.0.9/main")
+        for key, kinds in (
+            ("username", ("rtsp",)),
+            ("password_file", ("rtsp",)),
+            ("region", ("rtsp", "device", "video", "folder")),
+            ("rate", ("rtsp", "device", "video")),
+        ):
+            if getattr(self, key) and self.kind not in kinds:
+                raise ValueError(f"{key}: it does not apply to a source with `{self.kind}`; leave it out")
+        if self.region is not None:
+            left, top, right, bottom = self.region
+            if left >= right or top >= bottom:
+                raise ValueError("region: expected [left, top, right, bottom], with left < right and top < bottom")
+
+    @property
+    def kind(self) -> SourceKind:
+        return next(kind for kind in _KINDS if getattr(self, kind))
+
+    @property
+    def frame_rate(self) -> float:
+        return self.rate or DEFAULT_FRAME_RATE
+
+    @property
+    def text(self) -> str:
+        """Where the source is, for people. Some cameras have the password in the path, so only the host is shown."""
+        if self.mqtt is not None:
+            return f"{', '.join(self.mqtt.filters)} on {self.mqtt.broker}"
+        if self.rtsp:
+            scheme, _, rest = self.rtsp.partition("://")
+            return f"{scheme}://{urlsplit('//' + rest.rpartition('@')[2]).netloc}"
+        return self.device or self.video or self.folder
+
+    def __repr__(self) -> str:
+        """Leave out the password, because the result may end up in a log."""
+        return f"SourceConfig({self.text})"
+
+
+def _is_plain_topic(topic: str) -> bool:
+    has_wildcard = "+" in topic or "#" in topic
+    return topic.isprintable() and not has_wildcard and not topic.startswith("$") and not topic.endswith("/")
+
+
+def _is_rtsp_address(address: str) -> bool:
+    try:
+        parts = urlsplit(address)
+        return parts.scheme in ("rtsp", "rtsps") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False

@@ -1,0 +1,72 @@
+"""The interface of a source, which is a camera or a sensor that the node's owner has configured."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.sources import SourceHealth
+from fog_learning.serving.inference.messages import InferTensors
+
+
+class Reading(NamedTuple):
+    """The values of one message of a sensor, by the name of their quantity."""
+
+    time: float
+    """In seconds since 1970."""
+    values: Mapping[str, float | str]
+    """A boolean is 0 or 1, and a value that the sensor reports as missing is NaN."""
+
+
+class Photo(NamedTuple):
+    """The region of one frame or photo, as the content of an image file."""
+
+    time: float
+    """In seconds since 1970."""
+    content: bytes
+    suffix: str
+    """The suffix for the file, such as `.jpg`."""
+    size: tuple[int, int]
+    """Width and height."""
+
+
+class Example(NamedTuple):
+    """One input for a served model, as a request with a single row."""
+
+    time: float
+    """When the frame was taken or the window ended, in seconds since 1970."""
+    arrived_at: float
+    """When the frame or the last reading reached the node, by `time.monotonic`."""
+    inputs: InferTensors
+    details: Mapping[str, str] = {}
+    """Further fields for the event, such as the `file` of a photo."""
+
+
+class Source(Protocol):
+    """A source that reconnects by itself. Nothing that it receives makes a method raise, and `health` names it instead.
+
+    One thread calls either `read` or `examples`, again and again. Any thread may call `health` and `close`.
+    """
+
+    def start(self) -> None:
+        """Begin to connect, without blocking."""
+        ...
+
+    def read(self, timeout_s: float) -> Sequence[Reading | Photo]:
+        """Wait for new readings or photos, and return them. The result is empty after `timeout_s` without any."""
+        ...
+
+    def examples(self, signature: Signature, timeout_s: float, limit: int) -> Sequence[Example]:
+        """Wait for new inputs of the model with this signature, and return at most `limit` of them, oldest first.
+
+        A camera returns only its newest frame. The signature changes when a rollout switches the model's version, and
+        it has passed `source_mismatch`.
+        """
+        ...
+
+    def health(self) -> SourceHealth: ...
+
+    def close(self) -> None:
+        """End the connection and any child process, and wake a thread that waits. Idempotent."""
+        ...

@@ -1,0 +1,27 @@
+"""Chooses the reader for a source in the agent's configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from fog_agent.shared.source_config import SiteBroker, SourceConfig
+from fog_agent.sources.base import Source
+
+
+def open_source(name: str, config: SourceConfig, brokers: Mapping[str, SiteBroker]) -> Source:
+    """Return the source's reader, which has not been started yet.
+
+    Raises:
+        ConfigError: A file with a password or a certificate cannot be read, or a needed extra is not installed.
+    """
+    if config.mqtt is not None:
+        from fog_agent.sources.sensor import Sensor
+
+        return Sensor(name, config.mqtt, brokers[config.mqtt.broker])
+    if config.folder:
+        from fog_agent.sources.photo_folder import PhotoFolder
+
+        return PhotoFolder(name, config)
+    from fog_agent.sources.camera import Camera
+
+    return Camera(name, config)
