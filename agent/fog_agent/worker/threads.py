@@ -104,6 +104,7 @@ from fog_learning.validation.job_reader import job_from
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
+    from fog_agent.worker.events.feeds import Feeds
     from fog_agent.worker.http.startup import HttpFrontend
     from fog_agent.worker.monitor.monitor import Monitor
     from fog_learning.privacy.guard import PrivacyGuard
@@ -199,6 +200,8 @@ class Worker:
         self._spill_folder: SpillFolder | None = None
         """Holds large incoming values, such as updates, on disk when they should not stay in memory."""
         self._http: HttpFrontend | None = None
+        self._feeds: Feeds | None = None
+        """In a serving job with sources, passes their frames and readings to the model, and publishes its answers."""
         self._privacy_guard: PrivacyGuard | None = None
         """Wraps the backend of a job with privacy settings, and enforces them on its ops."""
         self._ended = threading.Event()
@@ -335,6 +338,8 @@ class Worker:
             self._inbox.put(None)
 
     def _shut_down(self) -> None:
+        if self._feeds is not None:
+            self._feeds.close()
         if self._http is not None:
             self._http.close()
         if self.monitor is not None:
@@ -473,7 +478,7 @@ class Worker:
         return bus
 
     def _connect(self, filters: tuple[str, ...]) -> None:
-        """Start the monitor, the HTTP server, the checkpoint thread and the broker connection for the new host."""
+        """Start the monitor, the HTTP server, the checkpoint thread, the bus and the feeds for the new host."""
         setup = self._setup
         host = self.core.host
         assert host is not None
@@ -490,6 +495,7 @@ class Worker:
         self._bus.subscribe(*filters)
         self._apply_link_limits()
         self._bus.start()
+        self._start_feeds()
 
     @property
     def _is_serving(self) -> bool:
@@ -554,6 +560,19 @@ class Worker:
         if self.monitor.is_enabled:
             self.monitor.start()
 
+    def _start_feeds(self) -> None:
+        assert self._prepared is not None and self.core.desired is not None
+        deployment = self.core.desired.deployment
+        if deployment is None or deployment.is_helper:
+            return
+        serving_settings: Any
+        _, serving_settings = plan_of(self._prepared.job)
+        if serving_settings.sources:
+            from fog_agent.worker.events.feeds import Feeds
+
+            self._feeds = Feeds(self, self._setup, deployment.model, serving_settings)
+            self._feeds.start()
+
     def _submit_labels(self, device: str, payload: bytes) -> None:
         assert self.monitor is not None
 
@@ -577,6 +596,8 @@ class Worker:
             report = StateReport(with_providers(report.state, self._prepared.backend), report.urgent)
         if self.monitor is not None:
             report = StateReport(self.monitor.add_to_report(report.state), report.urgent)
+        if self._feeds is not None:
+            report = self._feeds.add_to_report(report, self._link_limits.metered)
         if self._http is not None:
             self._http.open()  # its port may have become free
             report = StateReport(self._http.add_to_report(report.state, self._setup.metrics), report.urgent)

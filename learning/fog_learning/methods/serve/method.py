@@ -56,6 +56,8 @@ def _optimises_for_time(job: JobFile) -> bool:
 
 def check(job: JobFile, plan: Plan) -> None:
     plan.check()
+    if plan.events and not plan.sources:
+        raise ConfigError("method.events: events are the answers for a source; name one in `method.sources` (--source)")
     if job.placement is not None and not plan.is_cut:
         raise ConfigError(
             "placement: it chooses the helpers of a split model, but this job has no cut; set `method.cut: "
@@ -82,6 +84,8 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
         yield IneffectiveKeys("method", ("exit_loss",), "no exit is enabled", "set exits: all")
     if not plan.remember:
         yield IneffectiveKeys("method", ("remember_mb", "remember_s"), "with remember: 0 no answer is cached")
+    if not plan.events:
+        yield IneffectiveKeys("method", ("hold_s",), "no events are published", "name a broker in events")
     if plan.max_batch == 1:
         yield IneffectiveKeys(
             "method", ("batch_wait_s",), "with max_batch: 1 every batch is full at once", "raise max_batch"

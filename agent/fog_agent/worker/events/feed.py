@@ -1,0 +1,261 @@
+"""Feeds a served model from one source, and hands its answers to the publisher of events (ADR 85).
+
+Each frame or window becomes an ordinary request, whose id is also the id of its event. So rollouts, drift, capture and
+labels apply to a source as they do to any client.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+import secrets
+import threading
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from msgspec.structs import asdict, replace
+
+from fog_agent.sources.base import Example, Source
+from fog_agent.worker.events.publisher import Answer, EventPublisher
+from fog_agent.worker.events.throughput import Throughput
+from fog_agent.worker.http.worker_interface import InferenceWorker
+from fog_common.errors import ConfigError
+from fog_common.system.log_throttle import LogThrottle
+from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceKind, SourceState, source_mismatch
+from fog_common.wire.text import printable
+from fog_learning.methods.serve.plan import Plan
+from fog_learning.serving.inference.flat_answers import flat_answers
+from fog_learning.serving.inference.input_warnings import warning_texts
+from fog_learning.serving.inference.messages import InferRefusal, InferReply, InferRequest, tensor_bytes
+
+log = logging.getLogger(__name__)
+
+TICK_S: Final = 0.5
+"""The longest wait of the thread, after which it looks at the source's health and the served version again."""
+REOPEN_S: Final = 5.0
+"""The time until the next attempt if a source or a publisher cannot be made, such as for a missing password file."""
+MAX_EVENT_VALUES: Final = 1000
+"""An output with more values is left out of the event."""
+
+
+class Feed:
+    """One source, one model and a thread between them. Any thread may call `state` and `close`.
+
+    `make_source` and `make_publisher` may raise ConfigError, and are then called again later. The latter is None if the
+    job publishes no events.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        kind: SourceKind,
+        plan: Plan,
+        worker: InferenceWorker,
+        make_source: Callable[[], Source],
+        make_publisher: Callable[[], EventPublisher] | None,
+    ) -> None:
+        self._name = name
+        self._kind: SourceKind = kind
+        self._plan = plan
+        self._worker = worker
+        self._make_source = make_source
+        self._make_publisher = make_publisher
+        self._source: Source | None = None
+        self._publisher: EventPublisher | None = None
+        self._opening_problem: str | None = None
+        self._model_problem: str | None = None
+        """Why the newest request got no answer."""
+        self._refusals: Counter[str] = Counter()
+        self._last_refusal = ""
+        self._throughput = Throughput()
+        self._id_prefix = secrets.token_hex(6)
+        """Tells the ids of this feed from those of all other nodes and of earlier workers."""
+        self._request_count = 0
+        self._max_examples = 1
+        self._next_status_at = 0.0
+        self._logged_state = ""
+        self._log_throttle = LogThrottle()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=f"feed {name}", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self) -> None:
+        """Ask the thread to end. It closes the source and the publisher."""
+        self._closed.set()
+
+    def join(self, timeout_s: float) -> None:
+        self._thread.join(timeout_s)
+
+    def state(self) -> SourceState:
+        return SourceState(
+            **asdict(self._health()),
+            name=self._name,
+            kind=self._kind,
+            answers=self._throughput.answers,
+            rate=self._throughput.rate(time.monotonic()),
+            lag_s=self._throughput.lag_s,
+            events=self._publisher.delivery() if self._publisher is not None else None,
+        )
+
+    def _run(self) -> None:
+        while not self._closed.is_set():
+            try:
+                self._step()
+            except Exception as error:  # its text may quote a reading or a password
+                error_type = type(error).__name__
+                self._model_problem = f"internal error on the node ({error_type}); the worker's log has the details"
+                _, should_log = self._log_throttle.add(error_type)
+                if should_log:
+                    trace = "".join(traceback.format_tb(error.__traceback__))
+                    log.error("a feed failed source=%s error=%s\n%s", self._name, error_type, trace)
+                self._closed.wait(TICK_S)
+        for part in (self._publisher, self._source):
+            if part is not None:
+                part.close()
+
+    def _step(self) -> None:
+        source = self._open()
+        self._update_status()
+        _, signature = self._served_version()
+        if source is None:
+            self._closed.wait(REOPEN_S)
+        elif signature is None or self._mismatch(signature):
+            self._closed.wait(TICK_S / 5)
+        elif examples := source.examples(signature, TICK_S, self._max_examples):
+            self._answer(examples)
+
+    def _open(self) -> Source | None:
+        """Make the parts that are still missing. Return the source once all are there."""
+        try:
+            # The publisher comes first, so that its status can say that the source does not open.
+            if self._publisher is None and self._make_publisher is not None:
+                self._publisher = self._make_publisher()
+                self._publisher.start()
+            if self._source is None:
+                self._source = self._make_source()
+                self._source.start()
+        except ConfigError as error:
+            self._opening_problem = str(error)
+            return None
+        self._opening_problem = None
+        return self._source
+
+    def _served_version(self) -> tuple[int, Signature | None]:
+        served = self._worker.served_versions
+        return served.default_version, served.signatures.get(served.default_version)
+
+    # -- requests --------------------------------------------------------------------------
+
+    def _answer(self, examples: Sequence[Example]) -> None:
+        """Submit a request for each example, wait for all replies, and publish the answers in order."""
+        started_at = time.monotonic()
+        # During a rollout, the version that answers may be dropped before its answer is read.
+        signatures = dict(self._worker.served_versions.signatures)
+        request_ids = [f"{self._id_prefix}-{self._request_count + number}" for number in range(1, len(examples) + 1)]
+        self._request_count += len(examples)
+        replies = self._ask(request_ids, examples)
+        signatures |= self._worker.served_versions.signatures
+        answers = []
+        for request_id, example, reply in zip(request_ids, examples, replies, strict=False):
+            if isinstance(reply, InferRefusal):
+                self._record_refusal(reply)
+                continue
+            self._model_problem = None
+            signature = signatures[reply.version]
+            fields = {**example.details, **flat_answers(signature, reply.outputs, max_values=MAX_EVENT_VALUES)[0]}
+            if reply.warnings and (warnings := warning_texts(reply.warnings, signature, True)):
+                fields["warning"] = "\n".join(warnings)
+            answers.append(Answer(request_id, example.time, example.arrived_at, reply.version, fields))
+        now = time.monotonic()
+        if answers:
+            self._throughput.add(now, len(answers), lag_s=now - answers[0].arrived_at)
+            if self._publisher is not None:
+                self._publisher.add(answers)
+        self._max_examples = self._batch_limit((now - started_at) / len(examples), tensor_bytes(examples[0].inputs))
+
+    def _ask(self, request_ids: Sequence[str], examples: Sequence[Example]) -> list[InferReply]:
+        """Return the reply for each example, or an empty list if the feed is closed first."""
+        inbox: queue.SimpleQueue[tuple[str, InferReply]] = queue.SimpleQueue()
+
+        def deliver(request_id: str, reply: InferReply) -> None:
+            inbox.put((request_id, reply))
+
+        for request_id, example in zip(request_ids, examples, strict=True):
+            self._worker.submit_request(InferRequest(example.inputs, request_id), partial(deliver, request_id))
+        replies: dict[str, InferReply] = {}
+        while len(replies) < len(examples):
+            try:
+                request_id, reply = inbox.get(timeout=TICK_S)
+            except queue.Empty:
+                if self._closed.is_set():
+                    return []
+                self._update_status()
+            else:
+                replies[request_id] = reply
+        return [replies[request_id] for request_id in request_ids]
+
+    def _batch_limit(self, example_s: float, example_bytes: int) -> int:
+        """Return how many examples to submit together, so that they meet the deadline and leave room for clients."""
+        plan = self._plan
+        within_time = min(TICK_S, plan.deadline_s / 4) / max(example_s, 1e-6)
+        within_queue = min(plan.queue_requests, plan.queue_bytes / max(example_bytes, 1)) / 4
+        return max(1, int(min(within_time, within_queue)))
+
+    def _record_refusal(self, refusal: InferRefusal) -> None:
+        self._refusals[f"model_{refusal.reason}"] += 1
+        self._model_problem = self._last_refusal = f"the model gave no answer: {refusal.detail}"
+
+    # -- status ----------------------------------------------------------------------------
+
+    def _source_health(self) -> SourceHealth:
+        if problem := self._opening_problem:
+            return SourceHealth(state="failed", problem=_short(problem))
+        return self._source.health() if self._source is not None else SourceHealth()
+
+    def _mismatch(self, signature: Signature | None) -> str | None:
+        mismatch = signature and source_mismatch(self._kind, signature)
+        return f"{self._name} {mismatch}" if mismatch else None
+
+    def _health(self) -> SourceHealth:
+        """Return the source's health, with what has gone wrong between it and the model."""
+        health = self._source_health()
+        _, signature = self._served_version()
+        problem = self._mismatch(signature) or (self._model_problem if health.state == "live" else None)
+        if problem:
+            health = replace(health, state="failed", problem=_short(problem))
+        faults = health.faults | dict(self._refusals)
+        return replace(health, faults=faults, last_fault=health.last_fault or _short(self._last_refusal))
+
+    def _update_status(self) -> None:
+        now = time.monotonic()
+        if now < self._next_status_at:
+            return
+        self._next_status_at = now + TICK_S
+        self._log_change(self._health())
+        if self._publisher is not None:
+            version, signature = self._served_version()
+            problem = (
+                "the model is not loaded" if signature is None else self._mismatch(signature) or self._model_problem
+            )
+            self._publisher.set_status(self._source_health(), problem and _short(problem), version, signature)
+
+    def _log_change(self, health: SourceHealth) -> None:
+        """Log a change of the source's state, and less and less often if it flaps."""
+        if health.state == self._logged_state:
+            return
+        self._logged_state = health.state
+        count, should_log = self._log_throttle.add(health.state)
+        if should_log:
+            level = logging.WARNING if health.state in ("silent", "failed") else logging.INFO
+            log.log(level, "source is %s source=%s count=%d %s", health.state, self._name, count, health.problem)
+
+
+def _short(text: str) -> str:
+    return printable(text, MAX_PROBLEM_CHARS)

@@ -1,0 +1,73 @@
+"""Starts a feed for each source of a serving job that this node has, and adds their states to the worker's reports."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
+from fog_agent.sources.opening import open_source
+from fog_agent.worker.events.feed import Feed
+from fog_agent.worker.events.publisher import EventPublisher
+from fog_agent.worker.http.worker_interface import InferenceWorker
+from fog_common.errors import ConfigError
+from fog_learning.methods.serve.plan import Plan
+
+CLOSE_TIMEOUT_S: Final = 3.0
+
+
+class Feeds:
+    """All feeds of one worker. The job's `plan` only names sources and brokers, and `setup` says where they are."""
+
+    def __init__(self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: Plan) -> None:
+        self._feeds = [
+            Feed(
+                name,
+                config.kind,
+                plan,
+                worker,
+                partial(open_source, name, config, setup.brokers),
+                partial(_open_publisher, setup, model, name, plan) if plan.events else None,
+            )
+            for name, config in setup.sources.items()
+            if name in plan.sources
+        ]
+        self._reported_states: list[str] = []
+
+    def start(self) -> None:
+        for feed in self._feeds:
+            feed.start()
+
+    def close(self) -> None:
+        for feed in self._feeds:
+            feed.close()
+        for feed in self._feeds:
+            feed.join(CLOSE_TIMEOUT_S)
+
+    def add_to_report(self, report: StateReport, metered: bool) -> StateReport:
+        """Add the sources' states. A change makes the report urgent, unless the link is paid by the byte."""
+        sources = tuple(feed.state() for feed in self._feeds)
+        states = [str(source.state) for source in sources]
+        has_changed = states != self._reported_states
+        self._reported_states = states
+        return StateReport(replace(report.state, sources=sources), report.urgent or (has_changed and not metered))
+
+
+def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: Plan) -> EventPublisher:
+    assert plan.events is not None
+    broker = setup.brokers.get(plan.events)
+    if broker is None or not broker.publish_under:
+        raise ConfigError(f"no events may be published; set brokers.{plan.events}.publish_under in agent.yaml")
+    return EventPublisher(
+        plan.events,
+        broker,
+        fleet=setup.fleet,
+        node=setup.node,
+        model=model,
+        source=source,
+        state_dir=Path(setup.state_dir),
+        hold_s=plan.hold_s,
+    )
