@@ -210,6 +210,9 @@ class Fleet:
         site: str | Iterable[str] = (),
         nodes: str | Iterable[str] = (),
         labels: Mapping[str, str] | None = None,
+        sources: str | Iterable[str] = (),
+        events: str | None = None,
+        hold: float | None = None,
         precision: str = "float32",
         name: str | None = None,
         changes: Mapping[str, Any] | None = None,
@@ -219,10 +222,14 @@ class Fleet:
 
         Args:
             model: NAME:N for version number N, NAME:TAG for a tagged version, or NAME for the newest.
-            tier: The tiers whose nodes serve; by default thing and edge.
+            tier: The tiers whose nodes serve; by default thing and edge, or all if there are `sources`.
             site: Only nodes of these sites.
             nodes: The nodes by name, in place of `tier`.
             labels: Only nodes with all of these labels.
+            sources: The cameras and sensors that feed the model, by their names in the nodes' agent.yaml. Only nodes
+                that have one of them serve.
+            events: The broker on which the answers for `sources` are published, by its name in agent.yaml.
+            hold: Publish only changes that have lasted for this many seconds; by default every answer.
             precision: float32, float16 or int8. If necessary, a node first converts the version to ONNX.
             name: The job's name; by default serve-NAME.
             changes: Further keys of the serving job, such as `{"method.cut": "auto"}` to split the model between nodes.
@@ -244,7 +251,10 @@ class Fleet:
         }
         if labels:
             select["labels"] = labels
-        job = submission.serving_job(model)
+        source_names = [sources] if isinstance(sources, str) else list(dict.fromkeys(sources))
+        job = submission.serving_job(model, has_sources=bool(source_names))
+        source_keys = {"sources": source_names or None, "events": events, "hold_s": hold}
+        job["method"] |= {key: value for key, value in source_keys.items() if value is not None}
         if select:
             job["nodes"] = {"select": select}
         job["model"]["precision"] = precision

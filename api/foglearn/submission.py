@@ -89,13 +89,18 @@ def start_serving(
     return submit(client, spec)
 
 
-def serving_job(model: str) -> dict[str, Any]:
+def serving_job(model: str, *, has_sources: bool = False) -> dict[str, Any]:
     """Return the minimal job that serves a model from the coordinator's registry.
+
+    A job with sources selects nodes of every tier, since only those that have one of its sources join it.
 
     Raises ConfigError unless `model` is NAME, NAME:NUMBER or NAME:TAG.
     """
-    return {
+    job: dict[str, Any] = {
         "name": f"serve-{split_reference(model)[0]}"[:32],
         "method": {"name": "serve"},
         "model": {"registry": model},
     }
+    if has_sources:
+        job["nodes"] = {"select": {}}
+    return job

@@ -28,17 +28,26 @@ def serving_spec(
     *,
     via: Sequence[str] = (),
     objective: str | None = None,
+    sources: Sequence[str] = (),
+    hold: float | None = None,
     **method_keys: Any,
 ) -> dict[str, Any]:
     """Build and validate the serving job that these options describe.
 
     `selectors` (--on) choose the nodes that take requests, and `via` those that run the later layers of a split model.
-    `method_keys` are keys of the job's `method` section, named like their options. `overrides` are assignments
-    KEY=VALUE to any key of the job. A ConfigError names the option that is wrong.
+    Each of `sources` is a name, or several with commas between them. `method_keys` are keys of the job's `method`
+    section, named like their options. `overrides` are assignments KEY=VALUE to any key of the job. A ConfigError names
+    the option that is wrong.
     """
     from foglearn.submission import serving_job
 
-    document = config.Document(serving_job(model), "")  # there is no file name for errors to show
+    source_names = list(dict.fromkeys(source.strip() for text in sources for source in text.split(",")))
+    # There is no file name for errors to show.
+    document = config.Document(serving_job(model, has_sources=bool(source_names)), "")
+    if source_names:
+        document = document.with_override("--source", "method.sources", source_names)
+    if hold is not None:
+        document = document.with_override("--hold", "method.hold_s", hold)
     document = document.with_override("--precision", "model.precision", precision)
     for key, value in method_keys.items():
         if value is not None:

@@ -34,7 +34,29 @@ def serve(
             "--on",
             metavar="KEY=VALUE",
             help="Nodes that serve: tier=edge, site=hall-2, node=pi-1,pi-2 or label.line=3. "
-            "If repeated, all conditions must hold (default: tier=thing,edge).",
+            "If repeated, all conditions must hold (default: tier=thing,edge, or all nodes that have a --source).",
+        ),
+    ] = None,
+    source: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--source",
+            metavar="NAME",
+            help="A camera or sensor that feeds the model, by its name under `sources` in agent.yaml. "
+            "Repeat it, or use commas, for several.",
+        ),
+    ] = None,
+    events: Annotated[
+        str | None,
+        typer.Option(
+            metavar="BROKER",
+            help="Publish the answers for the sources on this broker, by its name under `brokers` in agent.yaml.",
+        ),
+    ] = None,
+    hold: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS", help="Publish only changes that have lasted for this long (default: every answer)."
         ),
     ] = None,
     precision: Annotated[str, typer.Option(help="Precision of the weights: float32, float16 or int8.")] = "float32",
@@ -87,11 +109,24 @@ def serve(
     """Serve a model on nodes until `fogctl job stop` ends the job.
 
     The command exports the model if it has to, waits until the nodes are ready, and then prints how to send requests.
+    With --source, the nodes read a camera or a sensor themselves, and the command prints where the events appear.
     """
     from foglearn.submission import start_serving
 
     method_keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
-    spec = serving_spec(model, on or (), precision, name, sets or (), via=via or (), objective=objective, **method_keys)
+    spec = serving_spec(
+        model,
+        on or (),
+        precision,
+        name,
+        sets or (),
+        via=via or (),
+        objective=objective,
+        sources=source or (),
+        events=events,
+        hold=hold,
+        **method_keys,
+    )
     with session.client() as client:
         reply = start_serving(client, spec, session.out.note, at_most)
         show_serving_progress(session, client, reply.job, at_most)

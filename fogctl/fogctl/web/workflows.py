@@ -139,11 +139,26 @@ class ServeModel(Struct, frozen=True, forbid_unknown_fields=True):
     """Selects the nodes that serve, like the option --on. Examples are `tier=edge` and `label.line=3`."""
     precision: Precision = "float32"
     name: str = ""
+    sources: tuple[str, ...] = ()
+    """The cameras and sensors that feed the model, like the option --source."""
+    events: str = ""
+    """The broker on which the answers for `sources` are published, like the option --events."""
+    hold: float | None = None
+    """The seconds for which a change must last before it is published, like the option --hold."""
 
 
 def serve(context: OperationContext, arguments: ServeModel) -> JobSubmitted:
     """Export a version if it has to, and submit the job that serves it. Does not wait for the nodes."""
-    spec = serving_spec(arguments.model, arguments.on, arguments.precision, arguments.name or None, ())
+    spec = serving_spec(
+        arguments.model,
+        arguments.on,
+        arguments.precision,
+        arguments.name or None,
+        (),
+        sources=arguments.sources,
+        events=arguments.events or None,
+        hold=arguments.hold,
+    )
     with context.gateway.client() as client:
         return submission.start_serving(client, spec, timeout_s=EXPORT_TIMEOUT_S)
 

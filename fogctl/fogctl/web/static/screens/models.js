@@ -11,11 +11,23 @@ function serve(model) {
   const fields = {
     on: { label: "Nodes, one condition on each line", lines: 3, placeholder: "tier=edge\nsite=hall-2\nlabel.line=3" },
     precision: { label: "Precision", options: ["float32", "float16", "int8"] },
+    sources: { label: "Cameras or sensors that feed it, by their names in agent.yaml", placeholder: "belt, pump" },
+    events: { label: "Broker for their events, by its name in agent.yaml", placeholder: "plant" },
+    hold: { label: "Seconds that a change must last; empty for every answer", type: "number", min: 0, step: "any" },
   };
-  const run = async ({ on, precision }) => (location.hash = `#/jobs/${(await post("serve", { model, on: items(on), precision })).job}`);
-  return html`
-    <${Action} name="Serve" subject=${model} about="Without a condition, all nodes of the tiers thing and edge serve it." fields=${fields} run=${run}
-      command=${({ on, precision }) => ["serve", model, ...items(on).flatMap((each) => ["--on", each]), "--precision", precision]} />`;
+  const names = (text) => text.split(/[\s,]+/).filter(Boolean);
+  const run = async ({ on, precision, sources, events, hold }) => {
+    const feeding = { sources: names(sources), events: events.trim(), hold: hold === "" ? null : Number(hold) };
+    location.hash = `#/jobs/${(await post("serve", { model, on: items(on), precision, ...feeding })).job}`;
+  };
+  const command = ({ on, precision, sources, events, hold }) => [
+    ...["serve", model, ...items(on).flatMap((each) => ["--on", each]), "--precision", precision],
+    ...names(sources).flatMap((each) => ["--source", each]),
+    ...(events.trim() ? ["--events", events.trim()] : []),
+    ...(hold === "" ? [] : ["--hold", hold]),
+  ];
+  const about = "Without a condition, all nodes of the tiers thing and edge serve it, or all that have one of the cameras or sensors.";
+  return html`<${Action} name="Serve" subject=${model} about=${about} fields=${fields} run=${run} command=${command} />`;
 }
 
 function rollOut(model, jobs) {
