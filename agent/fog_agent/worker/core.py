@@ -145,13 +145,16 @@ class WorkerCore:
         now: float,
         joules: Callable[[], EnergyBreakdown] = EnergyBreakdown,
         read_keys: ReadKeys | None = None,
+        wall_clock: Callable[[], float] = float,
     ) -> None:
         """Create a core in the phase `starting`.
 
         `joules` returns the modelled energy that this process has used so far. `read_keys` reads the node's private
-        keys and certificate, and is None on a node that has none.
+        keys and certificate, and is None on a node that has none. `wall_clock` returns the seconds since 1970, which
+        are only written into flat answers. In the simulator it stays at 0.
         """
         self.setup = setup
+        self._wall_clock = wall_clock
         self._verifier = DesiredJobVerifier(setup, read_keys)
         self._usage_counter = UsageCounter(joules)
         self.phase = "starting"
@@ -466,8 +469,8 @@ class WorkerCore:
         self.received[plane] += len(payload)
         self.metrics.add(f"received_messages_{plane}", 1)
         try:
-            if self._gateway is not None and route.kind == self._gateway.kind:
-                self._gateway.on_request(now, route.sender, payload, retained)
+            if self._gateway is not None and route.kind in (self._gateway.kind, self._gateway.flat_kind):
+                self._gateway.on_request(now, route.sender, payload, retained, route.kind == self._gateway.flat_kind)
             elif self._gateway is not None and route.kind == self._gateway.feedback_kind:
                 self._gateway.on_feedback(route.sender, payload, retained)
             else:
@@ -541,7 +544,7 @@ class WorkerCore:
         if self._gateway is None and self.desired.deployment is not None and not self.desired.deployment.is_helper:
             from fog_agent.worker.devices.gateway import DeviceGateway
 
-            self._gateway = DeviceGateway(self.setup, self.desired.deployment.model, host, self._emit)
+            self._gateway = DeviceGateway(self.setup, self.desired.deployment.model, host, self._emit, self._wall_clock)
             self._effects.append(Subscribe(self._gateway.filters))
         self._apply_payload_limits(host)
         self._effects.append(AssignSlots(self.desired))

@@ -121,6 +121,11 @@ def infer_kind(model: str) -> str:
     return f"infer~{model}"
 
 
+def flat_infer_kind(model: str) -> str:
+    """Return the kind of a request that asks for its answer in the flat form of events."""
+    return f"{infer_kind(model)}~flat"
+
+
 def feedback_kind(model: str) -> str:
     return f"feedback~{model}"
 

@@ -27,6 +27,7 @@ from fog_learning.data.requests.served_columns import column_inputs, inputs_are_
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.checks import HOW_TO_DECLARE, is_media, request_problem
+from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 from fog_learning.serving.inference.messages import InferRequest, unpack_bytes, unpack_texts
 from fogctl.prediction.media_rows import load_media_samples
 from fogctl.prediction.raw_rows import load_raw_rows, load_rows_by_input, takes_raw_rows
@@ -104,7 +105,7 @@ def served_answers(
         model_classification = (predicted_classes, prediction.probabilities)
     if (
         prediction.signature
-        and _is_anomaly_detector(prediction.signature)
+        and is_anomaly_detector(prediction.signature)
         and len(prediction.output) == len(samples.names)
     ):
         answers = anomaly_answers(samples, prediction.outputs[SCORE_OUTPUT], prediction.outputs[ANOMALY_OUTPUT])
@@ -129,13 +130,6 @@ def _as_lists(values: Array) -> Any:
     return values.tolist()
 
 
-def _is_anomaly_detector(signature: Signature) -> bool:
-    return [(spec.name, spec.datatype, spec.shape) for spec in signature.outputs] == [
-        (SCORE_OUTPUT, "FP64", (-1,)),
-        (ANOMALY_OUTPUT, "BOOL", (-1,)),
-    ]
-
-
 def _load_inputs(
     file_args: Sequence[str], signature: Signature, format: TableFormat
 ) -> tuple[PredictionInputs, list[Array]]:
@@ -149,7 +143,7 @@ def _load_inputs(
         return _with_row_names(samples), arrays
     conventions = signature.conventions or TableConventions()
     load_options = LoadOptions(
-        regression=not (signature.classes or signature.label or _is_anomaly_detector(signature)),
+        regression=not (signature.classes or signature.label or is_anomaly_detector(signature)),
         format=format,
         conventions=conventions,
     )
@@ -178,7 +172,7 @@ def _load_inputs(
             windows=signature.windows or None,  # how a time series is cut into examples
             conventions=conventions,
         )
-        if _is_anomaly_detector(signature):
+        if is_anomaly_detector(signature):
             load_options = dataclasses.replace(load_options, regression=False, labelled=False)
         file_argument = f"{source}={paths[source]}".removeprefix("=")  # NAME=FILE, or just FILE for ALL_SOURCES
         samples_by_file[file_argument] = _load_tensor_rows(paths[source], load_options, spec, source)

@@ -17,6 +17,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import MAX_ID_CHARS
+from fog_agent.worker.http.flat_response import AnswerOrigin, ask_for_flat_answer, encode_flat_answer, row_count
 from fog_agent.worker.http.request import ParsedRequest, media_tensor, parse_request
 from fog_agent.worker.http.response import encode_answer, needed_outputs
 from fog_agent.worker.request_errors import HttpError
@@ -34,6 +35,8 @@ CODING_MODEL_DTYPE, CODING_UINT8, CODING_FILE = 0, 1, 2
 single image file, WAV file or text."""
 CHUNK_BYTES: Final = 16_384
 """How many bytes are converted to floats at a time."""
+MAX_FLAT_ANSWER_MEMORY_BYTES: Final = 64 << 20
+"""A flat answer that takes more memory to build would not fit into a message."""
 
 
 class _RequestIdOnly(Struct, gc=False):
@@ -49,13 +52,22 @@ class JsonFormat(Struct, frozen=True, gc=False):
     id: str = ""
     parsed: ParsedRequest | None = field(default=None, name="posted")
     """The request without its inputs, or None if only its id has been read."""
+    flat: bool = False
+    """Whether the request's topic asks for the flat form of events. The request itself may then be binary too."""
+    rows: int = 0
 
     def parse(self, payload: bytes, signature: Signature, limit_bytes: int) -> tuple[JsonFormat, InferRequest]:
         """Return the format for the reply, and the request.
 
         Raise HttpError if the request is invalid, or if its tensors need more than `limit_bytes`.
         """
-        parsed = parse_request(payload, None, limit_bytes, signature)
+        if payload[0] == BINARY_MARKER:
+            _, request = BinaryFormat().parse(payload, signature, limit_bytes)
+            parsed = ParsedRequest(request.inputs, self.id, {}, {}, binary=False, deadline_s=request.deadline_s)
+        else:
+            parsed = parse_request(payload, None, limit_bytes, signature)
+        if self.flat:
+            parsed = ask_for_flat_answer(parsed)
         # `outputs` says for each requested output whether it is wanted as binary data.
         wants_binary_output = parsed.binary or any(parsed.outputs.values())
         if wants_binary_output:
@@ -66,11 +78,14 @@ class JsonFormat(Struct, frozen=True, gc=False):
             )
         # Version 0 is the one that the node serves by default.
         request = InferRequest(parsed.inputs, parsed.id, 0, needed_outputs(parsed, signature), parsed.deadline_s)
-        return JsonFormat(parsed.id, replace(parsed, inputs=(), parameters={})), request
+        reply_options = replace(parsed, inputs=(), parameters={})
+        return JsonFormat(parsed.id, reply_options, self.flat, row_count(parsed.inputs)), request
 
-    def encode_answer(self, model: str, signature: Signature, answer: InferAnswer) -> bytes:
+    def encode_answer(self, origin: AnswerOrigin, signature: Signature, answer: InferAnswer) -> bytes:
         assert self.parsed is not None
-        json_text, _binary_parts = encode_answer(model, signature, self.parsed, answer)
+        if self.parsed.flat:
+            return encode_flat_answer(origin, signature, self.parsed, self.rows, answer, _require_small_answer)
+        json_text, _binary_parts = encode_answer(origin.model, signature, self.parsed, answer)
         return json_text
 
     def encode_error(self, error: HttpError) -> bytes:
@@ -123,7 +138,7 @@ class BinaryFormat(Struct, frozen=True, gc=False):
         tensor = InferTensor(spec.name, spec.datatype, (rows, *spec.shape[1:]), data)
         return self, InferRequest((tensor,), str(self.id or ""), deadline_s=deadline_ms / 1000)
 
-    def encode_answer(self, model: str, signature: Signature, answer: InferAnswer) -> bytes:
+    def encode_answer(self, origin: AnswerOrigin, signature: Signature, answer: InferAnswer) -> bytes:
         header = REPLY_HEADER.pack(BINARY_MARKER, 200, self.id, answer.version)
         return b"".join([header, *(tensor.data for tensor in answer.outputs)])
 
@@ -134,17 +149,25 @@ class BinaryFormat(Struct, frozen=True, gc=False):
 RequestFormat = JsonFormat | BinaryFormat
 
 
-def detect_format(payload: bytes) -> RequestFormat:
-    """Return the format of a non-empty payload, valid or not, with the request's id if it can be read."""
+def detect_format(payload: bytes, flat: bool = False) -> RequestFormat:
+    """Return the format of a non-empty payload, valid or not, with the request's id if it can be read.
+
+    `flat` says that the topic asks for a flat answer, which is always JSON.
+    """
     if payload[0] == BINARY_MARKER:
-        if len(payload) < REQUEST_HEADER.size:
-            return BinaryFormat()
-        _, _, _, request_id = REQUEST_HEADER.unpack_from(payload)
-        return BinaryFormat(request_id)
+        request_id = 0
+        if len(payload) >= REQUEST_HEADER.size:
+            _, _, _, request_id = REQUEST_HEADER.unpack_from(payload)
+        return JsonFormat(str(request_id or ""), flat=True) if flat else BinaryFormat(request_id)
     try:
-        return JsonFormat(_ID_DECODER.decode(payload.removeprefix(BOM_UTF8)).id or "")
+        return JsonFormat(_ID_DECODER.decode(payload.removeprefix(BOM_UTF8)).id or "", flat=flat)
     except (msgspec.MsgspecError, RecursionError, UnicodeError):
-        return JsonFormat()
+        return JsonFormat(flat=flat)
+
+
+def _require_small_answer(subject: str, needed_bytes: int) -> None:
+    if needed_bytes > MAX_FLAT_ANSWER_MEMORY_BYTES:
+        raise HttpError("too_large", f"{subject} is too long for a message; send fewer samples, or use HTTP")
 
 
 def _uint8_to_float32(data: bytes) -> bytes:

@@ -19,6 +19,7 @@ from msgspec import Struct, field
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.devices.formats import RequestFormat, detect_format
 from fog_agent.worker.effects import LogException, LogMessage, PublishReply, SubmitLabels
+from fog_agent.worker.http.flat_response import AnswerOrigin
 from fog_agent.worker.pending_requests import NOT_SERVING_REFUSAL
 from fog_agent.worker.request_errors import HttpError
 from fog_common.runtime.host.host import Host
@@ -53,15 +54,21 @@ class DeviceGateway:
         model: str,
         host: Host,
         emit: Callable[[PublishReply | LogMessage | LogException | SubmitLabels], None],
+        wall_clock: Callable[[], float],
     ) -> None:
-        """`host` is the runtime that runs the serving task. `emit` asks the surrounding process to perform I/O."""
+        """`host` is the runtime that runs the serving task. `emit` asks the surrounding process to perform I/O.
+
+        `wall_clock` gives the time of a flat answer, in seconds since 1970.
+        """
         self.kind = topics.infer_kind(model)
         """The last level of the topic of a request."""
+        self.flat_kind = topics.flat_infer_kind(model)
+        """The same for a request that asks for a flat answer."""
         self.feedback_kind = topics.feedback_kind(model)
         """The same for feedback, in which a device sends the true labels of earlier requests."""
         self.filters = tuple(
             topic_filter
-            for kind in (self.kind, self.feedback_kind)
+            for kind in (self.kind, self.flat_kind, self.feedback_kind)
             for topic_filter in topics.inbox_filters(setup.fleet, setup.site, setup.node, kind)
         )
         self.counters: dict[str, float] = {}
@@ -70,6 +77,7 @@ class DeviceGateway:
         self._model = model
         self._host = host
         self._emit = emit
+        self._wall_clock = wall_clock
         self._devices = DeviceTable()
         self._max_reply_bytes = MAX_MESSAGE_BYTES
         self._pending: dict[int, _PendingRequest] = {}
@@ -101,10 +109,10 @@ class DeviceGateway:
         if self._admit_message(user, payload, retained):
             self._emit(SubmitLabels(user, payload))
 
-    def on_request(self, now: float, user: str, payload: bytes, retained: bool) -> None:
+    def on_request(self, now: float, user: str, payload: bytes, retained: bool, flat: bool) -> None:
         if not self._admit_message(user, payload, retained):
             return
-        request_format = detect_format(payload)
+        request_format = detect_format(payload, flat)
         served_versions = self._host.served_versions
         try:
             if len(payload) > MAX_MESSAGE_BYTES:
@@ -160,7 +168,8 @@ class DeviceGateway:
     def _encode_answer(self, request: _PendingRequest, answer: InferAnswer) -> bytes:
         limit = self._max_reply_bytes
         if tensor_bytes(answer.outputs) <= MAX_MESSAGE_BYTES:  # otherwise it is refused without the cost of encoding
-            payload = request.format.encode_answer(self._model, request.signature, answer)
+            origin = AnswerOrigin(self._setup.node, self._model, self._wall_clock())
+            payload = request.format.encode_answer(origin, request.signature, answer)
             if len(payload) <= limit:
                 return payload
         raise HttpError(

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from fog_common.wire.serving.deployment import Datatype
+from fog_learning.serving.inference.flat_answers import STRUCT_CODES
 from fog_learning.serving.inference.messages import InferTensor, unpack_texts
 
 CHUNK_BYTES: Final = 65_536
@@ -22,20 +23,9 @@ MAX_NESTED_ARRAYS: Final = 400_000
 _FLOATS: Final = msgspec.json.Decoder(list[float])
 _FLOATS_OR_NULL: Final = msgspec.json.Decoder(list[float | None])
 _INTEGERS: Final = msgspec.json.Decoder(list[int])
-_FORMATS: Final[dict[Datatype, tuple[str, msgspec.json.Decoder[Any]]]] = {
-    "BOOL": ("?", msgspec.json.Decoder(list[bool])),
-    "UINT8": ("B", _INTEGERS),
-    "UINT16": ("H", _INTEGERS),
-    "UINT32": ("I", _INTEGERS),
-    "UINT64": ("Q", _INTEGERS),
-    "INT8": ("b", _INTEGERS),
-    "INT16": ("h", _INTEGERS),
-    "INT32": ("i", _INTEGERS),
-    "INT64": ("q", _INTEGERS),
-    "FP32": ("f", _FLOATS),
-    "FP64": ("d", _FLOATS),
-}
-"""For each datatype, its `struct` code and a decoder for a flat array. FP16 cannot be sent as JSON."""
+_BOOLEANS: Final = msgspec.json.Decoder(list[bool])
+_DECODERS: Final[dict[Datatype, msgspec.json.Decoder[Any]]] = {"BOOL": _BOOLEANS, "FP32": _FLOATS, "FP64": _FLOATS}
+"""The decoder of a flat array for each datatype that is not an integer. FP16 cannot be sent as JSON."""
 _NON_STRUCTURAL_BYTES: Final = bytes(set(range(256)) - set(b"[],"))
 _STRING: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+"?)', re.DOTALL)
 """Matches a JSON string, even one that is never closed, so that malformed text is scanned only once."""
@@ -67,7 +57,7 @@ def from_json(text: bytes, datatype: Datatype, shape: Sequence[int], null_as_nan
     is_flat = len(structure) == count + 1  # two brackets, and a comma between each two values
     if not is_flat and not _is_nested_as(structure, shape):
         raise ValueError(f"`data` must be flat, or nested as the shape {list(shape)}")
-    code, decoder = _FORMATS[datatype]
+    code, decoder = STRUCT_CODES[datatype], _DECODERS.get(datatype, _INTEGERS)
     chunks: list[bytes] = []
     start = 0
     try:
@@ -126,14 +116,14 @@ def binary_values(data: bytes, datatype: Datatype, count: int) -> Sequence[objec
 
 
 def struct_code(datatype: Datatype) -> str:
-    return "e" if datatype == "FP16" else _FORMATS[datatype][0]
+    return STRUCT_CODES[datatype]
 
 
 def to_json(tensor: InferTensor) -> msgspec.Raw:
     """Encode a tensor as a flat JSON array, with null for NaN and infinity."""
     if tensor.datatype == "BYTES":
         return msgspec.Raw(msgspec.json.encode(unpack_texts(tensor.data, prod(tensor.shape))))
-    code, _ = _FORMATS[tensor.datatype]
+    code = STRUCT_CODES[tensor.datatype]
     text = bytearray(b"[")
     for start in range(0, len(tensor.data), CHUNK_BYTES):
         chunk = tensor.data[start : start + CHUNK_BYTES]

@@ -24,6 +24,7 @@ import msgspec
 from msgspec import Meta, Raw, Struct, field
 
 from fog_agent.worker.http.json_tensors import binary_values, from_json, json_values, nan_as_null, struct_code
+from fog_agent.worker.http.plain_readings import PlainReadings, parse_plain_readings, reading_inputs
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER, Dims, NonNegativeInt, ShortStr
@@ -41,6 +42,7 @@ from fog_learning.serving.inference.messages import (
     InferTensor,
     pack_bytes,
     pack_texts,
+    tensor_bytes,
     unpack_bytes,
 )
 
@@ -176,6 +178,10 @@ class ParsedRequest(Struct, frozen=True, gc=False):
     """The request's deadline in seconds, or 0 to use the default of the serving job."""
     has_named_columns: bool = field(default=False, name="by_name")
     """Whether the request gave its columns by name, and `inputs` were joined from them."""
+    flat: bool = False
+    """Whether the answer is wanted in the flat form of events."""
+    is_list: bool = False
+    """Whether the request is a list of plain readings, whose answer has a list even if there is only one."""
 
 
 _REQUEST_DECODER: Final = msgspec.json.Decoder(_Request)
@@ -207,7 +213,8 @@ def parse_request(
 ) -> ParsedRequest:
     """Parse and validate a request body.
 
-    If the model takes images, recordings or text, a body that is not a JSON object is treated as one such input.
+    If the model takes images, recordings or text, a body that is not a JSON object is treated as one such input. If it
+    names its columns, the body may also be plain readings, which get a flat answer.
 
     Args:
         json_length: The value of the header JSON_LENGTH_HEADER, if the request has it. Binary data follows the JSON.
@@ -241,7 +248,13 @@ def parse_request(
         )
     offset = len(body) if json_length is None else int(json_length)
     allows_missing = signature is not None and bool(signature.columns)
-    request = _decode_request(body[:offset], allows_missing)
+    _check_string_count(body[:offset])
+    try:
+        request = _decode_request(body[:offset], allows_missing)
+    except HttpError:
+        if json_length is None and signature is not None and (readings := parse_plain_readings(body, signature)):
+            return _plain_request(readings, signature, limit_bytes)
+        raise
     column_names = _named_columns(request, signature)
     inputs: list[InferTensor] = []
     columns: dict[str, RequestColumn] = {}
@@ -314,6 +327,27 @@ def parse_request(
     )
 
 
+def _plain_request(readings: PlainReadings, signature: Signature, limit_bytes: int) -> ParsedRequest:
+    columns = {name: RequestColumn((len(cells),), cells) for name, cells in readings.cells.items()}
+    try:
+        inputs = tuple(join_columns(spec, input_columns, columns) for spec, input_columns in reading_inputs(signature))
+    except ValueError as error:
+        raise _bad_input_error(str(error)) from None
+    if tensor_bytes(inputs) > limit_bytes:
+        raise HttpError("too_large", f"the readings need more than {limit_bytes} bytes; send fewer at a time")
+    return ParsedRequest(
+        inputs,
+        readings.id,
+        parameters={},
+        outputs={},
+        binary=False,
+        deadline_s=0.0,
+        has_named_columns=True,
+        flat=True,
+        is_list=readings.is_list,
+    )
+
+
 def _is_valid_length(header_value: bytes, body_bytes: int) -> bool:
     # The number of digits is limited first, because int() refuses a very long string.
     return header_value.isdigit() and len(header_value) < 20 and 0 < int(header_value) <= body_bytes
@@ -381,12 +415,15 @@ def _json_data(request_input: _Input, datatype: Datatype, shape: tuple[int, ...]
     return pack_texts(texts)
 
 
-def _decode_request(text: bytes, allows_missing: bool) -> _Request:
+def _check_string_count(text: bytes) -> None:
     if len(text) > 2 * MAX_STRINGS and text.count(b'"') > 2 * MAX_STRINGS:
         raise _bad_input_error(
             f"the request has more than {MAX_STRINGS} keys and strings; "
             "send fewer samples at a time, or strings as binary data"
         )
+
+
+def _decode_request(text: bytes, allows_missing: bool) -> _Request:
     try:
         return _REQUEST_DECODER.decode(text.removeprefix(BOM_UTF8))
     except msgspec.ValidationError as error:

@@ -63,6 +63,8 @@ def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, .
 
     Raise HttpError if an FP16 output is requested as JSON.
     """
+    if request.flat:
+        return ()
     for spec in signature.outputs:
         if spec.datatype == "FP16" and _is_requested_as_json(request, spec.name):
             raise HttpError(

@@ -29,6 +29,7 @@ from fog_agent.shared.captured_rows import short_id
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.worker.http.access import bearer_token
 from fog_agent.worker.http.body import BODY_COMPLETE_KEY, SMALL_BODY_BYTES, BodyBudget, RequestBody, require_memory
+from fog_agent.worker.http.flat_response import AnswerOrigin, ask_for_flat_answer, encode_flat_answer, row_count
 from fog_agent.worker.http.label_page import label_page, next_example
 from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
 from fog_agent.worker.http.response import encode_answer, model_metadata, needed_outputs
@@ -47,6 +48,8 @@ log = logging.getLogger(__name__)
 ENDPOINTS: Final = {
     "/v2/models/{model}/infer": "infer",
     "/v2/models/{model}/versions/{version}/infer": "infer",
+    "/v2/models/{model}/infer/flat": "infer",
+    "/v2/models/{model}/versions/{version}/infer/flat": "infer",
     "/v2/models/{model}/ready": "model_ready",
     "/v2/models/{model}/versions/{version}/ready": "model_ready",
     "/v2/models/{model}": "model",
@@ -84,14 +87,15 @@ class InferenceApp:
     It runs on the thread of one server. Other threads may only copy `counters`.
     """
 
-    def __init__(self, worker: InferenceWorker, config: HttpConfig) -> None:
-        """Read the tokens. Raise ConfigError if a token file is unusable."""
+    def __init__(self, worker: InferenceWorker, config: HttpConfig, node: str = "") -> None:
+        """Read the tokens. Raise ConfigError if a token file is unusable. Flat answers name the `node`."""
         self.counters: dict[str, float] = {}
         """Counts the requests that were rejected before the task saw them, and the `network` latency of the rest.
 
         That latency is the part of a request's time that it did not spend in the task.
         """
         self._worker = worker
+        self._node = node
         self._token = bearer_token(config)
         self._label_token = bearer_token(config, "label_token_file")
         self._budget = BodyBudget(config)
@@ -114,7 +118,8 @@ class InferenceApp:
             if endpoint == "infer":
                 # The server sets this key once the whole body has arrived.
                 is_complete = BODY_COMPLETE_KEY in scope.get("state", ())
-                response, task_s = await self._infer(path_params, headers, body, receive, is_complete)
+                is_flat = scope["path"].removesuffix("/").endswith("/infer/flat")
+                response, task_s = await self._infer(path_params, headers, body, receive, is_complete, is_flat)
             elif endpoint == "label_page":
                 response = label_page()
             elif endpoint in POST_ENDPOINTS:
@@ -171,7 +176,7 @@ class InferenceApp:
             raise HttpError(
                 "not_found",
                 "no such path; "
-                "there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer|/feedback]",
+                "there are /v2, /v2/health/live|ready and /v2/models/NAME[/versions/N][/ready|/infer[/flat]|/feedback]",
             )
         allowed = ("POST",) if endpoint in POST_ENDPOINTS else ("GET", "HEAD")
         if method not in allowed:
@@ -202,8 +207,9 @@ class InferenceApp:
         body: RequestBody,
         receive: Receive,
         is_complete: bool,
+        is_flat: bool,
     ) -> tuple[Response, float | None]:
-        """Answer an inference request.
+        """Answer an inference request. `is_flat` says that its path asks for the flat form of events.
 
         Return the response and the seconds that the task spent queueing and computing. The seconds are None if the task
         refused the request, in which case it has also counted it.
@@ -227,6 +233,8 @@ class InferenceApp:
             content, headers.get(_JSON_LENGTH_KEY), served_versions.max_request_bytes, signature, require_memory
         )
         del content
+        if is_flat:
+            parsed = ask_for_flat_answer(parsed)
         reply = await self._submit(
             InferRequest(
                 parsed.inputs, short_id(parsed.id), version_number, needed_outputs(parsed, signature), parsed.deadline_s
@@ -239,9 +247,14 @@ class InferenceApp:
             signature = served_versions.signatures[reply.version]
         else:
             signature = self._worker.served_versions.signatures.get(reply.version, signature)
-        text, binary_parts = encode_answer(
-            served_versions.model, signature, parsed, reply, _argmax_rows, require_memory
-        )
+        binary_parts: list[bytes] = []
+        if parsed.flat:
+            origin = AnswerOrigin(self._node, served_versions.model, time.time())
+            text = encode_flat_answer(origin, signature, parsed, row_count(parsed.inputs), reply, require_memory)
+        else:
+            text, binary_parts = encode_answer(
+                served_versions.model, signature, parsed, reply, _argmax_rows, require_memory
+            )
         if binary_parts:
             response = Response(
                 b"".join([text, *binary_parts]),

@@ -27,8 +27,9 @@ log = logging.getLogger(__name__)
 class HttpFrontend:
     """Holds a worker's HTTP server, or the reason why it has none, and adds either to the worker's reports."""
 
-    def __init__(self, worker: InferenceWorker, config: HttpConfig) -> None:
+    def __init__(self, worker: InferenceWorker, config: HttpConfig, node: str = "") -> None:
         self._worker = worker
+        self._node = node
         self._config = config
         self._server: HttpServer | None = None
         self._counters: dict[str, float] = {}
@@ -46,7 +47,7 @@ class HttpFrontend:
             from fog_agent.worker.http.routes import InferenceApp
             from fog_agent.worker.http.server import HttpServer
 
-            app = InferenceApp(self._worker, self._config)
+            app = InferenceApp(self._worker, self._config, self._node)
             self._server = HttpServer(app, self._config, app.count_error)
         except (ConfigError, ImportError) as error:
             reason = printable(str(error), 900)  # one line of at most 900 characters

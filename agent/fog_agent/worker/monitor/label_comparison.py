@@ -11,8 +11,10 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from fog_agent.worker.monitor.sampling import predicted_classes, to_model_inputs
+from fog_agent.worker.monitor.sampling import to_model_inputs
 from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, LabelCounts
+from fog_learning.serving.inference.arrays import array_tensor
+from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensors
 from fog_learning.serving.inference.session import ModelSession
 
@@ -69,5 +71,7 @@ def _predict_class(session: ModelSession, stored: InferTensors) -> str | None:
     """Return the predicted class of a stored row, or None if the model fails, which counts as a wrong answer."""
     with contextlib.suppress(Exception):
         outputs = session.run(session.make_feed(to_model_inputs(stored, session.signature)))
-        return predicted_classes(session.signature, outputs)[0]
+        tensors = tuple(map(array_tensor, session.signature.outputs, outputs))
+        predicted_class: str | None = flat_answers(session.signature, tensors, max_values=0)[0]["class"]
+        return predicted_class
     return None

@@ -24,6 +24,7 @@ from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, is_media
+from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import InferTensor, InferTensors, pack_bytes, unpack_bytes
 from fog_learning.serving.inference.request_sample import AnsweredRequest
@@ -132,7 +133,7 @@ class CaptureSampler:
         row_numbers = sorted([*random_rows, *uncertain_rows[: count - len(random_rows)]])
         for request, row_indices in rows.by_request(row_numbers):
             inputs = rows.inputs(request, row_indices)
-            answers = predicted_classes(rows.signature, [*map(tensor_array, request.outputs)])
+            answers = flat_answers(rows.signature, request.outputs, rows=request.outputs[0].shape[0], max_values=0)
             for index, row_index in enumerate(row_indices):
                 row_number = row_numbers[len(captured)]  # the rows come in the order of `row_numbers`
                 row = CapturedRow(
@@ -142,7 +143,7 @@ class CaptureSampler:
                     id=request.id or None,
                     row=row_index if len(answers) > 1 else None,
                     version=request.version,
-                    answer=answers[row_index],
+                    answer=answers[row_index]["class"] or "",
                     confidence=float(confidences[row_number]),
                     use="random" if row_number in random_rows else "unsure",
                 )
@@ -151,15 +152,6 @@ class CaptureSampler:
                 )
                 captured.append((row, tensors))
         return captured
-
-
-def predicted_classes(signature: Signature, outputs: Sequence[Array]) -> list[str]:
-    """Return the class that a client is told for each row."""
-    if label := signature.label:  # the model outputs the class itself, which need not be the one with the best score
-        output_names = [spec.name for spec in signature.outputs]
-        label_values = outputs[output_names.index(label.output)].ravel().tolist()
-        return label.class_names(label_values, signature.classes)
-    return [signature.classes[column] for column in outputs[0].argmax(1)]
 
 
 def _compact_tensor(spec: TensorSpec, array: Array) -> InferTensor:

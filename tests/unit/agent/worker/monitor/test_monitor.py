@@ -225,7 +225,7 @@ def test_the_training_snapshot_is_stable_and_excludes_held_out_rows(node, monkey
 def test_both_versions_answer_the_held_out_rows_unless_that_is_withheld(tmp_path, withhold):
     (node := MonitoredNode(tmp_path, withhold)).answer(ROWS[:100])
     label_all(node)
-    for version, run in {1: lambda x: [np.array([[1, 0, 0]])], 2: lambda x: [x[:, :3]]}.items():
+    for version, run in {1: lambda x: [np.array([[1, 0, 0]], np.float32)], 2: lambda x: [x[:, :3]]}.items():
         node.sessions[version] = SimpleNamespace(
             signature=SIGNATURE, make_feed=lambda inputs: tensor_array(inputs[0]), run=run
         )

@@ -1,0 +1,100 @@
+"""Reads a request that is plain JSON with the model's column names, as a sensor publishes it. Does no I/O.
+
+A reading is one object such as `{"temperature": 61.5, "mode": "eco"}`, and a request is one reading or a list of them.
+Keys that the model does not take are ignored, and their values are never decoded.
+"""
+
+from __future__ import annotations
+
+from codecs import BOM_UTF8
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec import Raw
+
+from fog_agent.worker.http.json_tensors import nan_as_null
+from fog_agent.worker.request_errors import HttpError
+from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
+from fog_learning.data.requests.served_columns import column_inputs, format_names, inputs_are_columns
+
+MAX_OBJECTS: Final = 20_000
+"""The limit on the JSON objects in a request. Each reading becomes a dict before it is checked."""
+PROTOCOL_KEYS: Final = frozenset(("id", "inputs", "outputs", "parameters"))
+_DECODER: Final = msgspec.json.Decoder(dict[str, Raw] | list[dict[str, Raw]])
+_CELL_DECODER: Final = msgspec.json.Decoder(bool | int | float | str | None)
+_NOT_A_CELL: Final = object()
+"""Stands for a list, an object or a number out of range. No kind of column takes it."""
+
+
+class PlainReadings(NamedTuple):
+    cells: dict[str, list[object]]
+    """The values of each of the model's columns, one for each reading."""
+    id: str
+    is_list: bool
+
+
+def reading_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedColumn, ...]]]:
+    """Pair each input with the columns that a reading gives it. Return [] if the model names no columns."""
+    if signature.text:
+        return [
+            (TensorSpec(signature.inputs[0].name, "BYTES", (-1, 1)), (ServedColumn(signature.text.column, "word"),))
+        ]
+    if inputs_are_columns(signature):
+        return [
+            (spec, (ServedColumn(spec.name, "word" if spec.datatype == "BYTES" else "number"),))
+            for spec in signature.request_inputs
+        ]
+    return column_inputs(signature)
+
+
+def parse_plain_readings(body: bytes, signature: Signature) -> PlainReadings | None:
+    """Return the readings in a body, or None if it is not meant as such. The caller must limit its number of keys.
+
+    Raises:
+        HttpError: The model needs other columns, or more than single readings. The message quotes no value.
+    """
+    names = [column.name for _, columns in reading_inputs(signature) for column in columns]
+    if not names or (content := _decode(body)) in (None, []):
+        return None
+    assert content is not None
+    readings = content if isinstance(content, list) else [content]
+    # Some devices publish a key `inputs` too, so that alone does not make it a request of the protocol.
+    if "inputs" in readings[0] and all(name in PROTOCOL_KEYS or name not in readings[0] for name in names):
+        return None
+    if signature.windows:
+        raise HttpError(
+            "bad_input",
+            f"the model takes windows of {signature.windows.length} readings, not single ones; "
+            "make the sensor a source of the node, which then cuts the windows: see `fogctl docs sensors`",
+        )
+    for number, reading in enumerate(readings, 1):
+        if missing := [name for name in names if name not in reading]:
+            subject = f"reading {number}" if isinstance(content, list) else "the request"
+            raise HttpError(
+                "bad_input",
+                f"{subject} has no column {format_names(missing)}, which the model takes; "
+                'send a key for each column, or {"inputs": […]} as in `fogctl docs protocols`',
+            )
+    cells = {name: [_cell(reading[name]) for reading in readings] for name in names}
+    if isinstance(content, list):
+        return PlainReadings(cells, id="", is_list=True)
+    request_id = _cell(content["id"]) if "id" in content and "id" not in names else None
+    return PlainReadings(cells, str(request_id) if type(request_id) in (str, int) else "", is_list=False)
+
+
+def _decode(body: bytes) -> dict[str, Raw] | list[dict[str, Raw]] | None:
+    if body.count(b"{") > MAX_OBJECTS:
+        return None
+    text = body.removeprefix(BOM_UTF8)
+    try:
+        readings: dict[str, Raw] | list[dict[str, Raw]] = _DECODER.decode(nan_as_null(text) if b"NaN" in text else text)
+    except (msgspec.MsgspecError, RecursionError, UnicodeError):
+        return None
+    return readings
+
+
+def _cell(value: Raw) -> object:
+    try:
+        return _CELL_DECODER.decode(value)
+    except (msgspec.MsgspecError, UnicodeError):
+        return _NOT_A_CELL
