@@ -34,6 +34,7 @@ from typing import Any, Final, NoReturn, TypeVar
 import msgspec
 
 from fog_common.compat.deprecation import warn_operator
+from fog_common.config.passwords import hide_passwords
 from fog_common.config.validation import KeyPath, coerce_scalars, find_problems, format_value, iter_sections
 from fog_common.errors import ConfigError, raise_first
 
@@ -51,6 +52,12 @@ _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+\.[0-9]*)([eE][-+]?[0-9]+)?|[-+]?[0-9
 _NOT_FINITE = re.compile(r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
 _NO_BREAK_INDENT = re.compile(r"^[ \xa0-]*([\w.-]+:\xa0+)?", re.MULTILINE)
 """Matches the places where text copied from a web page has no-break spaces, which YAML treats as letters."""
+_SYNTAX_REMEDIES: Final = {
+    "character '\\t'": "indent with spaces, not tabs",
+    "or '}', but got '?'": "put a value with ? in quotes",
+    "unknown escape character": "put a value with a backslash in single quotes",
+}
+"""The remedy for a syntax error, by a part of PyYAML's message."""
 _KEYWORD_VALUES: Final[dict[str, Any]] = {"": None, "~": None, "null": None, "Null": None, "NULL": None}
 _KEYWORD_VALUES.update({"true": True, "True": True, "TRUE": True, "false": False, "False": False, "FALSE": False})
 
@@ -257,8 +264,8 @@ def parse_assignment(text: str, option: str) -> tuple[str, Any]:
 
 
 def format_key_path(path: KeyPath) -> str:
-    """Format a path such as ('nodes', 'names', 2) as 'nodes.names[2]'."""
-    text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path)
+    """Format a path such as ('nodes', 'names', 2) as 'nodes.names[2]'. A typo can turn a password into a key."""
+    text = "".join(f"[{part}]" if isinstance(part, int) else f".{hide_passwords(str(part))}" for part in path)
     return text.removeprefix(".")
 
 
@@ -288,7 +295,7 @@ class _Composer:
             root = self._read_document(events)
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark or error.context_mark
-            hint = "; indent with spaces, not tabs" if "character '\\t'" in str(error.problem) else ""
+            hint = next((f"; {remedy}" for sign, remedy in _SYNTAX_REMEDIES.items() if sign in str(error.problem)), "")
             reason = " ".join(str(error.problem or error.context).split())
             raise self._error(mark, f"not YAML: {reason}{hint}") from None
         except yaml.reader.ReaderError as error:
@@ -338,6 +345,7 @@ class _Composer:
                 items.append(self._read_value(event, events, (*path, len(items))))
             return items
         mapping: dict[str, Any] = {}
+        address_end = None  # the offset after the previous value, if that is an address without quotes
         while not isinstance(event := next(events), yaml.MappingEndEvent):
             key = self._read_key(event)
             child_path = (*path, key)
@@ -347,7 +355,12 @@ class _Composer:
                     f"{format_key_path(child_path)}: key given twice, first on line {self.lines[child_path]}",
                 )
             self.lines[child_path] = event.start_mark.line + 1
-            mapping[key] = self._read_value(next(events), events, child_path)
+            value_event = next(events)
+            value = mapping[key] = self._read_value(value_event, events, child_path)
+            if value is None and address_end == event.start_mark.index - 1:  # the key may be the rest of a password
+                raise self._error(event.start_mark, "an address ends at its comma here; put it in quotes")
+            is_plain_address = isinstance(value, str) and "://" in value and value_event.implicit[0]
+            address_end = value_event.end_mark.index if is_plain_address else None
         return mapping
 
     def _read_key(self, event: Any) -> str:
@@ -434,13 +447,42 @@ def _convert_value(document: Document, value: Any, type: type[T], path: KeyPath)
         # Raised by a __post_init__, or by a type that find_problems does not check. msgspec words it as
         # "MESSAGE - at `$.section.key`".
         text, _, error_location = str(error).rpartition(" - at `$")
-        inner_path = tuple(part for part in error_location.rstrip("`").split(".") if part) if text else ()
+        inner_path = tuple(re.findall(r"(?:\[\.\.\.\]|[^.`])+", error_location)) if text else ()
+        inner_path = _with_entry_name(inner_path, value, type, str(error))
         message_path = _parse_key_path(text.partition(": ")[0]) if ": " in text else ()
         if message_path:  # the text of the check begins with its key: 'alpha: …'
             _fail(document, (*path, *inner_path, *message_path), text.partition(": ")[2])
+        key, _, reason = str(error).partition(": ")
+        if not text and (key_path := _parse_key_path(key)) and (*path, *key_path) in document.lines:
+            _fail(document, (*path, *key_path), reason)  # a check of the root, about a key that is in the file
         _fail(document, (*path, *inner_path), text or str(error))
     except ConfigError as error:
         raise document.add_location(error) from None
+
+
+def _with_entry_name(path: tuple[str, ...], value: Any, type: Any, message: str) -> tuple[str, ...]:
+    """Return the path of an error with the name of a map's entry, for which msgspec writes only `[...]`.
+
+    The entry is the first one that causes the same `message` when the others are left out.
+    """
+    depth = next((index for index, part in enumerate(path) if part.endswith("[...]")), None)
+    if depth is None:
+        return path
+    map_path = (*path[:depth], path[depth].removesuffix("[...]"))
+    reduced = entries = _copy_containers(value)
+    for part in map_path:
+        entries = entries.get(part) if isinstance(entries, dict) else None
+    if not isinstance(entries, dict):
+        return path
+    for name, entry in list(entries.items()):
+        entries.clear()
+        entries[name] = entry
+        try:
+            msgspec.convert(reduced, type)
+        except (msgspec.ValidationError, ConfigError) as error:
+            if str(error) == message:
+                return (*map_path, str(name), *path[depth + 1 :])
+    return path
 
 
 def _rewrite_deprecated_keys(document: Document, value: Any, type: Any, path: KeyPath) -> Any:

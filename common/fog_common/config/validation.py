@@ -16,6 +16,7 @@ from typing import Any
 import msgspec.inspect as kinds
 from msgspec.structs import replace
 
+from fog_common.config.passwords import hide_passwords
 from fog_common.urls import without_password
 
 KeyPath = tuple[str | int, ...]
@@ -79,6 +80,8 @@ def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
             for key, item in value.items():
                 if key in fields:
                     yield from _find_problems(item, fields[key].type, (*path, key))
+                elif key == "password" and "password_file" in fields:
+                    yield (*path, key), "put the password in a file of its own, and name that in `password_file`"
                 elif type_info.forbid_unknown_fields:
                     yield (*path, str(key)), unknown_name_message(str(key), list(fields))
             for name, field in fields.items():
@@ -99,6 +102,12 @@ def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
                 return
             for index, item in enumerate(value):
                 yield from _find_problems(item, type_info.item_type, (*path, index))
+        case kinds.TupleType():
+            if not isinstance(value, list | tuple) or len(value) != len(type_info.item_types):
+                yield path, _mismatch_message(value, type_info, path)
+                return
+            for index, (item, item_type) in enumerate(zip(value, type_info.item_types, strict=True)):
+                yield from _find_problems(item, item_type, (*path, index))
         case kinds.UnionType() if structs_by_tag := _structs_by_tag(type_info):
             yield from _tagged_union_problems(value, structs_by_tag, path)
         case kinds.UnionType():
@@ -122,7 +131,13 @@ def _find_problems(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator
 
 
 def _mismatch_message(value: Any, type_info: kinds.Type, path: KeyPath) -> str:
-    return f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
+    message = f"expected {_describe_type_info(type_info)}, got {_format_redacted_value(path, value)}"
+    if isinstance(type_info, kinds.StructType) and isinstance(value, str):
+        scheme = value.partition("://")[0]
+        text_keys = [field.encode_name for field in type_info.fields if isinstance(field.type, kinds.StrType)]
+        if "://" in value and scheme in text_keys:  # an address stands in place of the section that has a key for it
+            return f'{message}; write {{{scheme}: "ADDRESS"}}'
+    return message
 
 
 def _has_right_outer_shape(problems: list[tuple[KeyPath, str]], path: KeyPath) -> bool:
@@ -156,6 +171,11 @@ def _coerce_scalars(value: Any, type_info: kinds.Type, number_literals: Mapping[
             return [
                 _coerce_scalars(item, type_info.item_type, number_literals, (*path, index))
                 for index, item in enumerate(value)
+            ]
+        case kinds.TupleType(), list() | tuple() if len(value) == len(type_info.item_types):
+            return [
+                _coerce_scalars(item, item_type, number_literals, (*path, index))
+                for index, (item, item_type) in enumerate(zip(value, type_info.item_types, strict=True))
             ]
         case kinds.UnionType(), _ if any(_find_problems(value, type_info, path)):
             if isinstance(value, int | float) and any(
@@ -301,6 +321,9 @@ def _describe_type_info(type_info: kinds.Type) -> str:
             items = _describe_type_info(type_info.item_type)
             inner = "values" if items == "a value" else f"({items})"
             return f"a list of {type_info.min_length} or more {inner}" if type_info.min_length else f"a list of {inner}"
+        case kinds.TupleType():
+            items = ", then ".join(dict.fromkeys(_describe_type_info(item) for item in type_info.item_types))
+            return f"a list of {len(type_info.item_types)} ({items})"
         case kinds.StructType() | kinds.DictType():
             return "a mapping (key: value)"
         case kinds.UnionType():
@@ -315,8 +338,7 @@ def _describe_type_info(type_info: kinds.Type) -> str:
 def _format_redacted_value(path: KeyPath, value: Any) -> str:
     """Format a wrong value for an error. Secrets are hidden, because errors end up in logs."""
     name = next((part for part in reversed(path) if isinstance(part, str)), "")
-    # An address, such as that of the MQTT broker, may contain a password.
-    if isinstance(value, str) and (name == "broker" or "://" in value):
+    if isinstance(value, str) and name == "broker":  # an address in any form, which may contain a password
         value = without_password(value)
     if _SECRET_KEY_PATTERN.search(name) and value is not None:
         return "a value that is not shown; put it in quotes"
@@ -324,12 +346,12 @@ def _format_redacted_value(path: KeyPath, value: Any) -> str:
 
 
 def format_value(value: Any) -> str:
-    """Format a value for an error, on one line of at most 60 characters."""
+    """Format a value for an error, on one line of at most 60 characters and without passwords."""
     if isinstance(value, Mapping):
         return "a mapping"
     if isinstance(value, list | tuple):
         return f"a list of {len(value)}" if value else "an empty list"
     if value is None or isinstance(value, bool):
         return {None: "nothing", True: "true", False: "false"}[value]
-    text = repr(value) if isinstance(value, str) else str(value)
+    text = repr(hide_passwords(value)) if isinstance(value, str) else str(value)
     return text if len(text) <= 60 else f"{text[:57]}…"
