@@ -21,13 +21,16 @@ from pathlib import Path
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.policy import Policy
 from fog_agent.shared.source_config import SiteBroker, SourceConfig
+from fog_agent.shared.source_paths import with_absolute_paths
 from fog_common.bus.base import BrokerConfig
 from fog_common.config import read
 from fog_common.config.empty_keys import empty_key_warnings
+from fog_common.config.passwords import may_hold_password
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.sensors import check_reader
 from fog_common.errors import ConfigError
@@ -225,7 +228,9 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     `tensorrt`, `cuda` and `openvino` that its build of ONNX Runtime has. `fog-agent check` says which of them work.
     """
     sources: Annotated[dict[Id, SourceConfig], Meta(max_length=MAX_SOURCES)] = {}
-    """The cameras and sensors that may feed a served model, by name. `fog-agent check` opens each of them."""
+    """The cameras and sensors that may feed a served model, by name. `fog-agent check` opens each of them. Relative
+    paths here and under `brokers` start at the folder of the configuration file.
+    """
     brokers: Annotated[dict[Id, SiteBroker], Meta(max_length=MAX_SOURCES)] = {}
     """The site's own MQTT brokers, by name. Sensors are read from them, and events are published on them."""
 
@@ -255,6 +260,14 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
                     "leave the key out to let the node choose"
                 )
         for name, source in self.sources.items():
+            for key in ("device", "video", "folder"):
+                if may_hold_password(getattr(source, key)):  # a path is shown in logs and errors
+                    raise ValueError(
+                        f"sources.{name}.{key}: expected a path on this machine, got an address; "
+                        "write a camera's address under `rtsp`, and mount a shared folder first"
+                    )
+            if source.device and not source.device.startswith("/"):
+                raise ValueError(f"sources.{name}.device: expected a whole path, such as /dev/video0")
             if source.mqtt is not None and source.mqtt.broker not in self.brokers:
                 raise ValueError(
                     f"sources.{name}.mqtt.broker: there is no broker {source.mqtt.broker}; add it under `brokers`"
@@ -271,7 +284,14 @@ def load_config(path: str | Path) -> AgentConfig:
 def read_config(path: str | Path) -> tuple[AgentConfig, dict[str, str]]:
     """Read a configuration file, and also return a warning for each key in `PERMISSIVE_IF_EMPTY` without a value."""
     document = read(path)
-    return resolve_pem_paths(document.to(AgentConfig), path), empty_key_warnings(document, PERMISSIVE_IF_EMPTY)
+    config = resolve_pem_paths(document.to(AgentConfig), path)
+    folder = Path(path).parent
+    config = replace(
+        config,
+        sources={name: with_absolute_paths(source, folder) for name, source in config.sources.items()},
+        brokers={name: with_absolute_paths(broker, folder) for name, broker in config.brokers.items()},
+    )
+    return config, empty_key_warnings(document, PERMISSIVE_IF_EMPTY)
 
 
 def require_utf8_path(path: str | Path, key: str) -> Path:

@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import yaml
+
 from fog_common.errors import ConfigError, Refused
 from fog_common.system.credentials import write_text_atomically
 from fog_common.system.yaml_tabs import load_yaml
@@ -72,26 +74,31 @@ class SystemdUnit:
         )
         return {} if matches_package else {UNIT_DIR / self.file_name: text}
 
-    def plan_files(self, config_path: Path, keys: Iterable[str], prefix: Path) -> dict[Path, str]:
+    def plan_files(
+        self, config_path: Path, keys: Iterable[str], prefix: Path, optional_files: Mapping[str, str] | None = None
+    ) -> dict[Path, str]:
         """Plan the unit, the configuration, and the files that the configuration refers to.
 
-        The files named under `keys`, each written `section.key`, become systemd credentials.
+        The files named under `keys`, each written `section.key`, become systemd credentials. So do `optional_files`,
+        which are file names by their key. The service starts even if one of these is deleted later.
 
         Raises:
             ConfigError: The service could not read one of the files, or one would replace a file of another service.
         """
         installed_config = CONFIG_DIR / f"{self.name.removeprefix('fog-')}.yaml"
         config_text = _read_text(config_path)
-        names = referenced_files(config_path, keys)
+        required_names = referenced_files(config_path, keys)
+        names = sorted({*required_names, *_credential_names(config_path, optional_files or {})})
         files = {CONFIG_DIR / name: _read_text(config_path.parent / name) for name in names}
         for path, content in files.items():
             if read_if_present(prefix / path) in {None, content}:
                 continue
             if other_service := self._other_service_using(path, prefix):
                 raise ConfigError(f"{config_path}: {other_service} has another /{path}; rename {path.name} here")
-        credentials_drop_in = self.plan_drop_in(
-            "credentials", (f"LoadCredential={name}:/{CONFIG_DIR / name}" for name in names)
-        )
+        lines = [f"LoadCredential={name}:/{CONFIG_DIR / name}" for name in names]
+        # systemd does not start a service whose credential is missing, unless that has a default: here an empty line.
+        lines += [f"SetCredential={name}:\\n" for name in names if name not in required_names]
+        credentials_drop_in = self.plan_drop_in("credentials", lines)
         return {**self.plan_unit_file(prefix), **files, **credentials_drop_in, installed_config: config_text}
 
     def write(self, files: Mapping[Path, str], prefix: Path) -> list[str]:
@@ -171,12 +178,24 @@ def referenced_files(config_path: Path, keys: Iterable[str]) -> list[str]:
         ConfigError: A file is not beside the configuration. The exception is a certificate at an absolute path that
             services can see.
     """
-    document = load_yaml(_read_text(config_path)) or {}
-    names = set()
+    try:
+        document = load_yaml(_read_text(config_path)) or {}
+    except yaml.YAMLError:  # its text quotes the line, which may hold a password
+        raise ConfigError(
+            f"{config_path}: a service needs plain YAML; indent with ordinary spaces, and put odd values in quotes"
+        ) from None
+    name_by_key = {}
     for key in keys:
         section, _, leaf_key = key.rpartition(".")
         settings = (document.get(section) or {}) if section else document
-        name = settings.get(leaf_key) or ""
+        name_by_key[key] = settings.get(leaf_key) or ""
+    return _credential_names(config_path, name_by_key)
+
+
+def _credential_names(config_path: Path, name_by_key: Mapping[str, str]) -> list[str]:
+    """Return the names of the files that must be copied for a service. It raises as `referenced_files` does."""
+    names = set()
+    for key, name in name_by_key.items():
         if Path(name).name == name:  # a file name without a folder, or "" if the key is not set
             names.add(name)
             continue

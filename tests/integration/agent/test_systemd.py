@@ -51,6 +51,10 @@ def unit(folder: Path, name: str, *drop_ins: str) -> Path:
         ("fog-agent.service", ("nvidia.conf",)),
         ("fog-agent.service", ("nvidia_jetson.conf",)),
         ("fog-agent.service", ("rapl.conf",)),
+        ("fog-agent.service", ("camera.conf",)),
+        ("fog-agent.service", ("camera.conf", "pi.conf")),
+        ("fog-agent.service", ("camera.conf", "nvidia.conf")),
+        ("fog-agent.service", ("camera.conf", "nvidia_jetson.conf")),
         ("fog-broker.service", ()),
         ("fog-coordinator.service", ()),
     ],
@@ -119,7 +123,7 @@ def test_install_plans_unit_configuration_and_what_the_configuration_needs(envir
     folder = "etc/systemd/system/fog-agent.service"
     assert f"ExecStart={Path(sys.executable).parent}/fog-agent run" in files[folder]
     assert "LoadCredential=secret:/etc/foglearn/secret" in files[f"{folder}.d/credentials.conf"]
-    bound = 'BindReadOnlyPaths="/home/ada/faces"\nBindReadOnlyPaths="/home/ada/front.safetensors"\n'
+    bound = 'ProtectHome=tmpfs\nBindReadOnlyPaths="/home/ada/faces"\nBindReadOnlyPaths="/home/ada/front.safetensors"\n'
     assert files[f"{folder}.d/paths.conf"] == f"{systemd_units.GENERATED_HEADER}[Service]\n{bound}", (
         "what a service does not see anyway, and no more"
     )
