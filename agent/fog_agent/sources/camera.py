@@ -1,0 +1,255 @@
+"""A network camera, a V4L2 device or a video file as a source.
+
+FFmpeg parses whatever the camera sends, and may hang or crash on it. It therefore runs in a child process
+(`decoder.py`), which is replaced if it ends or stops reporting.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final, cast
+from urllib.parse import quote, unquote, urlsplit
+
+import numpy as np
+from msgspec.structs import replace
+
+from fog_agent.shared.source_config import SourceConfig
+from fog_agent.sources.base import Example, Photo
+from fog_agent.sources.decoder_messages import (
+    MAX_REPORT_GAP_S,
+    Open,
+    Report,
+    Take,
+    Taken,
+    VideoKind,
+    receive_message,
+    send_message,
+)
+from fog_agent.sources.image_rows import WHOLE_IMAGE, model_inputs
+from fog_common.errors import ConfigError
+from fog_common.system.child_process import child_environment
+from fog_common.system.credentials import read_credential
+from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.sources import SourceHealth, SourceStatus
+
+START_TIMEOUT_S: Final = 60.0
+"""The time that a new decoder has for its imports, which are slow on a busy board."""
+FIRST_RESTART_S: Final = 0.25
+MAX_RESTART_S: Final = 4.0
+CONVERSION_S: Final = 2.0
+"""How long a caller waits beyond its timeout for a frame that is being converted."""
+MAX_LOGIN_CHARS: Final = 127
+"""FFmpeg cuts a longer `user:password` short."""
+
+
+class Camera:
+    """Implements `Source`.
+
+    Raises:
+        ConfigError: PyAV is not installed, or the password cannot be read.
+    """
+
+    def __init__(self, name: str, config: SourceConfig) -> None:
+        require_pyav(f"sources.{name}")
+        address = rtsp_address(name, config) if config.rtsp else config.device or config.video
+        self._settings = Open(cast(VideoKind, config.kind), address, config.frame_rate, config.region or WHOLE_IMAGE)
+        self._supervisor = threading.Thread(target=self._supervise, name=f"camera-{name}", daemon=True)
+        self._closed = threading.Event()
+        self._changed = threading.Condition()
+        """Guards everything below."""
+        self._process: subprocess.Popen[bytes] | None = None
+        self._connection: socket.socket | None = None
+        """The connection to a decoder that is ready for requests."""
+        self._reply_due_at: float | None = None
+        """When the decoder should answer the open request, if there is one."""
+        self._reply = Taken()
+        self._totals = Report()
+        self._faults: Counter[str] = Counter()
+
+    @property
+    def decoder_pid(self) -> int | None:
+        process = self._process
+        return process.pid if process else None
+
+    def start(self) -> None:
+        self._supervisor.start()
+
+    def read(self, timeout_s: float) -> Sequence[Photo]:
+        taken = self._take(Take(timeout_s))
+        return [Photo(taken.time, taken.content, ".jpg", taken.size)] if taken.content else []
+
+    def examples(self, signature: Signature, timeout_s: float, limit: int) -> Sequence[Example]:
+        image_input = signature.accepted_image
+        assert image_input is not None
+        taken = self._take(Take(timeout_s, signature.image or None, signature.declared_image or None))
+        if not taken.content:
+            return []
+        pixels = np.frombuffer(taken.content, np.uint8).reshape(image_input.shape)
+        return [Example(taken.time, taken.arrived_at, model_inputs(pixels, signature))]
+
+    def health(self) -> SourceHealth:
+        with self._changed:
+            totals = self._totals
+            state, problem = self._state()
+            return SourceHealth(
+                state=state,
+                problem=problem,
+                received=totals.received,
+                dropped=totals.dropped,
+                faults=dict(self._faults),
+                last_fault=totals.last_fault,
+            )
+
+    def close(self) -> None:
+        with self._changed:
+            self._closed.set()
+            if self._process is not None:
+                self._process.kill()
+            self._changed.notify_all()
+        if self._supervisor.is_alive():
+            self._supervisor.join(MAX_REPORT_GAP_S)
+
+    def _state(self) -> tuple[SourceStatus, str]:
+        if self._totals.problem:
+            return "failed", self._totals.problem
+        if not self._totals.received:
+            return "connecting", "no frame has come yet"
+        if time.monotonic() > self._totals.live_until:
+            return "silent", "no more frames are coming; check the camera's power and its cable"
+        return "live", ""
+
+    def _take(self, request: Take) -> Taken:
+        """Ask the decoder for a frame. The late reply to an earlier request is never returned, since it is old."""
+        deadline = time.monotonic() + request.timeout_s
+        with self._changed:
+            is_ready = self._changed.wait_for(
+                lambda: self._closed.is_set() or (self._connection is not None and self._reply_due_at is None),
+                request.timeout_s,
+            )
+            if not is_ready or self._closed.is_set() or self._connection is None:
+                return Taken()
+            remaining_s = max(deadline - time.monotonic(), 0.0)
+            self._reply = Taken()
+            self._reply_due_at = deadline
+            with contextlib.suppress(OSError):  # the supervisor notices a decoder that has gone
+                send_message(self._connection, replace(request, timeout_s=remaining_s))
+            self._changed.wait_for(
+                lambda: self._closed.is_set() or self._reply_due_at is None, remaining_s + CONVERSION_S
+            )
+            return self._reply
+
+    def _supervise(self) -> None:
+        """Run one decoder after another. The kernel kills a decoder when this thread ends."""
+        pause_s = FIRST_RESTART_S
+        while not self._closed.is_set():
+            started_at = time.monotonic()
+            try:
+                fault, text = self._run_decoder()
+            except OSError as error:
+                fault, text = "decoder_crashed", f"the decoder could not be started ({error.strerror})"
+            if self._closed.is_set():
+                return
+            with self._changed:
+                self._faults[fault] += 1
+                self._totals.last_fault = text
+                self._totals.problem = f"{text}; if that goes on, check the free memory, or try another codec"
+            has_lasted = time.monotonic() - started_at > START_TIMEOUT_S
+            pause_s = FIRST_RESTART_S if has_lasted else min(2 * pause_s, MAX_RESTART_S)
+            self._closed.wait(pause_s)
+
+    def _run_decoder(self) -> tuple[str, str]:
+        """Run a decoder until it ends or hangs. Return the fault's name and its description."""
+        ours, theirs = socket.socketpair()
+        with ours:
+            with theirs:
+                process = subprocess.Popen(
+                    command_tied_to_parent(sys.executable, "-m", "fog_agent.sources.decoder"),
+                    stdin=theirs,
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.DEVNULL,  # FFmpeg's messages and tracebacks quote the address
+                    env=child_environment(OPENBLAS_NUM_THREADS="1"),
+                    start_new_session=True,  # Ctrl-C is for the parent
+                )
+            has_hung = False
+            try:
+                with self._changed:
+                    self._process = process
+                self._listen(ours)
+            except TimeoutError:
+                has_hung = True
+            except (EOFError, OSError):
+                pass
+            finally:
+                with self._changed:
+                    self._process = self._connection = self._reply_due_at = None
+                    self._changed.notify_all()
+                process.kill()
+                process.wait()
+        if has_hung:
+            return "decoder_hung", "the decoder hung and was stopped"
+        return "decoder_crashed", f"the decoder crashed with exit code {process.returncode}"
+
+    def _listen(self, connection: socket.socket) -> None:
+        """Take in the decoder's messages. Raises TimeoutError if either of its threads hangs."""
+        connection.settimeout(START_TIMEOUT_S)
+        send_message(connection, self._settings)
+        with connection.makefile("rb") as stream:
+            while not self._closed.is_set():
+                message = receive_message(stream)
+                with self._changed:
+                    if self._connection is None:
+                        connection.settimeout(MAX_REPORT_GAP_S)
+                        self._connection = connection
+                        self._changed.notify_all()
+                    if isinstance(message, Taken):
+                        self._reply = message
+                        self._reply_due_at = None
+                        self._changed.notify_all()
+                    elif isinstance(message, Report):
+                        self._add(message)
+                    if self._reply_due_at is not None and time.monotonic() > self._reply_due_at + MAX_REPORT_GAP_S:
+                        raise TimeoutError
+
+    def _add(self, report: Report) -> None:
+        totals = self._totals
+        totals.received += report.received
+        totals.dropped += report.dropped
+        totals.last_fault = report.last_fault or totals.last_fault
+        self._faults.update(report.faults)
+        if report.problem or report.live_until:  # a new decoder that knows nothing yet leaves the state as it is
+            totals.problem = report.problem
+            totals.live_until = report.live_until
+
+
+def require_pyav(subject: str) -> None:
+    if importlib.util.find_spec("av") is None:
+        raise ConfigError(f"{subject}: cameras and videos need the extra `video`; pip install 'foglearn[video]'")
+
+
+def rtsp_address(name: str, config: SourceConfig) -> str:
+    """Return the address with the login in it. `username` and `password_file` replace those in the address."""
+    parts = urlsplit(config.rtsp)
+    if not config.username and not config.password_file:
+        return config.rtsp
+    username = config.username or unquote(parts.username or "")
+    if not username:
+        raise ConfigError(f"sources.{name}.username: a password needs a user name, such as admin")
+    if config.password_file:
+        password = read_credential(config.password_file, f"sources.{name}.password_file")
+    else:
+        password = unquote(parts.password or "")
+    login = quote(f"{username}:{password}", safe=":!$&'()*,;=")
+    if len(login) > MAX_LOGIN_CHARS:
+        raise ConfigError(f"sources.{name}: the user name and password are too long for FFmpeg; use a shorter password")
+    host = parts.netloc.rpartition("@")[2]
+    path_and_query = config.rtsp.partition(f"//{parts.netloc}")[2]
+    return f"{parts.scheme}://{login}@{host}{path_and_query}"

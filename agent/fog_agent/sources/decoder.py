@@ -1,0 +1,59 @@
+"""The program that decodes one camera. A `Camera` starts it with a socket as its standard input.
+
+The main thread decodes and reports. A second thread converts the newest frame whenever the camera asks for one.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Callable
+from io import BufferedIOBase
+
+from fog_agent.sources.decoder_messages import Message, Open, Take, Taken, receive_message, send_message
+from fog_agent.sources.frame_converter import FrameConverter
+from fog_agent.sources.frame_reader import FrameReader, NewestFrame
+from fog_agent.sources.image_rows import jpeg_bytes
+
+
+def main() -> None:
+    connection = socket.socket(fileno=0)
+    requests = connection.makefile("rb")
+    sending = threading.Lock()
+
+    def send(message: Message) -> None:
+        with sending:
+            send_message(connection, message)
+
+    settings = receive_message(requests)
+    assert isinstance(settings, Open)
+    reader = FrameReader(settings.kind, settings.address, settings.rate, send)
+    arguments = (requests, send, reader.newest, FrameConverter(settings.region))
+    threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()
+    reader.run()
+
+
+def _answer_requests(
+    requests: BufferedIOBase, send: Callable[[Message], None], newest: NewestFrame, converter: FrameConverter
+) -> None:
+    try:
+        while isinstance(request := receive_message(requests), Take):
+            send(_take(request, newest, converter))
+    finally:
+        os._exit(1)  # the parent has gone, or will start a new decoder
+
+
+def _take(request: Take, newest: NewestFrame, converter: FrameConverter) -> Taken:
+    arrived = newest.take(request.timeout_s)
+    if arrived is None:
+        return Taken()
+    image_input = request.declared_image or request.image
+    if image_input is not None:
+        return Taken(converter.pixels(arrived.frame, image_input).tobytes(), arrived.time, arrived.arrived_at)
+    image = converter.image(arrived.frame)
+    return Taken(jpeg_bytes(image), arrived.time, arrived.arrived_at, image.size)
+
+
+if __name__ == "__main__":
+    main()

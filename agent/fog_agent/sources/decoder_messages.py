@@ -1,0 +1,84 @@
+"""The messages between a `Camera` and its decoder process, which travel over a socket pair."""
+
+from __future__ import annotations
+
+import socket
+from io import BufferedIOBase
+from typing import Final, Literal
+
+import msgspec
+from msgspec import Struct
+
+from fog_agent.sources.image_rows import Region
+from fog_common.wire.data.media import DeclaredImage, ImageInput
+
+VideoKind = Literal["rtsp", "device", "video"]
+OPEN_TIMEOUT_S: Final = 5.0
+"""PyAV allows this time twice, for connecting and for the first packet."""
+MAX_REPORT_GAP_S: Final = 2 * OPEN_TIMEOUT_S + 2
+"""A decoder that has not reported for this long hangs."""
+_LENGTH_BYTES: Final = 4
+
+
+class Open(Struct, frozen=True, tag=True):
+    """The first message to the decoder."""
+
+    kind: VideoKind
+    address: str
+    """The path, or the RTSP address with user name and password."""
+    rate: float
+    region: Region
+
+    def __repr__(self) -> str:
+        return f"Open({self.kind})"
+
+
+class Take(Struct, frozen=True, tag=True):
+    """Asks for the newest frame, fitted to whichever image input is given, or as a JPEG file if none is."""
+
+    timeout_s: float
+    image: ImageInput | None = None
+    declared_image: DeclaredImage | None = None
+
+
+class Taken(Struct, frozen=True, tag=True):
+    """The reply to `Take`. Its `content` is empty if no frame came in time."""
+
+    content: bytes = b""
+    time: float = 0.0
+    arrived_at: float = 0.0
+    """By `time.monotonic`, which all processes of a machine share."""
+    size: tuple[int, int] = (0, 0)
+    """The width and height of a JPEG."""
+
+
+class Report(Struct, tag=True):
+    """What the reading thread has seen. The counts are those since its previous report."""
+
+    problem: str = ""
+    """Why the input cannot be read at present."""
+    live_until: float = 0.0
+    """When the input counts as silent unless another frame comes, by `time.monotonic`. It is 0 before the first."""
+    received: int = 0
+    dropped: int = 0
+    faults: dict[str, int] = {}
+    last_fault: str = ""
+
+
+Message = Open | Take | Taken | Report
+_DECODER: Final = msgspec.msgpack.Decoder(Message)
+
+
+def send_message(connection: socket.socket, message: Message) -> None:
+    data = msgspec.msgpack.encode(message)
+    connection.sendall(len(data).to_bytes(_LENGTH_BYTES, "little") + data)
+
+
+def receive_message(stream: BufferedIOBase) -> Message:
+    """Return the next message. Raises EOFError if the other side has gone."""
+    length = int.from_bytes(stream.read(_LENGTH_BYTES), "little")
+    data = stream.read(length)
+    if not data or len(data) < length:
+        raise EOFError
+    message: Message = _DECODER.decode(data)
+    return message

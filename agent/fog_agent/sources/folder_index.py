@@ -1,0 +1,137 @@
+"""Finds the photos that are new or have changed in a folder and its subfolders.
+
+It polls, because a folder on a file server sends no notifications. A poll stays cheap among many old photos: it lists
+only the folders that have changed. Overwriting a file does not change its folder, so each poll also looks at the files
+that were written last, and at a few of the others in turn.
+"""
+
+from __future__ import annotations
+
+import heapq
+import os
+import stat
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+from fog_learning.data.images.folders import IMAGE_SUFFIXES
+
+RECENT_FILES: Final = 32
+OTHER_FILES_PER_POLL: Final = 200
+TIMESTAMP_STEP_S: Final = 2.0
+"""The coarsest step of a file system's clock. A folder can change twice within it and keep its timestamp."""
+
+
+@dataclass
+class _Folder:
+    stamp: int | None = None
+    list_again_at: float | None = None
+    photos: dict[str, int | None] = field(default_factory=dict)
+    subfolders: set[str] = field(default_factory=set)
+
+
+def file_stamp(status: os.stat_result) -> int:
+    """Return a number that changes when the file is written or replaced."""
+    return hash((status.st_ino, status.st_size, status.st_mtime_ns))
+
+
+class FolderIndex:
+    """Knows the photos under `root` by their relative paths. It follows no link, and skips hidden names."""
+
+    def __init__(self, root: str, on_fault: Callable[[str, str], None]) -> None:
+        self._root = root
+        self._on_fault = on_fault
+        self._identity: tuple[int, int] | None = None
+        self._old_until_ns = time.time_ns()
+        self._folders: dict[str, _Folder] = {}
+        self._recent: list[str] = []
+        self._others: Iterator[str] = iter(())
+
+    def poll(self, now: float) -> list[str]:
+        """Return the photos that have appeared or changed, oldest first. Raises OSError if the root is unreadable."""
+        polled_at_ns = time.time_ns()
+        root_status = os.stat(self._root)
+        identity = (root_status.st_dev, root_status.st_ino)
+        changed: dict[str, int] = {}
+        self._walk(root_status, now, changed)
+        for path in [*self._recent, *self._next_others()]:
+            self._look_at(path, changed)
+        latest = heapq.nlargest(RECENT_FILES, changed, key=changed.__getitem__)
+        self._recent = list(dict.fromkeys(latest + self._recent))[:RECENT_FILES]
+        if identity != self._identity:
+            # At the start, or when a share is mounted here, only a file's time tells whether it is new.
+            changed = {path: changed_ns for path, changed_ns in changed.items() if changed_ns >= self._old_until_ns}
+            self._identity = identity
+        if any(folder.photos for folder in self._folders.values()):
+            self._old_until_ns = polled_at_ns
+        return sorted(changed, key=lambda path: (changed[path], path))
+
+    def mark_seen(self, path: str, stamp: int) -> None:
+        """Do not report the photo again until it differs from this stamp."""
+        parent, _, name = path.rpartition(os.sep)
+        if parent in self._folders:
+            self._folders[parent].photos[name] = stamp
+
+    def _walk(self, root_status: os.stat_result, now: float, changed: dict[str, int]) -> None:
+        visited: dict[str, _Folder] = {}
+        waiting = [""]
+        while waiting:
+            path = waiting.pop()
+            folder = self._folders.setdefault(path, _Folder())
+            try:
+                status = os.lstat(os.path.join(self._root, path)) if path else root_status
+                if path and not stat.S_ISDIR(status.st_mode):
+                    continue
+                stamp = hash((file_stamp(status), status.st_ctime_ns))
+                has_changed = stamp != folder.stamp
+                if has_changed or (folder.list_again_at is not None and now >= folder.list_again_at):
+                    self._list(path, folder, changed)
+                    folder.stamp = stamp
+                    folder.list_again_at = now + TIMESTAMP_STEP_S if has_changed else None
+            except OSError as error:
+                if not path:
+                    raise
+                if isinstance(error, PermissionError) and folder.stamp != -1:
+                    self._on_fault("unreadable_folder", f"the folder {path} may not be read; make it readable")
+                    folder.stamp = -1  # no hash has this value
+            visited[path] = folder
+            waiting.extend(os.path.join(path, name) for name in folder.subfolders)
+        self._folders = visited
+
+    def _list(self, path: str, folder: _Folder, changed: dict[str, int]) -> None:
+        names = set(os.listdir(os.path.join(self._root, path)))
+        folder.subfolders &= names
+        for name in folder.photos.keys() - names:
+            del folder.photos[name]
+        for name in names.difference(folder.photos, folder.subfolders):
+            if name.startswith((".", "@")):  # such as the thumbnails of a NAS
+                continue
+            entry = os.path.join(path, name)
+            if name.lower().endswith(IMAGE_SUFFIXES):
+                folder.photos[name] = None
+                self._look_at(entry, changed)
+            elif os.path.isdir(os.path.join(self._root, entry)):
+                folder.subfolders.add(name)
+
+    def _look_at(self, path: str, changed: dict[str, int]) -> None:
+        parent, _, name = path.rpartition(os.sep)
+        folder = self._folders.get(parent)
+        if folder is None or name not in folder.photos:
+            return
+        try:
+            status = os.lstat(os.path.join(self._root, path))
+        except OSError:
+            return
+        if file_stamp(status) != folder.photos[name]:
+            folder.photos[name] = file_stamp(status)
+            changed[path] = status.st_ctime_ns  # a copy may keep the time of modification, but not this one
+
+    def _next_others(self) -> list[str]:
+        paths = list(islice(self._others, OTHER_FILES_PER_POLL))
+        if len(paths) < OTHER_FILES_PER_POLL:
+            folders = list(self._folders.items())
+            self._others = (os.path.join(path, name) for path, folder in folders for name in list(folder.photos))
+            paths += islice(self._others, OTHER_FILES_PER_POLL - len(paths))
+        return paths

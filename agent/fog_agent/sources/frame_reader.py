@@ -1,0 +1,240 @@
+"""Decodes a camera's frames as they come, keeps only the newest, and connects again after any failure."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+import av
+from av.container import InputContainer
+
+from fog_agent.sources.decoder_messages import Report, VideoKind
+from fog_agent.sources.video_input import NoVideo, decode_packet, explain, file_frames, open_video
+
+REPORT_INTERVAL_S: Final = 0.5
+MIN_SILENCE_S: Final = 3.0
+SILENT_INTERVALS: Final = 3
+"""A camera is silent after this many of its usual intervals without a frame, but not before `MIN_SILENCE_S`."""
+MAX_INTERVAL_S: Final = 60.0
+RECONNECT_AFTER_S: Final = 4.0
+"""How long a silent camera keeps its connection."""
+FIRST_RETRY_S: Final = 0.25
+MAX_RETRY_S: Final = 2.0
+LOGIN_RETRY_S: Final = 10.0
+"""A refused login is repeated slowly, since cameras lock a user out after many."""
+MAX_BUSY_S: Final = 1.0
+"""A decoder that has not had to wait for a packet for this long is falling behind the camera."""
+_MIN_WAIT_S: Final = 0.002
+_MAX_JITTER_S: Final = 0.1
+
+
+class ArrivedFrame(NamedTuple):
+    frame: av.VideoFrame
+    time: float
+    arrived_at: float
+
+
+class NewestFrame:
+    """Holds the newest frame, and gives out at most `rate` frames a second. One thread puts, and another takes."""
+
+    def __init__(self, rate: float) -> None:
+        self._period_s = 1 / rate
+        self._changed = threading.Condition()
+        self._newest: ArrivedFrame | None = None
+        self._next_due_at = -math.inf
+        self._has_taker = False
+
+    def put(self, arrived: ArrivedFrame) -> bool:
+        """Keep the frame. Return whether one that was due has been dropped, because the taker is too slow."""
+        with self._changed:
+            is_due = arrived.arrived_at >= self._next_due_at
+            was_waiting = self._newest is not None
+            if is_due or was_waiting:
+                self._newest = arrived
+            if is_due:
+                # The next frame may be a little early, or a camera that sends at exactly the rate would lose frames.
+                earliest = arrived.arrived_at + self._period_s - min(self._period_s / 2, _MAX_JITTER_S)
+                self._next_due_at = max(self._next_due_at + self._period_s, earliest)
+                self._changed.notify()
+            return is_due and was_waiting and self._has_taker
+
+    def take(self, timeout_s: float) -> ArrivedFrame | None:
+        with self._changed:
+            self._has_taker = True
+            self._changed.wait_for(lambda: self._newest is not None, timeout_s)
+            arrived, self._newest = self._newest, None
+            return arrived
+
+    def clear(self) -> None:
+        with self._changed:
+            self._newest = None
+
+
+class CatchUp:
+    """Decides which packets to skip on a machine that decodes more slowly than the camera sends.
+
+    Otherwise they would pile up in the network's buffers, and even the newest decoded frame would be old.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.is_skipping = False
+        self._waited_at = now
+
+    def admits(self, now: float, has_waited: bool, is_keyframe: bool) -> bool:
+        """Return whether to decode a packet. `has_waited` says that it had not arrived yet when it was asked for."""
+        if has_waited:
+            self._waited_at = now
+        if now - self._waited_at > MAX_BUSY_S:
+            self.is_skipping = True
+        elif is_keyframe:
+            self.is_skipping = False
+        return not self.is_skipping
+
+
+class FrameReader:
+    """Fills `newest` from the thread that calls `run`, and calls `on_report` from that thread every few seconds."""
+
+    def __init__(self, kind: VideoKind, address: str, rate: float, on_report: Callable[[Report], None]) -> None:
+        self.newest = NewestFrame(rate)
+        self._kind = kind
+        self._address = address
+        self._on_report = on_report
+        self._stopped = threading.Event()
+        self._report = Report()
+        self._reported_at = -math.inf
+        self._intervals = deque([1 / rate], maxlen=5)
+        self._last_frame_at: float | None = None
+        self._size: tuple[int, int] | None = None
+        self._retry_s = FIRST_RETRY_S
+
+    def run(self) -> None:
+        """Read until `stop` is called."""
+        while not self._stopped.is_set():
+            self._send_report()
+            try:
+                with open_video(self._kind, self._address) as container:
+                    if self._kind == "video":
+                        self._play(container)
+                    else:
+                        self._follow(container)
+            except (av.FFmpegError, OSError, EOFError, NoVideo) as error:
+                self.newest.clear()
+                self._report.problem = explain(self._kind, error)
+                self._send_report()
+                is_login_refused = isinstance(error, av.error.HTTPUnauthorizedError)
+                self._stopped.wait(LOGIN_RETRY_S if is_login_refused else self._retry_s)
+                self._retry_s = min(2 * self._retry_s, MAX_RETRY_S)
+
+    def stop(self) -> None:
+        self._stopped.set()
+
+    def _play(self, container: InputContainer) -> None:
+        """Play a file once, at its own speed."""
+        started_at = time.monotonic()
+        for seconds, frame in file_frames(container, self._count_damage):
+            self._sleep_until(started_at + seconds)
+            if self._stopped.is_set():
+                return
+            self._keep(frame)
+        last_frame_s = float((frame.duration or 0) * (frame.time_base or 0))
+        self._sleep_until(started_at + seconds + (last_frame_s or _MAX_JITTER_S))
+
+    def _sleep_until(self, moment: float) -> None:
+        while (remaining_s := moment - time.monotonic()) > MIN_SILENCE_S and not self._stopped.wait(MIN_SILENCE_S):
+            self._send_report()
+        self._stopped.wait(max(remaining_s, 0))
+
+    def _follow(self, container: InputContainer) -> None:
+        """Decode a live stream until it fails or the reader is stopped."""
+        connected_at = time.monotonic()
+        catch_up = CatchUp(connected_at)
+        has_keyframe = False
+        for packet, has_waited in _live_packets(container):
+            now = time.monotonic()
+            if self._stopped.is_set():
+                return
+            if packet is not None:
+                # A stream is joined between two keyframes, and what comes before the first one is not damaged.
+                has_keyframe = has_keyframe or packet.is_keyframe
+                was_skipping = catch_up.is_skipping
+                if catch_up.admits(now, has_waited, packet.is_keyframe):
+                    for frame in decode_packet(packet, self._count_damage if has_keyframe else lambda: None):
+                        self._keep(frame)
+                elif not was_skipping:
+                    text = "this machine decodes too slowly and skips frames; use the camera's smaller stream"
+                    self._count("decoder_behind", text)
+                if catch_up.is_skipping or not has_keyframe:
+                    connected_at = now  # the camera does send, and a new connection would bring no keyframe sooner
+            silent_s = now - max(connected_at, self._last_frame_at or 0.0)
+            if silent_s > self._silence_limit_s() + RECONNECT_AFTER_S:
+                self._count("stalled", "the camera stopped sending frames")
+                raise NoVideo("the camera has stopped sending frames; check its power and its cable")
+            self._report_if_due(now)
+        raise EOFError
+
+    def _keep(self, frame: av.VideoFrame) -> None:
+        now = time.monotonic()
+        is_back = now > self._report.live_until or bool(self._report.problem)
+        if self._last_frame_at is not None:
+            self._intervals.append(min(now - self._last_frame_at, MAX_INTERVAL_S))
+            if self._report.problem:
+                self._count("reconnected", f"connected again after this: {self._report.problem}")
+            elif is_back:
+                self._count("stalled", f"no frame came for {now - self._last_frame_at:.0f} s")
+        size = (frame.width, frame.height)
+        if self._size not in (None, size):
+            self._count("resolution_changed", f"the resolution changed to {frame.width} x {frame.height}")
+        self._size = size
+        self._last_frame_at = now
+        self._retry_s = FIRST_RETRY_S
+        self._report.problem = ""
+        self._report.live_until = now + self._silence_limit_s()
+        self._report.received += 1
+        if is_back:  # so that the source is live by the time that its frame is taken
+            self._send_report()
+        self._report.dropped += self.newest.put(ArrivedFrame(frame, time.time(), now))
+        self._report_if_due(now)
+
+    def _silence_limit_s(self) -> float:
+        return max(MIN_SILENCE_S, SILENT_INTERVALS * statistics.median_high(self._intervals))
+
+    def _count_damage(self) -> None:
+        self._count("damaged_packet", "a part of the video was damaged")
+
+    def _count(self, fault: str, text: str) -> None:
+        self._report.faults[fault] = self._report.faults.get(fault, 0) + 1
+        self._report.last_fault = text
+
+    def _report_if_due(self, now: float) -> None:
+        if now - self._reported_at >= REPORT_INTERVAL_S:
+            self._send_report()
+
+    def _send_report(self) -> None:
+        report = self._report
+        self._report = Report(problem=report.problem, live_until=report.live_until)
+        self._reported_at = time.monotonic()
+        self._on_report(report)
+
+
+def _live_packets(container: InputContainer) -> Iterator[tuple[av.Packet[av.VideoStream] | None, bool]]:
+    """Yield each packet with whether it had to be waited for, and None whenever none has come for a few seconds."""
+    while True:
+        try:
+            idle_s = _idle_clock()
+            for packet in container.demux(container.streams.video[0]):
+                if packet.size:
+                    yield packet, _idle_clock() - idle_s > _MIN_WAIT_S
+                idle_s = _idle_clock()
+            return
+        except av.error.ExitError:
+            yield None, True
+
+
+def _idle_clock() -> float:
+    """Return a clock that runs only while this thread does not compute."""
+    return time.monotonic() - time.thread_time()

@@ -1,0 +1,50 @@
+"""What cameras and photo folders do alike with an image: cut out its region, and make a model's input or a photo."""
+
+from __future__ import annotations
+
+from io import BytesIO
+from typing import TYPE_CHECKING, Any, Final
+
+from numpy.typing import NDArray
+
+from fog_common.wire.serving.deployment import Signature
+from fog_learning.serving.inference.arrays import array_tensor
+from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.media import scaled_pixels
+from fog_learning.serving.inference.messages import InferTensors
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
+
+Region = tuple[float, float, float, float]
+"""The left, top, right and bottom edge, in fractions of the upright image."""
+WHOLE_IMAGE: Final[Region] = (0.0, 0.0, 1.0, 1.0)
+JPEG_QUALITY: Final = 92
+
+
+def region_box(region: Region, width: int, height: int) -> tuple[int, int, int, int]:
+    """Return the edges of the region in pixels. It has at least one pixel."""
+    left = min(round(region[0] * width), width - 1)
+    top = min(round(region[1] * height), height - 1)
+    right = max(round(region[2] * width), left + 1)
+    bottom = max(round(region[3] * height), top + 1)
+    return left, top, right, bottom
+
+
+def model_row(pixels: NDArray[Any], signature: Signature) -> NDArray[Any]:
+    """Turn the result of `fit_image` into one row of the model's input, without the batch axis."""
+    spec = signature.inputs[0]
+    if signature.declared_image:
+        pixels = scaled_pixels(pixels, signature.declared_image)
+    return pixels.astype(DTYPES[spec.datatype], order="C").reshape(spec.shape[1:])
+
+
+def model_inputs(pixels: NDArray[Any], signature: Signature) -> InferTensors:
+    """Turn the result of `fit_image` into the inputs of a request."""
+    return (array_tensor(signature.inputs[0], model_row(pixels, signature)[None]),)
+
+
+def jpeg_bytes(image: Image) -> bytes:
+    file = BytesIO()
+    image.convert("L" if image.mode == "L" else "RGB").save(file, "JPEG", quality=JPEG_QUALITY)
+    return file.getvalue()

@@ -1,0 +1,265 @@
+"""A folder into which a camera drops photos, as a source. Each photo that arrives after the start is read once."""
+
+from __future__ import annotations
+
+import math
+import os
+import stat
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from fog_agent.shared.source_config import SourceConfig
+from fog_agent.sources.base import Example, Photo
+from fog_agent.sources.folder_index import FolderIndex, file_stamp
+from fog_agent.sources.image_rows import WHOLE_IMAGE, jpeg_bytes, model_inputs, region_box
+from fog_common.wire.data.media import ImageInput
+from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth
+from fog_learning.data.errors import DataError
+from fog_learning.data.images.pixels import BadImage, decode_image, fit_image, load_upright, open_image
+
+if TYPE_CHECKING:
+    from PIL.Image import Image
+
+T = TypeVar("T")
+POLL_S: Final = 0.2
+MAX_POLL_S: Final = 2.0
+POLL_CPU_SHARE: Final = 0.05
+"""Polls of a very large folder become rarer, so that they take about this share of a core."""
+MAX_BACKLOG: Final = 1000
+MAX_PHOTO_BYTES: Final = 128 << 20
+UNFINISHED_WAIT_S: Final = 30.0
+"""A JPEG or PNG file that lacks its end and has not changed for this long is read as it is."""
+OTHER_FORMAT_WAIT_S: Final = 2.0
+"""The other formats have no mark at their end, and count as complete when they have not changed for this long."""
+_FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF", "HEIF")
+"""Pillow goes by a file's content, and would pass PostScript on to another program."""
+
+
+@dataclass
+class _Upload:
+    """A file that may still be being written."""
+
+    stamp: int | None = None
+    changed_at: float = 0.0
+    wait_s: float | None = None
+    """How long it must stay unchanged. It is None until its content has been looked at."""
+
+
+class _Arrival(NamedTuple):
+    path: str
+    stamp: int
+    time: float
+    arrived_at: float
+
+
+class PhotoFolder:
+    """Implements `Source`. It is live while the folder can be read, since a camera may take photos only on demand."""
+
+    def __init__(self, name: str, config: SourceConfig) -> None:
+        self._root = config.folder
+        self._region = config.region or WHOLE_IMAGE
+        self._index = FolderIndex(config.folder, self._count)
+        self._uploads: dict[str, _Upload] = {}
+        self._watcher = threading.Thread(target=self._watch, name=f"folder-{name}", daemon=True)
+        self._closed = threading.Event()
+        self._changed = threading.Condition()
+        """Guards everything below."""
+        self._backlog: deque[_Arrival] = deque()
+        self._problem: str | None = None
+        """Why the folder cannot be read. It is None before the first poll."""
+        self._received = 0
+        self._dropped = 0
+        self._faults: Counter[str] = Counter()
+        self._last_fault = ""
+
+    def start(self) -> None:
+        self._watcher.start()
+
+    def read(self, timeout_s: float) -> Sequence[Photo]:
+        return self._take(timeout_s, 1, self._photo)
+
+    def examples(self, signature: Signature, timeout_s: float, limit: int) -> Sequence[Example]:
+        return self._take(timeout_s, limit, lambda arrival, content: self._example(arrival, content, signature))
+
+    def health(self) -> SourceHealth:
+        with self._changed:
+            return SourceHealth(
+                state="connecting" if self._problem is None else "failed" if self._problem else "live",
+                problem="the folder has not been listed yet" if self._problem is None else self._problem,
+                received=self._received,
+                dropped=self._dropped,
+                faults=dict(self._faults),
+                last_fault=self._last_fault,
+            )
+
+    def close(self) -> None:
+        with self._changed:
+            self._closed.set()
+            self._changed.notify_all()
+
+    def poll(self, now: float) -> None:
+        """Look for new photos once, and queue those that are complete. `start` has a thread do this."""
+        try:
+            changed_paths = self._index.poll(now)
+        except OSError as error:
+            self._problem = _folder_problem(error)
+            return
+        self._problem = ""
+        for path in changed_paths:
+            self._uploads.setdefault(path, _Upload())
+        for path, upload in list(self._uploads.items()):
+            try:
+                if not self._is_complete(path, upload, now):
+                    continue
+                self._queue(_Arrival(path, upload.stamp or 0, time.time(), time.monotonic()))
+            except FileNotFoundError:
+                pass  # it was renamed or removed while it was written
+            except (OSError, BadImage) as error:
+                self._count_unusable(path, error)
+            del self._uploads[path]
+
+    def _watch(self) -> None:
+        while not self._closed.is_set():
+            cpu_s = time.thread_time()
+            self.poll(time.monotonic())
+            pause_s = (time.thread_time() - cpu_s) / POLL_CPU_SHARE
+            self._closed.wait(min(max(pause_s, POLL_S), MAX_POLL_S))
+
+    def _is_complete(self, path: str, upload: _Upload, now: float) -> bool:
+        stamp = file_stamp(os.lstat(os.path.join(self._root, path)))
+        if stamp != upload.stamp:
+            upload.stamp = stamp
+            upload.changed_at = now
+            upload.wait_s = None
+            return False
+        if upload.wait_s is None:
+            content = self._content(path, stamp)
+            if content is None:
+                return False
+            upload.wait_s = _wait_for_rest_s(content)
+        return now - upload.changed_at >= upload.wait_s
+
+    def _queue(self, arrival: _Arrival) -> None:
+        self._index.mark_seen(arrival.path, arrival.stamp)
+        with self._changed:
+            self._received += 1
+            self._backlog.append(arrival)
+            if len(self._backlog) > MAX_BACKLOG:
+                self._backlog.popleft()
+                self._dropped += 1
+            self._changed.notify_all()
+
+    def _take(self, timeout_s: float, limit: int, convert: Callable[[_Arrival, bytes], T]) -> list[T]:
+        deadline = time.monotonic() + timeout_s
+        results: list[T] = []
+        while len(results) < limit:
+            with self._changed:
+                wait_s = 0.0 if results else deadline - time.monotonic()
+                self._changed.wait_for(lambda: self._backlog or self._closed.is_set(), wait_s)
+                if self._closed.is_set() or not self._backlog:
+                    break
+                arrival = self._backlog.popleft()
+            try:
+                content = self._content(arrival.path, arrival.stamp)
+                if content is not None:
+                    results.append(convert(arrival, content))
+                    continue
+            except FileNotFoundError:
+                pass
+            except (OSError, DataError, MemoryError) as error:
+                self._count_unusable(arrival.path, error)
+                continue
+            with self._changed:  # it was overwritten or removed before its turn
+                self._dropped += 1
+        return results
+
+    def _content(self, path: str, stamp: int) -> bytes | None:
+        """Return a file's bytes, or None if it no longer has this stamp. Raises OSError or BadImage."""
+        full_path = os.path.join(os.path.realpath(self._root), path)
+        if os.path.realpath(full_path) != full_path:
+            raise BadImage("is a symbolic link, which is not followed; put the photo itself into the folder")
+        status = os.lstat(full_path)
+        if not stat.S_ISREG(status.st_mode):
+            raise BadImage("is not a file")
+        if status.st_size > MAX_PHOTO_BYTES:
+            raise BadImage(f"has more than {MAX_PHOTO_BYTES >> 20} MB; scale it down")
+        with open(os.open(full_path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            content = file.read(status.st_size)
+            return content if file_stamp(os.fstat(file.fileno())) == stamp else None
+
+    def _example(self, arrival: _Arrival, content: bytes, signature: Signature) -> Example:
+        image_input = signature.accepted_image
+        assert image_input is not None
+        if self._region == WHOLE_IMAGE:
+            pixels = decode_image(content, image_input, _known_formats())
+        else:
+            pixels = fit_image(self._region_image(content, image_input), image_input)
+        details = {"file": _printable(arrival.path)}
+        return Example(arrival.time, arrival.arrived_at, model_inputs(pixels, signature), details)
+
+    def _photo(self, arrival: _Arrival, content: bytes) -> Photo:
+        image = self._region_image(content, None)
+        if self._region == WHOLE_IMAGE:
+            return Photo(arrival.time, content, os.path.splitext(arrival.path)[1].lower(), image.size)
+        return Photo(arrival.time, jpeg_bytes(image), ".jpg", image.size)
+
+    def _region_image(self, content: bytes, image_input: ImageInput | None) -> Image:
+        """Decode the upright region, at a resolution that suffices for `image_input`, or else at the photo's own."""
+        with open_image(content, _known_formats()) as image:
+            needed = ImageInput(size=(image.height, image.width))
+            if image_input is not None:
+                left, top, right, bottom = self._region
+                side = math.ceil(max(image_input.resize or image_input.size) / min(right - left, bottom - top))
+                side = min(side, max(image.size))
+                needed = ImageInput(size=(side, side), bits=image_input.bits)
+            upright, _ = load_upright(image, needed)
+            return upright.crop(region_box(self._region, *upright.size))
+
+    def _count_unusable(self, path: str, error: Exception) -> None:
+        if isinstance(error, OSError):
+            self._count("unreadable_file", f"{path} cannot be read: {error.strerror}")
+        else:
+            self._count("damaged_file", f"{path} {str(error) or 'is too large for the free memory'}")
+
+    def _count(self, fault: str, text: str) -> None:
+        with self._changed:
+            self._faults[fault] += 1
+            self._last_fault = _printable(text)[-MAX_PROBLEM_CHARS:]
+
+
+def _known_formats() -> list[str]:
+    """Return those of `_FORMATS` that this installation of Pillow reads."""
+    from PIL import Image
+
+    Image.init()
+    return [name for name in _FORMATS if name in Image.OPEN]
+
+
+def _wait_for_rest_s(content: bytes) -> float:
+    """Return how long a file with this content must stay unchanged to count as complete.
+
+    Its size says nothing, since Windows sets the final size before it copies the content.
+    """
+    if content.startswith(b"\xff\xd8"):
+        has_end = content.rfind(b"\xff\xd9") > content.rfind(b"\xff\xda") > 0  # a thumbnail has an end of its own
+        return 0.0 if has_end else UNFINISHED_WAIT_S
+    if content.startswith(b"\x89PNG"):
+        return 0.0 if b"IEND\xaeB`\x82" in content else UNFINISHED_WAIT_S
+    has_begun = any(content[:16])
+    return OTHER_FORMAT_WAIT_S if has_begun else UNFINISHED_WAIT_S
+
+
+def _folder_problem(error: OSError) -> str:
+    if isinstance(error, FileNotFoundError | NotADirectoryError):
+        return "there is no such folder; create or mount it (the service sees neither /home nor /tmp)"
+    return f"the folder cannot be read ({error.strerror}); make it readable for the user of the agent"
+
+
+def _printable(text: str) -> str:
+    """Replace the bytes of a file name that are not UTF-8, which JSON cannot carry."""
+    return os.fsencode(text).decode(errors="replace")

@@ -1,0 +1,116 @@
+"""Reads a video file or a camera in this process, for trying a model on the user's own machine."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from numpy.typing import NDArray
+
+from fog_agent.shared.source_config import SourceConfig
+from fog_agent.sources.camera import require_pyav
+from fog_agent.sources.decoder_messages import Report, VideoKind
+from fog_agent.sources.image_rows import model_row
+from fog_common.errors import ConfigError
+from fog_common.wire.serving.deployment import Signature
+
+if TYPE_CHECKING:
+    from av import VideoFrame
+
+log = logging.getLogger(__name__)
+_ROUNDING_S: Final = 0.001
+"""Some file formats store their timestamps in whole milliseconds."""
+_ANY_RATE: Final = 1000.0
+_POLL_S: Final = 0.2
+
+
+def video_rows(location: str, signature: Signature, rate: float | None) -> Iterator[tuple[float, NDArray[Any]]]:
+    """Yield the seconds since the first frame and one row of the model's input, for `rate` frames a second or for all.
+
+    A file is read once, as fast as possible. A camera gives its newest frame until the caller stops, and is connected
+    again after an outage.
+
+    Raises:
+        ConfigError: The video cannot be read, or the model takes no images. The message has no password.
+    """
+    kind, shown = _describe(location)
+    require_pyav(shown)
+    from fog_agent.sources.frame_converter import FrameConverter
+
+    image_input = signature.accepted_image
+    if image_input is None:
+        raise ConfigError(f"{shown} gives images, but the model takes none")
+    converter = FrameConverter()
+    frames = _file_frames(location, rate) if kind == "video" else _live_frames(kind, location, shown, rate)
+    for seconds, frame in frames:
+        yield seconds, model_row(converter.pixels(frame, image_input), signature)
+
+
+def _describe(location: str) -> tuple[VideoKind, str]:
+    """Return the kind of a location, and its name for messages."""
+    if "://" in location:
+        try:
+            return "rtsp", SourceConfig(rtsp=location).text
+        except ValueError:
+            raise ConfigError(
+                "expected a video file, or a camera's address such as rtsp://user:password@10.0.0.9/main; "
+                "in a password, write / as %2F, ? as %3F and # as %23"
+            ) from None
+    return "device" if location.startswith(("/dev/video", "/dev/v4l/")) else "video", location
+
+
+def _file_frames(path: str, rate: float | None) -> Iterator[tuple[float, VideoFrame]]:
+    import av
+
+    from fog_agent.sources.video_input import NoVideo, explain, file_frames, open_video
+
+    damaged_packets = 0
+
+    def count_damage() -> None:
+        nonlocal damaged_packets
+        damaged_packets += 1
+
+    previous_period = -1
+    try:
+        with open_video("video", path) as container:
+            for seconds, frame in file_frames(container, count_damage):
+                period = previous_period + 1 if rate is None else math.floor((seconds + _ROUNDING_S) * rate)
+                if period > previous_period:
+                    previous_period = period
+                    yield seconds, frame
+    except (av.FFmpegError, OSError, NoVideo) as error:
+        raise ConfigError(f"{path}: {explain('video', error)}") from None
+    if damaged_packets:
+        log.warning("%s is damaged in %d of its packets, so some frames are missing or wrong", path, damaged_packets)
+
+
+def _live_frames(kind: VideoKind, address: str, shown: str, rate: float | None) -> Iterator[tuple[float, VideoFrame]]:
+    from fog_agent.sources.frame_reader import FrameReader
+
+    problem = ""
+    first_at: float | None = None
+
+    def on_report(report: Report) -> None:
+        nonlocal problem
+        if report.problem and not problem and first_at is not None:
+            log.warning("%s: %s", shown, report.problem)
+        problem = report.problem
+
+    reader = FrameReader(kind, address, rate or _ANY_RATE, on_report)
+    thread = threading.Thread(target=reader.run, name="camera", daemon=True)
+    thread.start()
+    try:
+        while thread.is_alive():
+            arrived = reader.newest.take(_POLL_S)
+            if arrived is not None:
+                first_at = first_at or arrived.arrived_at
+                yield arrived.arrived_at - first_at, arrived.frame
+            elif problem and first_at is None:
+                raise ConfigError(f"{shown}: {problem}")
+        raise ConfigError(f"{shown}: the decoder failed; try another codec")
+    finally:
+        reader.stop()
+        thread.join(_POLL_S)
