@@ -32,7 +32,7 @@ from fog_learning.core.registry import METHODS
 from foglearn import submission
 from foglearn.client import Client
 from foglearn.data_stats import READ_TIMEOUT_S, data_stats
-from foglearn.job_polling import brief_status
+from foglearn.job_polling import brief_status, source_warnings
 from foglearn.jobfile import JobSource, checked_spec, document_of
 from foglearn.jobs import Job
 from foglearn.registry import Registry
@@ -239,7 +239,7 @@ class Fleet:
             The serving job.
 
         Raises:
-            ConfigError: There is no such version, or an argument is wrong.
+            ConfigError: There is no such version, no node has one of the sources, or an argument is wrong.
             Refused: No node can serve it.
             TimedOut: No node answers yet. The job keeps running.
         """
@@ -259,7 +259,11 @@ class Fleet:
             job["nodes"] = {"select": select}
         job["model"]["precision"] = precision
         submitted = submission.start_serving(self._client, self._checked_spec(job, name, changes), timeout_s=timeout)
-        return Job(self._client, submitted.job, serves=True).wait(timeout=timeout)
+        serving_job = Job(self._client, submitted.job, serves=True).wait(timeout=timeout)
+        if source_names:
+            for text in source_warnings(brief_status(self._client, submitted.job)):
+                warnings.warn(text, stacklevel=2)
+        return serving_job
 
     def start_loop(
         self, loop: JobSource, *, key: str | os.PathLike[str] | None = None, unsigned: bool = False

@@ -96,7 +96,7 @@ def wait_until_serving(
             straggler_deadline = min(straggler_deadline, deadline, clock() + STRAGGLER_TIMEOUT_S)
             # If the model is split between nodes, they first measure at which layer to cut it.
             is_choosing_cut = any(server.cut is not None and not server.cut.settled for server in status.serving.nodes)
-            has_stragglers = "starting" in states or is_choosing_cut
+            has_stragglers = "starting" in states or is_choosing_cut or _is_opening_sources(status.serving)
             if not has_stragglers or clock() >= straggler_deadline:
                 return status
         elif "starting" not in states and states & {"refused", "failed"}:
@@ -113,9 +113,32 @@ def wait_until_serving(
         sleep(POLL_S)
 
 
+def _is_opening_sources(serving: ServingInfo) -> bool:
+    """Whether a node that answers has yet to find out if its cameras, sensors and broker for events work."""
+    answering = [server for server in serving.nodes if server.state == "answering"]
+    sources = [source for server in answering for source in server.sources]
+    deliveries = [source.events for source in sources if source.events is not None]
+    return (
+        any(server.unreported_sources for server in answering)
+        or any(source.state == "connecting" for source in sources)
+        or any(not events.connected and not events.problem for events in deliveries)
+    )
+
+
 def server_notes(serving: ServingInfo) -> list[str]:
     """Return each distinct note with the nodes that report it, such as 'pi-1, pi-2: has no onnxruntime'."""
     return group_nodes_by_text((server.node, server.note) for server in serving.nodes if server.note)
+
+
+def source_warnings(status: JobStatus) -> list[str]:
+    """Return the warnings of a serving job, and one for each of its sources that is not live."""
+    not_live = [
+        f"{server.node}: the source {source.name} is not live: {source.problem or source.state}"
+        for server in (status.serving.nodes if status.serving is not None else ())
+        for source in server.sources
+        if source.state != "live"
+    ]
+    return [*status.warnings, *not_live]
 
 
 def ask_with_retry(

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import secrets
 import warnings
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from fog_common.errors import FogError
+from fog_common.errors import FogError, Refused
 from fog_common.wire.api.jobs import JobSubmitted
 from fog_common.wire.api.models import split_reference
 from fog_common.wire.api.plans import DryRun
@@ -78,11 +79,14 @@ def start_serving(
 ) -> JobSubmitted:
     """Submit a validated serving job, after having a node convert the model to ONNX if that is necessary.
 
-    Raises Refused if no node could take the job now.
+    Raises Refused if no node could take the job now, and ConfigError if none has one of its sources.
     """
     from foglearn.exporting import ensure_export
 
     model = spec["model"]
+    if spec["method"].get("sources"):
+        with suppress(Refused):  # a misspelt source is reported before the slow export, which may end other refusals
+            plan(client, spec)
     version_reference = ensure_export(client, model["registry"], model.get("precision", "float32"), log, timeout_s)
     spec = {**spec, "model": {**model, "registry": version_reference}}
     plan(client, spec)  # only for its refusal, since a submitted job would wait for nodes

@@ -536,6 +536,7 @@ def energy() -> Json:
 def serving() -> Json:
     requests = rate("fog_serving_requests_total", "job", J)
     buckets = rate("fog_serving_latency_seconds_bucket", "job, stage, le", J)
+    per_source, source = "job, node, source", "{{job}} {{node}} {{source}}"
     stages = "queue: until its batch begins; compute: of that batch; network: reading and writing HTTP on the node, without the way to the client."
     return dashboard(
         "foglearn-serving",
@@ -599,6 +600,40 @@ def serving() -> Json:
                 (rate("fog_serving_rows_total", "job, end", J), "{{job}} {{end}}"),
                 about="Samples per second answered by a side head (exit), the last block (last), or an entry node in place of its chain (fallback).",
                 stack=True,
+            ),
+            series(
+                "Sources that are live",
+                "short",
+                (f"fog_serving_source_live{J}", source),
+                stack=True,
+                about="1 for each camera or sensor that delivers. The sources of an offline node are absent.",
+            ),
+            series("Answers by source", "reqps", (rate("fog_serving_source_answers_total", per_source, J), source)),
+            series(
+                "Lag by source",
+                "s",
+                (f"fog_serving_source_lag_seconds{J}", source),
+                about="From the arrival of a frame or reading to its answer.",
+            ),
+            series(
+                "Dropped input and faults",
+                "short",
+                (rate("fog_serving_source_dropped_total", per_source, J), f"{source} dropped"),
+                (rate("fog_serving_source_faults_total", per_source, J), f"{source} faults"),
+                about="Per second. A camera drops frames if the model is slower than its rate. `fogctl job status` names the faults.",
+            ),
+            series(
+                "Events",
+                "short",
+                (rate("fog_serving_events_sent_total", per_source, J), f"{source} sent"),
+                (rate("fog_serving_events_dropped_total", per_source, J), f"{source} dropped"),
+                about="Per second.",
+            ),
+            series(
+                "Events that wait on disk",
+                "short",
+                (f"fog_serving_events_queued{J}", source),
+                about="They are sent when the site's broker is back.",
             ),
             series(
                 "Drift by node",

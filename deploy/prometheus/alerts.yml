@@ -166,6 +166,30 @@ groups:
           summary: 'The requests to {{ $labels.job }} on {{ $labels.node }} have changed.'
           description: 'Only labels tell whether the answers have suffered, so label some examples there. `fogctl job status {{ $labels.job }}` names what has changed.'
 
+      - alert: FogSourceNotLive
+        expr: fog_serving_source_live == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The source {{ $labels.source }} on {{ $labels.node }} does not feed {{ $labels.job }}.'
+          description: 'The model raises no alarm while it gets no input. `fogctl job status {{ $labels.job }}` gives the reason, and `fog-agent check` on the node tries the source.'
+
+      # A queue that is never empty for a moment may be a busy one, so a connected node needs a backlog.
+      - alert: FogEventsQueued
+        expr: fog_serving_events_connected == 0 or fog_serving_events_queued >= 100
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The events of {{ $labels.source }} on {{ $labels.node }} do not reach their broker.'
+          description: 'They wait on the disk of the node until its queue is full. `fogctl job status {{ $labels.job }}` gives the reason.'
+
+      - alert: FogEventsDropped
+        expr: increase(fog_serving_events_dropped_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'Events of {{ $labels.source }} on {{ $labels.node }} were lost.'
+          description: 'The queue was full, or the broker did not take them. See `fogctl job status {{ $labels.job }}`.'
+
       - alert: FogRolloutWaiting
         expr: fog_rollout_state{state!~"done|rolled_back"} == 1 and on (job) fog_job_state{state="running"} == 1
         for: 1h

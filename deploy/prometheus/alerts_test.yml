@@ -300,6 +300,49 @@ tests:
               summary: 'The clocks of the coordinator and Prometheus differ by over a minute.'
               description: 'Check `timedatectl` on both. The coordinator dates new certificates by its clock.'
 
+  - name: one camera stops, and another only reconnects
+    interval: 1m
+    input_series:
+      - {series: 'fog_serving_source_live{job="washers", node="pi-1", source="belt"}', values: 1x5 0x20}
+      - {series: 'fog_serving_source_live{job="washers", node="pi-2", source="belt"}', values: 1x8 0 1x15}
+    alert_rule_test:
+      - {eval_time: 7m, alertname: FogSourceNotLive, exp_alerts: []}
+      - eval_time: 9m
+        alertname: FogSourceNotLive
+        exp_alerts:
+          - exp_labels: {severity: critical, job: washers, node: pi-1, source: belt}
+            exp_annotations:
+              summary: The source belt on pi-1 does not feed washers.
+              description: The model raises no alarm while it gets no input. `fogctl job status washers` gives the reason, and `fog-agent check` on the node tries the source.
+
+  - name: events wait on one node and are then lost, while another is only busy
+    interval: 1m
+    input_series:
+      - {series: 'fog_serving_events_connected{job="washers", node="pi-1", source="belt"}', values: 1x5 0x9 1x30}
+      - {series: 'fog_serving_events_queued{job="washers", node="pi-1", source="belt"}', values: 0x5 20+20x9 0x30}
+      - {series: 'fog_serving_events_dropped_total{job="washers", node="pi-1", source="belt"}', values: 0x13 7x32}
+      - {series: 'fog_serving_events_connected{job="washers", node="pi-2", source="belt"}', values: 1x45}
+      - {series: 'fog_serving_events_queued{job="washers", node="pi-2", source="belt"}', values: 3x45}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: FogEventsQueued, exp_alerts: []}
+      - eval_time: 13m
+        alertname: FogEventsQueued
+        exp_alerts:
+          - exp_labels: {severity: warning, job: washers, node: pi-1, source: belt}
+            exp_annotations:
+              summary: The events of belt on pi-1 do not reach their broker.
+              description: They wait on the disk of the node until its queue is full. `fogctl job status washers` gives the reason.
+      - {eval_time: 17m, alertname: FogEventsQueued, exp_alerts: []}
+      - {eval_time: 13m, alertname: FogEventsDropped, exp_alerts: []}
+      - eval_time: 15m
+        alertname: FogEventsDropped
+        exp_alerts:
+          - exp_labels: {severity: warning, job: washers, node: pi-1, source: belt}
+            exp_annotations:
+              summary: Events of belt on pi-1 were lost.
+              description: The queue was full, or the broker did not take them. See `fogctl job status washers`.
+      - {eval_time: 40m, alertname: FogEventsDropped, exp_alerts: []}
+
   - name: drift on one node
     interval: 1m
     input_series:

@@ -8,9 +8,9 @@ samples.
 Metrics use base units: seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent,
 never 0.
 
-A label is either an id in the fleet (such as node, site, job, role or model) or a word from a small fixed set (such as
-plane, direction, source, state, op, use, budget, reason, codec or stage), or a version. It is never a round number, a
-task id or free text. This module does no I/O.
+A label is either an id in the fleet (such as node, site, job, role, model or a job's camera) or a word from a small
+fixed set (such as plane, direction, state, op, use, budget, reason, codec or stage), or a version. It is never a round
+number, a task id or free text. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ class Metric(Struct, frozen=True):
 
 _NODE_LABELS = ("node", "site")
 _WORKER_LABELS = ("job", "node")
+_SOURCE_LABELS = ("job", "node", "source")
 
 # A rollout switches a serving job to a new version of its model. Canaries are the nodes that try it first, by running
 # copies of requests through it ("shadowing"). A model that is split across nodes is a chain of segments, each made of
@@ -142,6 +143,53 @@ SERVING_METRICS: Final = (
         "gauge",
         "Accuracy of the answering version on the node's newest 200 labelled random examples.",
         ("job", "node"),
+    ),
+    # A source is a camera or a sensor that feeds the model. Its answers are published as events.
+    Metric(
+        "fog_serving_source_live",
+        "gauge",
+        "1 while the camera or sensor delivers, otherwise 0. It is absent while the node is offline.",
+        _SOURCE_LABELS,
+    ),
+    Metric(
+        "fog_serving_source_lag_seconds",
+        "gauge",
+        "Recent time from the arrival of a frame or reading to its answer, while the source is live.",
+        _SOURCE_LABELS,
+    ),
+    Metric(
+        "fog_serving_source_answers_total",
+        "counter",
+        "Answers for the frames, photos or windows of a source.",
+        _SOURCE_LABELS,
+    ),
+    Metric(
+        "fog_serving_source_dropped_total",
+        "counter",
+        "Frames, photos or readings that came faster than the model answers.",
+        _SOURCE_LABELS,
+    ),
+    Metric(
+        "fog_serving_source_faults_total",
+        "counter",
+        "Faults of a source, such as broken JSON or a lost connection. `fogctl job status` names them.",
+        _SOURCE_LABELS,
+    ),
+    Metric(
+        "fog_serving_events_connected",
+        "gauge",
+        "1 while the node is connected to the broker for the source's events, otherwise 0.",
+        _SOURCE_LABELS,
+    ),
+    Metric("fog_serving_events_queued", "gauge", "Events that wait on the node's disk.", _SOURCE_LABELS),
+    Metric(
+        "fog_serving_events_sent_total", "counter", "Events that the site's broker has acknowledged.", _SOURCE_LABELS
+    ),
+    Metric(
+        "fog_serving_events_dropped_total",
+        "counter",
+        "Events that were given up, because the queue was full or the broker did not take them.",
+        _SOURCE_LABELS,
     ),
 )
 """The metrics that only serving jobs have."""

@@ -19,6 +19,8 @@ MIN_VERSION_FOR_SEALING: Final = "0.2.0"
 """The oldest agent that can join a sealed job, which encrypts its messages end to end."""
 MIN_VERSION_FOR_NEW_DATA_RULES: Final = "0.3.0"
 """The oldest agent that knows `DesiredJob.new_data_rules`."""
+MIN_VERSION_FOR_SOURCES: Final = "0.3.0"
+"""The oldest agent that can feed a served model from a camera or a sensor."""
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 
@@ -61,6 +63,13 @@ def string_serving_refusal(agent_version: str) -> str | None:
             f"{_describe_versions(agent_version)}; "
             f"models that take words need {MIN_VERSION_FOR_STRINGS} or later: upgrade the node"
         )
+    return None
+
+
+def source_refusal(agent_version: str) -> str | None:
+    """Return why an agent of that version cannot read cameras and sensors, or None if it can."""
+    if is_before(agent_version, MIN_VERSION_FOR_SOURCES):
+        return f"{_describe_versions(agent_version)}; sources need {MIN_VERSION_FOR_SOURCES} or later: upgrade the node"
     return None
 
 

@@ -62,6 +62,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.jobs import budgets
 from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
+from fog_coordinator.serving.sources import unread_source_warnings
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
@@ -227,7 +228,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         byte_parts=_bytes_by_use(entry, records),
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
-        warnings=warning_lines(job),
+        warnings=(*warning_lines(job), *unread_source_warnings(job, core.node_table)),
         notes=note_lines(job) or UNSET,
         energy_j=job.energy(),
         # A slot without data, as in reinforcement learning, can move to another node.

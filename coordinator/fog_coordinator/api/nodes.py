@@ -22,6 +22,7 @@ from fog_coordinator.api.serving_status import provider_info
 from fog_coordinator.core import Core
 from fog_coordinator.placement.disk_space import free_disk_bytes
 from fog_coordinator.state.jobs.assignments import Assignment
+from fog_coordinator.state.jobs.source_reports import current_sources
 from fog_coordinator.state.nodes.node import Node
 
 
@@ -98,6 +99,8 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
     for worker in node.workers.values():
         serving_report = next((task.serving for task in worker.tasks if task.serving is not None), None)
         provider, provider_note = provider_info(serving_report)
+        entry = core.job_table.get(worker.job)
+        sources, _ = current_sources(entry.job, node) if entry is not None else ([], [])
         workers.append(
             WorkerInfo(
                 job=worker.job,
@@ -112,6 +115,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
                 counters=worker.counters,
                 provider=provider,
                 provider_note=provider_note,
+                sources=tuple(sources),
             )
         )
     return NodeDetails(

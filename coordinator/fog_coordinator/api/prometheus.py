@@ -42,7 +42,8 @@ from fog_common.telemetry.metrics import (
     codec_gauge,
     refused_counter,
 )
-from fog_common.wire.api.states import ENDED_STATES, JOB_STATES, NODE_STATES
+from fog_common.telemetry.source_metrics import add_source_counter_samples, add_source_gauge_samples
+from fog_common.wire.api.states import ENDED_STATES, JOB_STATES, NODE_STATES, PLACED_STATES
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S
 from fog_common.wire.control.link_report import DOWNLOADED_COUNTER, LINK_RECEIVED_COUNTER, LINK_SENT_COUNTER
 from fog_common.wire.control.messages import TaskState
@@ -57,6 +58,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.serving_reports import serving_state
+from fog_coordinator.state.jobs.source_reports import current_sources
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
@@ -99,6 +101,7 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
             add("fog_serving_labelled_rows", capture.labelled, node)
             if capture.accuracy is not None:
                 add("fog_serving_accuracy_ratio", capture.accuracy, node)
+    _add_sources(samples, entry, node_table, states)
     for labels, joules in _request_joules(entry).items():
         add("fog_serving_request_joules", joules, *labels)
     if (rollout := serving.rollout) is not None:
@@ -107,6 +110,18 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
         add("fog_rollout_shadowed_requests", rollout.shadow_counts.requests)
         if rollout.shadow_counts.requests:
             add("fog_rollout_agreement_ratio", rollout.shadow_counts.agreed / rollout.shadow_counts.requests)
+
+
+def _add_sources(samples: Samples, entry: JobEntry, node_table: NodeTable, reporting_members: Iterable[str]) -> None:
+    """Add the samples of the cameras and sensors that feed a serving job. Those of a paused job are not read."""
+    job = entry.job
+    for name, counters in entry.persisted_counters.sources.items():
+        add_source_counter_samples(samples, job.id, name, counters)
+    if not job.source_names or job.state not in PLACED_STATES:
+        return
+    for node in filter(None, map(node_table.get, reporting_members)):
+        if not node.leaving:
+            add_source_gauge_samples(samples, job.id, node.node, *current_sources(job, node))
 
 
 def _request_joules(entry: JobEntry) -> dict[tuple[str, str], float]:

@@ -32,6 +32,7 @@ from fog_coordinator.serving.rollout_text import rollout_line
 from fog_coordinator.serving.split_choice import describe_chain
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import serving_state
+from fog_coordinator.state.jobs.source_reports import current_sources
 from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
 
@@ -67,6 +68,9 @@ def serving_info(core: Core, job: Job) -> ServingInfo | None:
         nodes=tuple(nodes),
         exits=active_version.exits if active_version else (),
         signature=active_version.export.signature if active_version else None,
+        sources=tuple(job.source_names),
+        events=job.event_broker,
+        hold_s=job.spec["method"].get("hold_s"),
     )
 
 
@@ -108,9 +112,19 @@ def serving_line(job: Job, info: ServingInfo) -> str:
         node_info.node for node_info in info.nodes if node_info.drift and node_info.drift.state == "drifting"
     ]:
         remarks.append(f"drift on {format_list(drifting, 4)}")
+    remarks += _source_remarks(info)
     if job.serving is not None and (rollout := job.serving.rollout) is not None and not rollout.settled:
         remarks.append(rollout_line(info.model, rollout))
     return "; ".join([*(versions[:4] or [f"no node answers with {info.model}:{info.version}"]), *remarks, requests])
+
+
+def _source_remarks(info: ServingInfo) -> list[str]:
+    """Name the sources that are not live, and the nodes whose events cannot leave."""
+    sources = [(node_info.node, source) for node_info in info.nodes for source in node_info.sources]
+    not_live = [f"{source.name} on {node}" for node, source in sources if source.state != "live"]
+    cut_off = sorted({node for node, source in sources if source.events is not None and not source.events.connected})
+    remarks = [f"not live: {format_list(not_live, 3)}"] if not_live else []
+    return [*remarks, f"events wait on {format_list(cut_off, 3)}"] if cut_off else remarks
 
 
 def provider_info(report: ServingState | None) -> tuple[str, str]:
@@ -124,7 +138,7 @@ def _node_infos(core: Core, job: Job) -> list[ServingNodeInfo]:
     """Describe the job's members and, if it has room for more, why other selected nodes have not joined."""
     entry = core.job_table[job.id]  # the job's record in the table, not an entry node
     node_infos = [
-        _member_info(job, node)
+        _with_sources(_member_info(job, node), job, node)
         for node in (core.node_table.get(assignment.node) for assignment in job.assignments)
         if node is not None
     ]
@@ -147,6 +161,14 @@ def _node_infos(core: Core, job: Job) -> list[ServingNodeInfo]:
         )
         for node_info, sums in with_counters
     ]
+
+
+def _with_sources(info: ServingNodeInfo, job: Job, node: Node) -> ServingNodeInfo:
+    is_helper = job.assignment_index.on_node(node.node)[0].slot < 0
+    if not job.source_names or is_helper or node.leaving:
+        return info
+    reports, unreported = current_sources(job, node)
+    return replace(info, sources=tuple(reports), unreported_sources=tuple(unreported))
 
 
 def _excluded_node_info(node: str, reason: Refusal | None) -> ServingNodeInfo:

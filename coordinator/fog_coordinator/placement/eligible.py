@@ -87,11 +87,12 @@ RefusalKind = Literal[
     "disk",
     "refused",
     "data",
+    "source",
 ]
 """The cause of a refusal.
 
 "unheard" is a known node that has not reported yet, "record" concerns its rights or certificate, "scale" a missing
-input normalisation, and "refused" its worker's own refusal.
+input normalisation, "source" a camera, a sensor or a broker for events, and "refused" its worker's own refusal.
 """
 TaskBinding = Literal["slot", "free", "tree"]
 """What ties a task to a node: a data slot (a share of the training data), nothing, or a place in the aggregation tree.

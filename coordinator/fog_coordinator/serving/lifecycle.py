@@ -22,6 +22,7 @@ from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.preflight.readiness import wait_reason_of
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.serving.members import assign_first_nodes
+from fog_coordinator.serving.sources import check_source_names
 from fog_coordinator.serving.versions import new_split_state, served_version
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobTable
@@ -29,7 +30,7 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import truncate_text
 from fog_coordinator.state.serving.served import ServingJobState
 from fog_learning.job.registry_model import registered_model
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import JobFile, job_spec
 
 
 def check_serving_job(
@@ -41,12 +42,14 @@ def check_serving_job(
         The state with which the job would start, or None if the model is not exported yet.
 
     Raises:
+        ConfigError: None of the selected nodes has one of the job's sources.
         Refused: Another job serves the model already, or this job could never serve it.
     """
     version = models.resolve(file.model["registry"])
     if (other := job_table.serving_entry(version.name)) is not None:
         advice = f"`fogctl rollout {version.ref}` changes its version, `fogctl job stop {other.job.id}` ends it"
         raise Refused(f"job {other.job.id} serves {version.name} already; {advice}")
+    check_source_names(file, job_spec(file)["method"].get("sources", ()), node_table)
     # The model card says whether each node scaled its training inputs by its own statistics.
     if version.card is not None and version.card.scale == "per_node":
         scaled_nodes = sorted(version.card.scales)

@@ -2,7 +2,8 @@
 
 Every eligible node that the job file selects gets an assignment, a task of the job to run, whenever it appears. It
 keeps the assignment while it is offline, because it may still answer local requests. If the job sets `nodes.count`, a
-spare node replaces one that is being drained, refuses the job or stays offline for long.
+spare node replaces one that is being drained, refuses the job or stays offline for long. A job with sources (cameras and
+sensors) takes only nodes that have one of them, and a node that loses its last one leaves.
 
 The nodes that take requests are numbered by their slot, and `job.roster` lists them in that order. Their tasks have the
 role (kind of task) `method.root`. A helper, which only computes part of a split model, has the slot -1.
@@ -12,12 +13,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
+from msgspec.structs import replace
+
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import Refusal, TaskNeeds, record_refusal, refusals, worker_refusal
 from fog_coordinator.serving.batch_memory import fit_batch_to_memory
+from fog_coordinator.serving.sources import camera_count, no_source_reason, selected_nodes, source_refusals
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
@@ -41,11 +45,11 @@ def candidates_with_refusals(
         needed_bytes = job.serving_bytes(memory=_memory_for(job, node, jobs))
         # "slot" marks a task that is tied to a selected node. The `{}` means that no node counts as busy.
         needs = TaskNeeds(method.root, "slot", needed_bytes, promised_bytes=_promised_bytes(node, jobs))
-        return refusals(node, needs, job, {})
+        return (*refusals(node, needs, job, {}), *source_refusals(job, node))
 
     return [
         (node, refusals_of(node))
-        for node in node_selection.matching_nodes(file.nodes, nodes)
+        for node in selected_nodes(job, file, nodes)
         if not job.assignment_index.on_node(node.node)
     ]
 
@@ -62,6 +66,8 @@ def assign_first_nodes(
     reasons = merge_problems((node.node, reason.text) for node, reasons in candidates for reason in reasons)
     if job.assignments:
         return None
+    if job.source_names and not reasons and len(node_table):
+        return no_source_reason(file, job.source_names, node_table)
     return "; ".join(reasons) or f"no node is known that is {node_selection.describe_selector(file.nodes)}"
 
 
@@ -74,7 +80,7 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
     members = [
         node
         for node in node_selection.matching_nodes(file.nodes, filter(None, map(node_table.get, job.roster)))
-        if not node.exclusion_reason
+        if not node.exclusion_reason and not (node.online and source_refusals(job, node))
     ]
     leaving = set(job.roster) - {node.node for node in members}
     # An adopted job was recovered from its nodes' reports. A node that runs it already must keep its task, so skip the
@@ -95,13 +101,18 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
         for node in replaceable[:surplus]:
             record_refusal(node, job)  # if its worker refused the job, remember that after the worker has exited
             leaving.add(node.node)
-    if not leaving and not joining:
+    recounted = [node.node for node in members if _record_cameras(job, node)]
+    if not leaving and not joining and not recounted:
         return
     if leaving:
         drop_assignments(job, leaving)
     for node in joining:
         _assign_node(job, node, entry.method, jobs)
-    changes = (("joined", [node.node for node in joining]), ("left", sorted(leaving)))
+    changes = (
+        ("joined", [node.node for node in joining]),
+        ("left", sorted(leaving)),
+        ("reserved memory for the cameras of", recounted),
+    )
     fleet_state.raise_view(
         now, job, "; ".join(f"{format_list(names)} {verb} the job" for verb, names in changes if names)
     )
@@ -125,12 +136,24 @@ def _promised_bytes(node: Node, jobs: Sequence[Job]) -> int:
 
 
 def _memory_for(job: Job, node: Node, jobs: Sequence[Job]) -> NodeMemory:
-    return fit_batch_to_memory(job, None if node.free_bytes is None else node.free_bytes - _promised_bytes(node, jobs))
+    capacity_bytes = None if node.free_bytes is None else node.free_bytes - _promised_bytes(node, jobs)
+    return fit_batch_to_memory(job, capacity_bytes, NodeMemory(cameras=camera_count(job, node)))
+
+
+def _record_cameras(job: Job, node: Node) -> bool:
+    """Update the number of cameras for which a member reserves memory, and return whether it has changed."""
+    if job.serving is None or not job.source_names or not node.online:
+        return False
+    memory = job.serving.memory.get(node.node, NodeMemory())
+    cameras = camera_count(job, node)
+    if cameras == memory.cameras:
+        return False
+    job.serving.memory[node.node] = replace(memory, cameras=cameras)
+    return True
 
 
 def _assign_node(job: Job, node: Node, method: Method, jobs: Sequence[Job]) -> None:
-    # `max_batch` is 0 unless the node needs smaller batches than the job's.
-    if job.serving is not None and (memory := _memory_for(job, node, jobs)).max_batch:
+    if job.serving is not None and (memory := _memory_for(job, node, jobs)) != NodeMemory():
         job.serving.memory[node.node] = memory
     add_assignment(
         job, Assignment(f"{method.root}-{node.node}", method.root, 0, node.node, node.profile.site, node.profile.tier)

@@ -20,6 +20,7 @@ from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSp
 from fog_common.wire.text import format_list, printable
 from fog_coordinator.placement.eligible import is_available, version_refusal
 from fog_coordinator.registry.registry import ModelRegistry
+from fog_coordinator.serving.sources import check_sources_fit
 from fog_coordinator.serving.versions import served_version
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node_table import NodeTable
@@ -37,8 +38,8 @@ def validate_candidate(
         The version in the job's precision, or None while its export is pending.
 
     Raises:
-        Refused: It has no export, would break clients, cannot run on one of the nodes, or cannot be compared with the
-            old version as the policy asks.
+        Refused: It has no export, does not fit the job's sources, would break clients, cannot run on one of the nodes,
+            or cannot be compared with the old version as the policy asks.
     """
     assert job.serving is not None
     active = job.serving.active
@@ -46,6 +47,7 @@ def validate_candidate(
         check_label_gate(job.serving)
     if (served := served_version(models, version, active.export.precision, job.serving.split_state)) is None:
         return None
+    check_sources_fit(job, version.ref, served.export.signature, node_table)
     changes = "" if policy.breaking else "; ".join(_breaking_changes(active.export.signature, served.export.signature))
     if changes:
         raise Refused(

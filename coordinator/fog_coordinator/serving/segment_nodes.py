@@ -22,7 +22,6 @@ from typing import Final
 from fog_common.ids import TIERS
 from fog_common.wire.data.consent import SharingNode, request_refusal
 from fog_common.wire.types import MAX_SAFE_INTEGER
-from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import (
     TaskNeeds,
     constraints_of,
@@ -32,6 +31,7 @@ from fog_coordinator.placement.eligible import (
     permission_refusal,
     refusals,
 )
+from fog_coordinator.serving.sources import selected_nodes
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
@@ -84,7 +84,7 @@ class HelperPool:
         self._role = next(role.name for role in method.roles if role.bound == "free")
         self._constraints = constraints = constraints_of(file, self._role) or NodeConstraints()
         self._has_constraints = bool(constraints.tier or constraints.site or constraints.names or constraints.labels)
-        self.entries = {node.node for node in node_selection.matching_nodes(file.nodes, node_table)}.union(job.roster)
+        self.entries = {node.node for node in selected_nodes(job, file, node_table)}.union(job.roster)
         """The nodes that the job selects as entries."""
         self._nodes: dict[tuple[str, str], list[Node]] = {}
         """The possible helpers by (tier, site). The site is empty for nodes that may help entries of any site."""

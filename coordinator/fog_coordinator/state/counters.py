@@ -9,7 +9,7 @@ does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import inf
 from typing import Annotated, Final
 
@@ -18,7 +18,9 @@ from msgspec import Meta, Struct, field
 
 from fog_common.ids import Id
 from fog_common.telemetry.metrics import PLANES
+from fog_common.telemetry.source_metrics import SOURCE_COUNTER_PREFIX, source_counters
 from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.serving.sources import SourceState
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
     CounterValues,
@@ -56,10 +58,12 @@ class CounterTotals(Struct):
     updated_at: Finite = field(default=0.0, name="at")
     """The time of the last report, or 0 if it is unknown."""
 
-    def update(self, process: str, values: Mapping[str, float]) -> dict[str, float]:
+    def update(
+        self, process: str, values: Mapping[str, float], max_counters: int = MAX_COUNTERS_PER_PROCESS
+    ) -> dict[str, float]:
         """Record the current counters of a process, and return by how much each total has grown."""
-        if len(values) > MAX_COUNTERS_PER_PROCESS:
-            values = dict(list(values.items())[:MAX_COUNTERS_PER_PROCESS])
+        if len(values) > max_counters:
+            values = dict(list(values.items())[:max_counters])
         if process != self.process:
             _add_to_sums(self.base, self.last_values)
             self.process = process
@@ -118,7 +122,9 @@ class WorkerCounters:
         """Record a worker's current counters, as `flatten_counters` returns them."""
         totals = self._workers.setdefault(node, CounterTotals())
         totals.updated_at = now
-        _add_to_sums(self.sums, totals.update(str(incarnation), counters))
+        # The counters of sources come on top. Their number is bounded by the sources that the job names.
+        max_counters = MAX_COUNTERS_PER_PROCESS + sum(name.startswith(SOURCE_COUNTER_PREFIX) for name in counters)
+        _add_to_sums(self.sums, totals.update(str(incarnation), counters, max_counters))
 
     def last_values(self, node: str, process: str) -> tuple[dict[str, float], float]:
         """Return the last values of a worker process, and the time of its node's last report.
@@ -167,9 +173,10 @@ class WorkerCountersRow(Struct):
 decode_worker_counters = msgspec.msgpack.Decoder(WorkerCountersRow).decode
 
 
-def flatten_counters(worker: WorkerState) -> dict[str, float]:
-    """Return a worker's counters and its received bytes in one dictionary."""
-    counters = dict(worker.counters)
+def flatten_counters(worker: WorkerState, sources: Iterable[SourceState] = ()) -> dict[str, float]:
+    """Return the counters of a worker and of its believed `sources`, and its received bytes, in one dictionary."""
+    counters = source_counters(sources)
+    counters |= {name: value for name, value in worker.counters.items() if not name.startswith(SOURCE_COUNTER_PREFIX)}
     for plane in PLANES:
         if received := getattr(worker.received, plane):
             counters[f"received_bytes/{plane}"] = float(received)

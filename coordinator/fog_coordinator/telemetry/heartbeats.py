@@ -30,6 +30,7 @@ from fog_coordinator.state.jobs.job_notes import record_notes
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.job_warnings import record_warnings
 from fog_coordinator.state.jobs.privacy_spent import record_noise
+from fog_coordinator.state.jobs.source_reports import believed_sources
 from fog_coordinator.state.jobs.worker_reports import (
     READY,
     are_counters_plausible,
@@ -292,7 +293,8 @@ class HeartbeatHandler:
     def _record_counters(self, now: float, entry: JobEntry, node: str, worker: WorkerState) -> None:
         """Record a worker's privacy spending and warnings, and its counters if they are plausible."""
         entry.has_unsaved_reports = True
-        counters = flatten_counters(worker)
+        reporter = self._fleet_state.node_table.get(node) if worker.sources else None
+        counters = flatten_counters(worker, believed_sources(entry.job, reporter, worker) if reporter else ())
         if worker.epsilon_spent:
             entry.job.epsilon_spent = max(entry.job.epsilon_spent or 0.0, worker.epsilon_spent)
         record_noise(entry, worker)

@@ -17,14 +17,20 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from fog_common.errors import FogError, Refused, TooLarge, Unreachable
-from fog_common.wire.api.requests import Ping
+from fog_common.wire.api.requests import ListJobs, Ping
+from fog_common.wire.api.states import PAUSED
 from fog_common.wire.clocks import format_utc
 from fog_common.wire.control.fragments import payload_limit_warning
+from fog_common.wire.text import format_list, group_nodes_by_text, mask_paths_and_numbers
 from fogctl.clocks import compare_clocks
 from fogctl.session import Session
+from fogctl.show.source_states import Finding, describe_events, source_findings
 
 if TYPE_CHECKING:
+    from fog_common.wire.api.jobs import JobStatus
+    from fog_common.wire.api.serving import ServingInfo
     from foglearn.client import Client
+    from foglearn.job_polling import RequestClient
     from foglearn.settings import Settings
 
 STATE_LABELS: Final = {"ok": "ok  ", "warning": "warn", "failed": "FAIL", "skipped": "-   "}
@@ -35,6 +41,8 @@ ECHO_OVERHEAD_BYTES: Final = 128
 """The most bytes that an echo message needs on top of its padding."""
 BROKER_NODE_TIMEOUT_S: Final = 3.0
 """How long each node of a broker cluster has to answer."""
+MAX_SOURCE_CHECKS: Final = 8
+"""The most problems that are shown for the sources of one job."""
 GRACE_PERIOD_S: Final = 0.5
 """How much longer to wait for a forged or overtaken message before concluding that the broker dropped it."""
 
@@ -338,3 +346,45 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
     yield from (Check("clocks", *finding) for finding in compare_clocks(reply, time.time()))
     node_problems = [problem for problem in reply.troubles if problem != reply.disk]
     yield from (Check("node", "warning", problem) for problem in node_problems)
+    if reply.jobs_active:
+        yield from check_sources(client)
+
+
+def check_sources(client: RequestClient) -> Iterator[Check]:
+    """Check the cameras and sensors that feed served models, and the delivery of their events."""
+    from foglearn.job_polling import brief_status
+
+    try:
+        jobs = client.ask(ListJobs(active=True)).jobs
+        statuses = [brief_status(client, job.job) for job in jobs if job.serving is not None and job.serving.sources]
+    except FogError as error:
+        yield Check("sources", "skipped", str(error))
+        return
+    for status in statuses:
+        if status.serving is not None and status.state != PAUSED:
+            yield from _check_job_sources(status, status.serving)
+
+
+def _check_job_sources(status: JobStatus, serving: ServingInfo) -> list[Check]:
+    job = status.job
+    see_status = f"see `fogctl job status {job}`"
+    if not serving.nodes:
+        return [Check("sources", "warning", f"{job}: no source is read; {status.line}", see_status)]
+    checks = [Check("sources", "warning", f"{job}: {warning}") for warning in status.warnings]
+    refusals = [(server.node, server.note) for server in serving.nodes if server.state == "refused"]
+    checks += [Check("sources", "warning", f"{job}: {line}") for line in group_nodes_by_text(refusals)]
+    # Nodes with the same problem share a line, as when the site's broker is down.
+    nodes_by_problem: dict[tuple[str, str, str], list[Finding]] = {}
+    for finding in source_findings(job, serving):
+        key = (finding.source, mask_paths_and_numbers(finding.text), finding.remedy)
+        nodes_by_problem.setdefault(key, []).append(finding)
+    for first, *others in nodes_by_problem.values():
+        likewise = f" (likewise on {format_list([other.node for other in others], 3)})" if others else ""
+        checks.append(
+            Check("sources", "warning", f"{job}: {first.source} on {first.node} {first.text}{likewise}", first.remedy)
+        )
+    if len(checks) > MAX_SOURCE_CHECKS:
+        more = Check("sources", "warning", f"{job}: {len(checks) - MAX_SOURCE_CHECKS} more problems", see_status)
+        return [*checks[:MAX_SOURCE_CHECKS], more]
+    live = sum(len(server.sources) for server in serving.nodes)
+    return checks or [Check("sources", "ok", f"{job}: {live} live; events: {describe_events(serving)}")]

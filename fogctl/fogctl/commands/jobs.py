@@ -33,6 +33,7 @@ from fogctl.show.output import (
     write_note,
 )
 from fogctl.show.servers import example_request_lines, server_lines
+from fogctl.show.source_states import event_lines
 from foglearn.job_polling import brief_status, require_finished, training_status, wait_until_ended, wait_until_serving
 
 if TYPE_CHECKING:
@@ -327,7 +328,7 @@ def plot(
 
 
 def show_serving_progress(session: Session, client: Client, job: str, timeout_s: float | None) -> None:
-    """Wait until a serving job is ready, then print its nodes and example requests."""
+    """Wait until a serving job is ready, then print its nodes, and example requests or where its events appear."""
     client.on_silence = session.out.note  # tells the user if the broker or the coordinator stops answering
     try:
         status = wait_until_serving(client, job, session.out.note, timeout_s)
@@ -340,7 +341,10 @@ def show_serving_progress(session: Session, client: Client, job: str, timeout_s:
     heading = f"{serving.model}:{serving.version} ({serving.precision}) answers until `fogctl job stop {job}`"
     session.out.result(status, [heading, *server_lines(serving, "  ")])
     if not session.out.json:
-        for line in example_request_lines(serving):
+        for warning in status.warnings:
+            write_note(f"warning: {warning}")
+        # A job that reads its own sources needs no requests.
+        for line in event_lines(serving) or example_request_lines(serving):
             write_line(line)  # not wrapped, so that it can be copied
 
 

@@ -29,6 +29,7 @@ from fogctl.session import Session, command
 from fogctl.show.links import link_lines
 from fogctl.show.output import format_bytes, format_duration, node_state_text
 from fogctl.show.servers import provider_text
+from fogctl.show.source_states import source_notes, source_summary
 
 BROKER_BLOCK_TIMEOUT_S: Final = 5.0
 """How long to wait for the broker to confirm that it blocks a revoked node."""
@@ -274,6 +275,10 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
             "  data sets, as they were when the agent started:",
             *(f"    {dataset_descriptions.get(name, name)}" for name in reply.datasets),
         ]
+    if sources := reply.profile.sources:
+        lines.append(f"  sources: {', '.join(f'{name} ({kind})' for name, kind in sources.items())}")
+    if event_brokers := reply.profile.event_brokers:
+        lines.append(f"  brokers for events: {', '.join(event_brokers)}")
     if reply.ledgers:  # the differential privacy budget that each data set has spent
         lines += ["  privacy ledgers:", *(f"    {ledger.text}" for ledger in reply.ledgers)]
     for worker in reply.workers:
@@ -284,6 +289,8 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
         )
         if worker.provider:  # the ONNX Runtime execution provider of a served model
             lines.append(f"    {provider_text(worker.provider, worker.provider_note)}")
+        for source_state in worker.sources:
+            lines += [f"    {source_summary(source_state)}", *(f"      {note}" for note in source_notes(source_state))]
         lines += [f"    {problem}" for problem in worker.problems]
     for source, joules in sorted(reply.energy_j.items()):
         lines.append(f"  energy: {joules:.1f} J ({source})")

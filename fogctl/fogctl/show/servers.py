@@ -19,6 +19,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import group_nodes_by_text
 from fog_learning.data.requests.served_columns import describe_column_order
 from fogctl.show.output import format_table
+from fogctl.show.source_states import source_lines
 from foglearn.job_polling import server_notes
 
 MAX_INLINE_VALUES: Final = 64
@@ -44,7 +45,7 @@ def server_lines(serving: ServingInfo, indent: str = "") -> list[str]:
     table = format_table(columns, rows, optional_columns=("errors",), indent=indent) if rows else []
     more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
     notes = [*more, *provider_lines(serving), *cut_lines(serving), *monitor_lines(serving), *server_notes(serving)]
-    return [*table, *(indent + note for note in notes)]
+    return [*table, *(indent + note for note in notes), *source_lines(serving, indent)]
 
 
 def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:

@@ -45,6 +45,7 @@ from fogctl.show.slots import (
     peer_summary_rows,
     per_node_summary_rows,
 )
+from fogctl.show.source_states import describe_events
 from fogctl.show.sources import source_rows
 from fogctl.show.usage import byte_breakdown_rows, bytes_so_far, energy_rows, joules_text
 from foglearn.job_warnings import NoteDeduplicator, WarningDeduplicator
@@ -164,7 +165,12 @@ class JobProgressView:
     def _print_serving_changes(self, status: JobStatus, serving: ServingInfo) -> None:
         """Print the job's status line when it or a node changes. A rising count of requests is not a change."""
         node_states = [(server.node, server.state, server.version) for server in serving.nodes]
-        change_key = repr((status.state, status.why, node_states))
+        source_states = [
+            (source.state, source.events is not None and source.events.connected)
+            for server in serving.nodes
+            for source in server.sources
+        ]
+        change_key = repr((status.state, status.why, node_states, source_states))
         if change_key != self._last_printed_key and (status.state == FINISHED or status.state not in ENDED_STATES):
             write_line(status.line)
         self._last_printed_key = change_key
@@ -261,6 +267,8 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
             ("model", f"{serving.model}:{serving.version}, {serving.precision}"),
             ("requests", f"{serving.requests}, {serving.errors} failed"),
         ]
+        if serving.sources:
+            rows += [("sources", ", ".join(serving.sources)), ("events", describe_events(serving))]
     elif status.rounds:
         rows.append(("rounds", f"{status.round} of {status.rounds}"))
     # A helper computes later layers of a served model for another node, and takes no requests itself.

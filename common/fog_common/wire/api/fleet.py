@@ -13,6 +13,7 @@ from fog_common.wire.api.jobs import BudgetUse, Energy, JobSummary, SourceInfo
 from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.control.messages import Profile
 from fog_common.wire.security.privacy import PrivacyLedgerStates
+from fog_common.wire.serving.sources import SourceState
 
 
 class Pong(Struct, frozen=True, kw_only=True):
@@ -97,6 +98,8 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     """For a serving worker, the execution provider of ONNX Runtime, such as 'cuda'."""
     provider_note: str = ""
     """For a serving worker, why a preferred execution provider is not used."""
+    sources: tuple[SourceState, ...] = ()
+    """For a serving worker, the present state of the cameras and sensors that feed its model."""
 
 
 class NodeDetails(NodeSummary, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from fog_common.wire.serving.deployment import EarlyExit, Signature
 from fog_common.wire.serving.monitoring import CaptureState, DriftState
+from fog_common.wire.serving.sources import SourceState
 
 ServingNodeState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline"]
 """`helping` means that the node computes blocks for other nodes, or is ready to. `refused` means that the coordinator
@@ -69,6 +70,10 @@ class ServingNodeInfo(Struct, frozen=True, kw_only=True):
     """`drift` and `capture` are null if the node does not measure drift, or may not capture (store) requests for
     retraining.
     """
+    sources: tuple[SourceState, ...] = ()
+    """The present state of the cameras and sensors that feed the model on this node."""
+    unreported_sources: tuple[str, ...] = ()
+    """The node's other sources of this job. Their state is unknown, because it is offline or its worker is not ready."""
 
 
 class ServingInfo(Struct, frozen=True, kw_only=True):
@@ -86,3 +91,9 @@ class ServingInfo(Struct, frozen=True, kw_only=True):
     exits: tuple[EarlyExit, ...] = ()
     signature: Signature | None = None
     """The model's inputs and outputs. It is null in a list of jobs, and before the model is exported to ONNX."""
+    sources: tuple[str, ...] = ()
+    """The names of the cameras and sensors that feed the model."""
+    events: str | None = None
+    """The name of the broker on which the answers for `sources` are published, or null if they are not."""
+    hold_s: float | None = None
+    """The seconds for which a change must last before it is published, or null if every answer is."""

@@ -11,7 +11,7 @@ Where a field has `name=`, that is its name in the journal.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import cached_property
 from math import fsum
 from typing import Annotated, Any
@@ -60,7 +60,7 @@ from fog_coordinator.state.counters import EnergyReading
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.jobs.assignments import Assignment, AssignmentIndex
 from fog_coordinator.state.jobs.usage import MAX_METERS_PER_NODE, SentMeter, TrafficMeters
-from fog_coordinator.state.serving.served import NodeMemory, ServingJobState
+from fog_coordinator.state.serving.served import DECODER_BYTES, NodeMemory, ServingJobState
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.job.registry_model import registered_model
@@ -343,13 +343,26 @@ class Job(Struct, dict=True):
         """
         if (declared_mb := self.spec["resources"]["memory_mb"]) is not None:
             return int(declared_mb) * 1_000_000
-        if self.serving is not None and not self.serving.is_cut:
-            node_memory = memory or self.serving.memory.get(node, NodeMemory())
-            return SERVING_WORKER_BYTES + self.serving.full_model_bytes(node_memory, self.max_batch)
-        if self.serving is None or not (assignments := self.assignment_index.on_node(node)):
+        if self.serving is None:
             return SERVING_WORKER_BYTES
+        node_memory = memory or self.serving.memory.get(node, NodeMemory())
+        process_bytes = SERVING_WORKER_BYTES + node_memory.cameras * DECODER_BYTES
+        if not self.serving.is_cut:
+            return process_bytes + self.serving.full_model_bytes(node_memory, self.max_batch)
+        if not (assignments := self.assignment_index.on_node(node)):
+            return process_bytes
         one_version_bytes = self.serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0)
-        return SERVING_WORKER_BYTES + 2 * one_version_bytes
+        return process_bytes + 2 * one_version_bytes
+
+    @property
+    def source_names(self) -> Sequence[str]:
+        """The cameras and sensors that feed a serving job's model."""
+        return self.spec["method"].get("sources", ()) if self.serves else ()
+
+    @property
+    def event_broker(self) -> str | None:
+        """The name of the broker on which a serving job publishes the answers for its sources."""
+        return self.spec["method"].get("events") if self.serves else None
 
     @property
     def max_batch(self) -> int:

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.telemetry.inference_counters import REQUESTS_COUNTER
+from fog_common.telemetry.source_metrics import SOURCE_COUNTER_PREFIX
 from fog_common.wire.api.states import ENDED_STATES, FAILED, PLACED_STATES
 from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import DesiredJob
@@ -101,6 +102,8 @@ class JobCounters(Struct, frozen=True):
     """Joules, as in `Job.energy_breakdown`."""
     requests: dict[str, float]
     """For a serving job, the number of inference requests on each node."""
+    sources: dict[str, dict[str, float]] = {}
+    """For a serving job, the counters of the cameras and sensors on each node."""
 
 
 class JobEntry:
@@ -174,15 +177,20 @@ class JobEntry:
 
     def _snapshot_counters(self) -> JobCounters:
         requests: dict[str, float] = {}
+        sources: dict[str, dict[str, float]] = {}
         if self.job.serves:
             for node in self.worker_counters.nodes():
                 requests[node] = self.worker_counters.node_total(node, REQUESTS_COUNTER) or 0.0
+                if self.job.source_names:
+                    totals = self.worker_counters.node_totals(node).items()
+                    sources[node] = {name: total for name, total in totals if name.startswith(SOURCE_COUNTER_PREFIX)}
         return JobCounters(
             self.job.sent_bytes(),
             self.job.ideal_bytes(),
             dict(self.worker_counters.sums),
             dict(self.job.energy_breakdown),
             requests,
+            sources,
         )
 
     @property

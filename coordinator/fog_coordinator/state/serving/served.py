@@ -7,7 +7,7 @@ compute its later blocks.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct, field
 
@@ -18,6 +18,9 @@ from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativ
 from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.splits import SplitState
 from fog_learning.serving.inference.split_settings import blocks_memory_bytes
+
+DECODER_BYTES: Final = 120_000_000
+"""The memory of the process that decodes one camera."""
 
 
 class ServedVersion(Struct, frozen=True):
@@ -44,13 +47,15 @@ class ServedVersion(Struct, frozen=True):
 
 
 class NodeMemory(Struct, frozen=True):
-    """How a node that runs the full model deviates from the job's batch size and from the estimate of its memory."""
+    """How a node that takes requests deviates from the job's batch size and from the estimate of its memory."""
 
     max_batch: NonNegativeInt = 0
     """The node's largest batch, or 0 if it uses the job's."""
     version: NonNegativeInt = 0
     extra_bytes: Finite = 0.0
     """By how much the worker's peak memory with `version` exceeded the estimate. It is negative if it stayed below."""
+    cameras: NonNegativeInt = 0
+    """How many of the job's cameras the node reads, each in a decoder process."""
 
 
 class ServingJobState(Struct):

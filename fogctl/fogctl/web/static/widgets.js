@@ -2,9 +2,9 @@
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 
 const TONES = {
-  good: ["online", "finished", "answering", "helping", "done", "passed", "ready", "steady", "promoted"],
-  busy: ["running", "preparing", "starting", "exporting", "canary", "loading", "switching", "training", "gating"],
-  warn: ["waiting_nodes", "queued", "paused", "draining", "rolling_back", "rolled_back", "awaited", "not yet", "drifting", "rejected"],
+  good: ["online", "finished", "answering", "helping", "done", "passed", "ready", "steady", "promoted", "live"],
+  busy: ["running", "preparing", "starting", "exporting", "canary", "loading", "switching", "training", "gating", "connecting"],
+  warn: ["waiting_nodes", "queued", "paused", "draining", "rolling_back", "rolled_back", "awaited", "not yet", "drifting", "rejected", "silent"],
   bad: ["offline", "failed", "refused", "revoked"],
 };
 export const tone = (state) => Object.keys(TONES).find((name) => TONES[name].includes(state)) ?? "";

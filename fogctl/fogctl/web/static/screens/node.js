@@ -4,6 +4,7 @@ import { post, useAnswer } from "../api.js";
 import { bitRate, count, day, duration, items, measure, nodeState, pairs, percent, progress, short, size } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Heading, Table, badge, chips, facts, jobLink, notice, pending, tiles } from "../widgets.js";
+import { NodeSources } from "./sources.js";
 import { WorkerLog, readsWorkerLogs } from "./logs.js";
 
 function relabel({ node, labels }) {
@@ -95,6 +96,8 @@ export function Node({ name }) {
           ],
           node.rights && ["Rights", node.rights.join(", ") || "none"],
           ["Certificate", node.certificate_ends_at ? `until ${day(node.certificate_ends_at)}` : "none"],
+          ...Object.entries(profile.sources ?? {}).map(([source, kind]) => [`Source ${source}`, kind]),
+          ...(profile.event_brokers ? [["Brokers for events", profile.event_brokers.join(", ")]] : []),
           ...node.ledgers.map((each) => [
             `Privacy of ${each.data}`,
             each.problem || `ε ${short(each.epsilon_spent)} spent, budget ${short(each.budget)}`,
@@ -104,6 +107,7 @@ export function Node({ name }) {
       <${Card} name="Data sets"><${Table} rows=${dataSets} columns=${contents} none="Its agent.yaml lists no data set." /><//>
     </div>
     ${node.link && linkCard(node.link)}
+    <${NodeSources} node=${node} />
     <${Card} name="Workers"><${Table} rows=${node.workers} id=${(worker) => worker.job} columns=${workers} none="No job runs here." /><//>
     ${logged && html`<${Card} name="Log of ${logged}"><${WorkerLog} job=${logged} node=${name} /><//>`}`;
 }

@@ -4,6 +4,7 @@ import { get, post, upload } from "../api.js";
 import { commandLine, count, figure, hasEnded, short } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Table, badge, empty, meter, nodeLink, notice, pending, select, sentence, tiles } from "../widgets.js";
+import { Sources } from "./sources.js";
 
 const MOST_BYTES = 32 * 2 ** 20;
 const MAX_VALUES = 100;
@@ -116,6 +117,7 @@ export function Serving({ status }) {
       ["Answering", count(answering.length, "node"), `of ${serving.nodes.length} selected`],
       ["Requests", serving.requests, count(serving.errors, "error")],
     ])}
+    <${Sources} serving=${serving} />
     ${
       !hasEnded(status) &&
       html`

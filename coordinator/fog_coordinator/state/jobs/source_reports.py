@@ -1,0 +1,69 @@
+"""Reads what the nodes of a serving job report about their sources, the cameras and sensors that feed its model.
+
+A node is believed only about the sources that the job names and that the node has announced.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceKind, SourceState
+from fog_common.wire.text import printable
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.worker_reports import READY, worker_of
+from fog_coordinator.state.nodes.node import Node
+
+MAX_FAULT_NAME_CHARS: Final = 40
+
+
+def sources_on(job: Job, node: Node) -> dict[str, SourceKind]:
+    """Return the kind of each source that the job names and the node has."""
+    announced = node.profile.sources or {}
+    return {name: announced[name] for name in job.source_names if name in announced}
+
+
+def believed_sources(job: Job, node: Node, worker: WorkerState) -> list[SourceState]:
+    """Return one report for each of the job's sources on the node that the worker mentions, in the job's order."""
+    if not worker.sources:
+        return []
+    reports = {report.name: report for report in worker.sources}
+    return [
+        _checked_report(reports[name], kind, job.event_broker)
+        for name, kind in sources_on(job, node).items()
+        if name in reports
+    ]
+
+
+def current_sources(job: Job, node: Node) -> tuple[list[SourceState], list[str]]:
+    """Return the reports that hold now, and the names of the node's sources for which there is none.
+
+    The last report of an offline node, or of a worker that has ended, says nothing about the present.
+    """
+    worker = worker_of(job, node)
+    is_current = node.online and worker is not None and worker.phase == READY
+    reports = believed_sources(job, node, worker) if worker is not None and is_current else []
+    reported = {report.name for report in reports}
+    return reports, [name for name in sources_on(job, node) if name not in reported]
+
+
+def _checked_report(report: SourceState, kind: SourceKind, broker: str | None) -> SourceState:
+    """Make the report's texts printable, and replace its claims by what the coordinator knows itself."""
+    events = None
+    if report.events is not None and broker is not None:
+        events = replace(
+            report.events,
+            broker=broker,
+            topic=printable(report.events.topic, len(report.events.topic)),
+            problem=printable(report.events.problem, MAX_PROBLEM_CHARS),
+        )
+    return replace(
+        report,
+        kind=kind,
+        problem=printable(report.problem, MAX_PROBLEM_CHARS),
+        faults={printable(name, MAX_FAULT_NAME_CHARS): count for name, count in report.faults.items()},
+        last_fault=printable(report.last_fault, MAX_PROBLEM_CHARS),
+        events=events,
+    )

@@ -1,0 +1,162 @@
+"""Formats the state of the cameras and sensors that feed a served model, and of their events, for the terminal."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from fog_common.wire.api.serving import ServingInfo
+from fog_common.wire.serving.sources import EventDelivery, SourceState
+from fog_common.wire.text import format_list, group_nodes_by_text
+from fogctl.show.output import format_table
+
+MIN_FREQUENT_FAULTS: Final = 10
+MIN_FAULT_SHARE: Final = 0.01
+"""Faults are frequent if there are MIN_FREQUENT_FAULTS, and this many for each frame or message that has arrived."""
+MIN_BACKLOG_EVENTS: Final = 100
+"""On a working connection, fewer queued events are just on their way."""
+
+
+class Finding(NamedTuple):
+    """Something that is wrong with a source or its events."""
+
+    node: str
+    source: str
+    text: str
+    remedy: str
+
+
+def source_lines(serving: ServingInfo, indent: str = "") -> list[str]:
+    """Return a table of the job's sources, followed by their problems and faults."""
+    rows: list[tuple[str, ...]] = []
+    notes: list[tuple[str, str]] = []
+    for server in serving.nodes:
+        rows += [(server.node, source.name, source.state, *_figure_cells(source)) for source in server.sources]
+        rows += [(server.node, name, "unknown", *["-"] * 5) for name in server.unreported_sources]
+        notes += [(server.node, note) for source in server.sources for note in source_notes(source)]
+    if not rows:
+        return []
+    columns = ("node", "source", "state", "answers/s", "lag", "dropped", "faults", "events")
+    table = format_table(columns, rows, indent=indent)
+    return [*table, *(indent + note for note in group_nodes_by_text(notes))]
+
+
+def _figure_cells(source: SourceState) -> tuple[str, ...]:
+    """Return rate, lag, dropped, faults and events."""
+    is_live = source.state == "live"
+    return (
+        f"{source.rate:.3g}" if source.rate < 100 else f"{source.rate:.0f}",
+        f"{source.lag_s:.2f} s" if is_live and source.lag_s is not None else "-",
+        str(source.dropped),
+        str(sum(source.faults.values())),
+        _events_text(source.events) if source.events is not None else "-",
+    )
+
+
+def _events_text(events: EventDelivery) -> str:
+    parts = [f"{events.sent} sent"]
+    parts += [f"{count} {noun}" for count, noun in ((events.queued, "queued"), (events.dropped, "dropped")) if count]
+    return ", ".join(parts if events.connected else [*parts, "not connected"])
+
+
+def source_summary(source: SourceState) -> str:
+    """Return one line such as 'source belt: live, 5 answers/s, lag 0.08 s, 0 dropped, 0 faults; events: 3 sent'."""
+    rate, lag, dropped, faults, events = _figure_cells(source)
+    text = f"source {source.name}: {source.state}, {rate} answers/s, lag {lag}, {dropped} dropped, {faults} faults"
+    return text if source.events is None else f"{text}; events: {events}"
+
+
+def source_notes(source: SourceState) -> Iterator[str]:
+    """Yield what the figures of a source cannot say."""
+    if source.state != "live":
+        yield f"{source.name} {_state_text(source)}"
+    if any(source.faults.values()):
+        yield f"{source.name} {_faults_text(source)}"
+    if source.events is not None and source.events.problem:
+        yield f"the events of {source.name}: {source.events.problem}"
+
+
+def _state_text(source: SourceState) -> str:
+    state = {"connecting": "has delivered nothing yet", "silent": "is silent", "failed": "has failed"}[source.state]
+    return f"{state}: {source.problem}" if source.problem else state
+
+
+def _faults_text(source: SourceState) -> str:
+    by_count = sorted(source.faults.items(), key=lambda fault: -fault[1])
+    counts = ", ".join(f"{count} × {name.replace('_', ' ')}" for name, count in by_count if count)
+    return f"had faults ({counts})" + (f"; the last: {source.last_fault}" if source.last_fault else "")
+
+
+def source_findings(job: str, serving: ServingInfo) -> Iterator[Finding]:
+    """Yield what needs the user's attention, for `fogctl doctor`."""
+    for server in serving.nodes:
+        for name in server.unreported_sources:
+            text = f"is not reported by its node, whose state is {server.state}"
+            yield Finding(server.node, name, text, f"`fogctl job status {job}` says why")
+        for source in server.sources:
+            yield from (Finding(server.node, source.name, *problem) for problem in _problems(source))
+
+
+def _problems(source: SourceState) -> Iterator[tuple[str, str]]:
+    """Yield each problem of a source with its remedy."""
+    check = "`fog-agent check` on the node opens the source, and shows what arrives"
+    if source.state != "live":
+        yield _state_text(source), check
+    if sum(source.faults.values()) >= max(MIN_FREQUENT_FAULTS, MIN_FAULT_SHARE * source.received):
+        yield _faults_text(source), check
+    # A camera's newest frame always wins, so dropped frames are normal.
+    if source.dropped and source.kind in ("mqtt", "folder"):
+        text = f"delivers faster than the model answers, and {source.dropped} were dropped"
+        yield text, "send less often, or serve a faster model"
+    if (events := source.events) is None:
+        return
+    reason = f": {events.problem}" if events.problem else ""
+    check_broker = f"check that the broker runs, and `brokers.{events.broker}` in the node's agent.yaml"
+    if not events.connected:
+        yield f"cannot reach the broker {events.broker}, and {events.queued} events wait on disk{reason}", check_broker
+    elif events.queued >= MIN_BACKLOG_EVENTS:
+        text = f"has {events.queued} events that wait for the broker {events.broker}{reason}"
+        yield text, "if their number does not fall, publish only changes: `fogctl serve --hold SECONDS`"
+    elif events.problem:
+        yield f"has a problem with its events{reason}", check_broker
+    if events.dropped:
+        text = f"has lost {events.dropped} events since its worker started"
+        yield text, f"{check_broker}; with `fogctl serve --hold SECONDS` the queue lasts through a longer outage"
+
+
+def event_lines(serving: ServingInfo) -> list[str]:
+    """Return where the job's events appear, or that it has none. The indented lines are shell commands."""
+    if not serving.sources:
+        return []
+    if serving.events is None:
+        return ["no events are published; to get the answers on a topic, stop the job and serve with --events BROKER"]
+    commands = [f"  mosquitto_sub -v -t {shlex.quote(topic)}" for topic in _topic_filters(serving)]
+    heading = f"events: {describe_events(serving)}"
+    return (
+        [heading, "to watch them on the broker's machine (elsewhere, add -h HOST):", *commands]
+        if commands
+        else [heading]
+    )
+
+
+def describe_events(serving: ServingInfo) -> str:
+    """Return a phrase such as 'each answer, on the broker plant, as hall/alarms/pi-1/washers/belt/events'."""
+    if serving.events is None:
+        return "none are published"
+    which = "each answer" if serving.hold_s is None else f"each change that lasts {serving.hold_s:g} s"
+    topics = format_list(_topic_filters(serving), 3) or f"PUBLISH_UNDER/NODE/{serving.model}/SOURCE/events"
+    return f"{which}, on the broker {serving.events}, as {topics}"
+
+
+def _topic_filters(serving: ServingInfo) -> list[str]:
+    """Return a filter for each prefix. Topics end with NODE/MODEL/SOURCE/events, and levels that differ become +."""
+    topics = [source.events.topic for server in serving.nodes for source in server.sources if source.events]
+    levels_by_prefix: dict[tuple[str, int], list[list[str]]] = {}
+    for topic in topics:
+        levels = topic.rsplit("/", 4)
+        levels_by_prefix.setdefault((levels[0], len(levels)), []).append(levels)
+    return [
+        "/".join(level[0] if len(set(level)) == 1 else "+" for level in zip(*group, strict=True))
+        for group in levels_by_prefix.values()
+    ]
