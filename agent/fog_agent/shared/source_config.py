@@ -16,6 +16,7 @@ from fog_common.ids import Id
 from fog_common.wire.serving.sources import SourceKind
 
 Fraction = Annotated[float, Meta(ge=0, le=1)]
+QuantityName = Annotated[str, Meta(min_length=1, max_length=200)]
 DEFAULT_FRAME_RATE: Final = 5.0
 _KINDS: Final[tuple[SourceKind, ...]] = ("rtsp", "device", "video", "folder", "mqtt")
 
@@ -85,6 +86,20 @@ class SensorTopics(Struct, frozen=True, forbid_unknown_fields=True):
     """The name of a broker under `brokers`."""
     topic: str | Annotated[tuple[str, ...], Meta(min_length=1, max_length=64)]
     """A topic filter such as `hall/pump-1/#`, or a list of them."""
+    time: Annotated[str, Meta(max_length=200)] = ""
+    """The field of the JSON messages that has the time of the reading, in ISO 8601 or as a number since 1970. Without
+    it, a reading has the time at which it arrives.
+    """
+    names: Annotated[dict[QuantityName, QuantityName], Meta(max_length=1024)] = {}
+    """New names for quantities, such as `{SENSOR.ENERGY.Power: watts}`, if a model knows them under other names."""
+
+    def __post_init__(self) -> None:
+        if not all(map(_is_topic_filter, self.filters)):
+            raise ValueError(
+                "topic: expected a filter such as hall/pump-1/#, in which + or # is a whole level and # is the last"
+            )
+        if len(set(self.names.values())) < len(self.names):
+            raise ValueError("names: two quantities get the same name; give each its own")
 
     @property
     def filters(self) -> tuple[str, ...]:
@@ -159,6 +174,12 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
 def _is_plain_topic(topic: str) -> bool:
     has_wildcard = "+" in topic or "#" in topic
     return topic.isprintable() and not has_wildcard and not topic.startswith("$") and not topic.endswith("/")
+
+
+def _is_topic_filter(text: str) -> bool:
+    levels = text.split("/")
+    has_whole_wildcards = all(level in ("+", "#") or not {"+", "#"} & set(level) for level in levels)
+    return 0 < len(text) <= 512 and text.isprintable() and has_whole_wildcards and "#" not in levels[:-1]
 
 
 def _is_rtsp_address(address: str) -> bool:

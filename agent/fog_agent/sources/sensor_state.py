@@ -1,0 +1,131 @@
+"""Decides what a sensor's messages give, and in which state the source is. `sensor.py` adds the threads and clocks."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from fog_agent.shared.source_config import SensorTopics
+from fog_agent.sources.base import Example, Reading
+from fog_agent.sources.sensor_messages import Faults, Message, MessageReader
+from fog_agent.sources.sensor_readings import PlainReadings
+from fog_agent.sources.sensor_times import format_seconds
+from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.sources import SourceStatus
+from fog_learning.data.requests.served_columns import format_names
+
+if TYPE_CHECKING:
+    from fog_agent.sources.sensor_examples import ExampleMaker, Pending
+
+MAX_WAIT_S: Final = 10.0
+"""An input that the model has not taken by then is dropped, so that a slow model does not fall ever further behind."""
+MAX_PENDING: Final = 20_000
+MAX_PENDING_VALUES: Final = 4_000_000
+TICK_S: Final = 0.1
+"""How often quiet series are looked at."""
+
+
+class SensorState:
+    """Gives readings until it is told a model, and the inputs of that model afterwards. `now` is always monotonic."""
+
+    def __init__(self, topics: SensorTopics, publish_under: str = "") -> None:
+        self.faults = Faults()
+        self.dropped = 0
+        self._topics = topics
+        self._reader = MessageReader(topics, publish_under, self.faults)
+        self._plain = PlainReadings(bool(topics.time), self.faults)
+        self._readings: list[Reading] = []
+        self._maker: ExampleMaker | None = None
+        self._pending: deque[Pending] = deque()
+        self._max_pending = MAX_PENDING
+        self._next_tick_at = 0.0
+        self._has_delivered = False
+
+    def set_model(self, signature: Signature) -> None:
+        if self._maker is not None and self._maker.signature is signature:
+            return
+        if self._maker is not None and self._maker.can_serve(signature):
+            self._maker.use(signature)
+            return
+        from fog_agent.sources.sensor_examples import ExampleMaker  # it loads numpy, which recording does without
+
+        self._maker = ExampleMaker(signature, self._topics, self._reader, self.faults)
+        self._pending.clear()
+        values = len(signature.features) * (signature.windows.length if signature.windows else 8)
+        self._max_pending = max(1, min(MAX_PENDING, MAX_PENDING_VALUES // values))
+
+    def receive(self, message: Message) -> None:
+        self._check_node_clock(message.arrived_at, message.wall_time)
+        for reading in self._reader.read(message):
+            if self._maker is None:
+                self._readings += self._plain.add(reading)
+            elif pending := self._maker.add(reading):
+                self._queue(pending)
+
+    def advance(self, now: float, wall_time: float) -> None:
+        """Let time pass while the broker is connected. All messages that arrived before `now` must be received."""
+        if self._maker is not None and now >= self._next_tick_at:
+            self._next_tick_at = now + TICK_S / 2
+            self._check_node_clock(now, wall_time)
+            self._queue(self._maker.advance(now))
+
+    def on_reconnected(self, now: float) -> None:
+        self.faults.add("reconnected", "the connection to the broker was lost, and is back")
+        if self._maker is not None:
+            self._maker.skip_outage(now)
+
+    def on_messages_lost(self, count: int) -> None:
+        self.dropped += count
+        self.faults.add("flood", "messages came faster than they were read, and the oldest were dropped")
+        if self._maker is not None:
+            self._maker.restart()
+
+    def take_readings(self) -> list[Reading]:
+        readings, self._readings = self._readings, []
+        self._has_delivered |= bool(readings)
+        return readings
+
+    def take_examples(self, now: float, limit: int) -> list[Example]:
+        pending = self._pending
+        while len(pending) > 1 and now - pending[0].arrived_at > MAX_WAIT_S:
+            self._drop_oldest()
+        if self._maker is None or not pending:
+            return []
+        self._has_delivered = True
+        return [self._maker.example(pending.popleft()) for _ in range(min(limit, len(pending)))]
+
+    def status(self, now: float) -> tuple[SourceStatus, str]:
+        """Return the state of a source whose broker is connected, and the reason if it is not live."""
+        rhythm = self._plain.rhythm
+        is_live = self._maker.is_live(now) if self._maker else now - rhythm.last_at <= rhythm.patience_s
+        if is_live:
+            return "live", ""
+        return "silent" if self._has_delivered else "connecting", self._problem(now)
+
+    def _problem(self, now: float) -> str:
+        names = self._reader.names
+        if not names:
+            advice = self.faults.last or "check the topic, and that the sensor is on"
+            return f"no reading has come on {format_names(self._topics.filters)}; {advice}"
+        if self._maker is not None:
+            return self._maker.problem(now)
+        if not self._plain.rhythm.count:
+            return f"only retained values have come, which may be old; waiting for a new one of {format_names(names)}"
+        return f"no reading has come for {format_seconds(now - self._plain.rhythm.last_at)}; check the sensor"
+
+    def _check_node_clock(self, monotonic: float, wall_time: float) -> None:
+        if self._reader.clock.has_jumped(monotonic, wall_time) and not self._topics.time:
+            self.faults.add("clock_jump", "the node's clock has jumped")
+            if self._maker is not None:
+                self._maker.restart()
+
+    def _queue(self, pending: Iterable[Pending]) -> None:
+        self._pending.extend(pending)
+        while len(self._pending) > self._max_pending:
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        self._pending.popleft()
+        self.dropped += 1
+        self.faults.add("flood", "readings come faster than the model answers, and the oldest are dropped")
