@@ -643,7 +643,11 @@ class MqttConnection:
         self, client: paho.Client, userdata: Any, packet_id: int, reason: ReasonCode, properties: Any
     ) -> None:
         if reason.is_failure:
-            topic = next((queued.topic for info, queued in self._unacknowledged if info.mid == packet_id), "?")
+            message = next((queued for info, queued in self._unacknowledged if info.mid == packet_id), None)
+            if message is not None and message.on_puback is not None:
+                message.refusal = str(reason)  # its sender reports this
+                return
+            topic = "?" if message is None else message.topic
             if str(reason) == "Not authorized":
                 log.error("the broker refuses the message on %s: %s; check its access list", topic, reason)
             else:

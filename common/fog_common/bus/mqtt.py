@@ -18,6 +18,7 @@ import secrets
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from fog_common.bus.access import payload_limit
@@ -146,6 +147,17 @@ class MqttBus:
             ValueError: The topic is empty, contains a wildcard, or has more than 512 characters.
         """
         self.state.publish(topic, payload, qos, retain)
+        self.flush()
+
+    def publish_confirmed(
+        self, topic: str, payload: bytes, on_puback: Callable[[str | None], None], retain: bool = False
+    ) -> None:
+        """Queue a QoS 1 message for the current connection only, for a sender that keeps it until the broker has it.
+
+        `on_puback` is called on the bus's thread, in the order of publishing, with the broker's reason for a refusal or
+        with None. It is not called if the connection ends first. The errors are those of `publish`.
+        """
+        self.state.publish(topic, payload, qos=1, retain=retain, on_puback=on_puback)
         self.flush()
 
     def enqueue(self, topic: str, payload: bytes | bytearray, copy: bool = True) -> None:

@@ -7,7 +7,7 @@ Messages with the same QoS keep their order.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec import Struct
@@ -29,6 +29,10 @@ class QueuedMessage(Struct, eq=False):
     retain: bool = False
     attempts: int = 0
     """How many connections were lost while this message was unacknowledged."""
+    on_puback: Callable[[str | None], None] | None = None
+    """Set if the sender repeats the message itself, so that it is not kept for another connection."""
+    refusal: str | None = None
+    """The reason code, in words, with which the broker has refused the message."""
 
 
 class SendQueue:
@@ -48,11 +52,11 @@ class SendQueue:
         return len(self._control) + len(self._bulk)
 
     def put(self, message: QueuedMessage, connected: bool) -> None:
-        """Queue a message, or drop it if it has QoS 0 and there is no connection.
+        """Queue a message, or drop it if there is no connection and it has QoS 0 or an `on_puback`.
 
         Over a limit the oldest messages are dropped, bulk data first and control messages last.
         """
-        if message.qos == 0 and not connected:
+        if not connected and (message.qos == 0 or message.on_puback is not None):
             self.dropped += 1
             return
         queue = self._control if message.qos else self._bulk
@@ -97,6 +101,11 @@ class SendQueue:
         self.dropped += len(abandoned)
         self._enforce_limits()
         return abandoned
+
+    def drop_confirmed(self) -> None:
+        """Drop the messages with an `on_puback`, because the connection is gone. Their senders repeat them."""
+        self.queued_bytes -= sum(len(message.payload) for message in self._control if message.on_puback is not None)
+        self._control = deque(message for message in self._control if message.on_puback is None)
 
     def drop_bulk(self) -> None:
         """Drop all QoS 0 messages, because the connection is gone."""

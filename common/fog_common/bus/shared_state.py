@@ -132,7 +132,13 @@ class BusState:
         self.waker.wake()
 
     def publish(
-        self, topic: str, payload: bytes | bytearray | memoryview, qos: int, retain: bool, copy: bool = True
+        self,
+        topic: str,
+        payload: bytes | bytearray | memoryview,
+        qos: int,
+        retain: bool,
+        copy: bool = True,
+        on_puback: Callable[[str | None], None] | None = None,
     ) -> None:
         """Queue a message. The caller must wake the bus's thread.
 
@@ -146,7 +152,7 @@ class BusState:
             raise TooLarge(size, self.max_payload, f"message on {topic}")
         if copy or isinstance(payload, memoryview):
             payload = bytes(payload)
-        message = QueuedMessage(topic, payload, qos, retain)
+        message = QueuedMessage(topic, payload, qos, retain, on_puback=on_puback)
         with self._lock:
             self._queue.put(message, self._connected)
 
@@ -205,6 +211,11 @@ class BusState:
 
     def on_acknowledged(self, message: QueuedMessage) -> None:
         self._in_flight_bytes -= len(message.payload)
+        if message.on_puback is not None:
+            try:
+                message.on_puback(message.refusal)
+            except Exception:
+                log.exception("handler failed on a PUBACK")
 
     def on_connected(self) -> None:
         with self._lock:
@@ -216,6 +227,7 @@ class BusState:
             self._connected = False
             abandoned = self._queue.requeue(unacknowledged)
             self._queue.drop_bulk()
+            self._queue.drop_confirmed()
             self._in_flight_bytes = 0
         for message in abandoned:
             log.error(
