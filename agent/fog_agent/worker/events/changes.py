@@ -1,0 +1,145 @@
+"""Decides which answers become events, and knows the state that they add up to. It uses no clock.
+
+The state of an answer is its `anomaly` or its `class`. For other models it is the values. Real numbers hardly ever
+repeat, so for them the state is only whether they differ from those of the last event.
+
+Time is measured between the answers' own times, so that a replay gives the events of the original. A step that is much
+longer than those before it is a gap or a jump of the clock, and counts only as an ordinary step.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import msgspec
+
+from fog_agent.worker.events.messages import Answer
+
+MAX_SERIES: Final = 10_000
+"""How many series are followed. Beyond that, the one that has been silent for longest is forgotten."""
+MIN_GAP_S: Final = 1.0
+GAP_STEPS: Final = 3.0
+"""A step is a gap if it is longer than MIN_GAP_S, and than this many ordinary steps."""
+PACE_MEMORY_S: Final = 5.0
+"""A long step is no longer ordinary once shorter ones have added up to its length, or to this time."""
+UNSETTLED_HOLDS: Final = 3.0
+"""A series is unsettled if no state has lasted for this many hold times."""
+_ROUNDING_S: Final = 1e-4
+_DETAILS: Final = frozenset(("file", "series", "warning", "omitted"))
+
+
+def verdict(answer: Answer) -> bool | str | None:
+    """Return whether an answer is an anomaly, or its class, or None for any other model."""
+    for name in ("anomaly", "class"):
+        if isinstance(value := answer.fields.get(name), bool | str):
+            return value
+    return None
+
+
+def model_outputs(answer: Answer) -> dict[str, Any]:
+    """Return the fields of an answer without the details of its example."""
+    return {name: value for name, value in answer.fields.items() if name not in _DETAILS}
+
+
+@dataclass(slots=True)
+class _Pace:
+    """Measures the time that the answers of a series cover."""
+
+    previous: Answer | None = None
+    ordinary_s: float = 0.0
+    """The longest recent step. A source that sends in bursts has long ones again and again."""
+    since_ordinary_s: float = 0.0
+
+    def step_s(self, answer: Answer) -> float:
+        """Return the seconds since the previous answer that count as lasting."""
+        previous, self.previous = self.previous, answer
+        if previous is None:
+            return 0.0
+        step_s = answer.time - previous.time
+        if not step_s >= 0:  # the clock was set back
+            return max(0.0, min(answer.arrived_at - previous.arrived_at, self.ordinary_s))
+        is_gap = step_s > max(MIN_GAP_S, GAP_STEPS * self.ordinary_s)
+        counted_s = self.ordinary_s if is_gap else step_s
+        self.since_ordinary_s += step_s
+        if step_s >= self.ordinary_s or self.since_ordinary_s > min(self.ordinary_s, PACE_MEMORY_S):
+            self.ordinary_s = step_s
+            self.since_ordinary_s = 0.0
+        return counted_s
+
+
+@dataclass(slots=True)
+class _Series:
+    pace: _Pace = field(default_factory=_Pace)
+    current: Answer | None = None
+    """The newest answer with the state of the last event."""
+    candidate: object = None
+    """The state of the newest answer, which has lasted for `lasted_s`."""
+    lasted_s: float = 0.0
+    unsettled_s: float = 0.0
+    """The time since a state last had lasted for the hold time."""
+
+
+class ChangeFilter:
+    """Passes every answer if `hold_s` is None, and otherwise those with which a new state has lasted that long."""
+
+    def __init__(self, hold_s: float | None) -> None:
+        self._hold_s = hold_s
+        self._series: dict[str, _Series] = {}
+        """The series that answered last comes last."""
+        self.changes = 0
+        """How often the state of a series has changed. Without a hold time, changed values do not count."""
+
+    def passes(self, answer: Answer) -> bool:
+        """Take the next answer, and return whether it is an event."""
+        name = str(answer.fields.get("series", ""))
+        series = self._series[name] = self._series.pop(name, None) or _Series()
+        if len(self._series) > MAX_SERIES:
+            del self._series[next(iter(self._series))]
+        before = series.current
+        is_event = self._hold_s is None or _completes_change(series, answer, self._hold_s)
+        if is_event:
+            series.current = answer
+            if self._hold_s is not None or before is None or verdict(before) != verdict(answer):
+                self.changes += 1
+        return is_event
+
+    def forget(self) -> None:
+        """Begin anew, so that the next lasting state is an event even if it is the old one."""
+        self._series.clear()
+
+    def current(self) -> dict[str, Answer]:
+        """Return the newest answer with the lasting state of each series. Without series there is one, with no name."""
+        return {name: series.current for name, series in self._series.items() if series.current is not None}
+
+    @property
+    def is_unsettled(self) -> bool:
+        """Whether the answers of a series keep changing too quickly for any state to last."""
+        limit_s = UNSETTLED_HOLDS * (self._hold_s or 0.0)
+        return any(series.unsettled_s > limit_s for series in self._series.values())
+
+
+def _completes_change(series: _Series, answer: Answer, hold_s: float) -> bool:
+    """Follow a series by one answer, and return whether a new state has now lasted for `hold_s`."""
+    step_s = series.pace.step_s(answer)
+    state = _state(answer, series.current)
+    series.lasted_s = series.lasted_s + step_s if state == series.candidate else 0.0
+    series.candidate = state
+    has_lasted = series.lasted_s >= hold_s - _ROUNDING_S
+    series.unsettled_s = 0.0 if has_lasted else series.unsettled_s + step_s
+    if series.current is not None and state == _state(series.current, series.current):
+        series.current = answer
+        return False
+    if has_lasted:
+        series.candidate = _state(answer, answer)
+    return has_lasted
+
+
+def _state(answer: Answer, current: Answer | None) -> object:
+    if (state := verdict(answer)) is not None:
+        return state
+    outputs = model_outputs(answer)
+    exact_values = [value for value in outputs.values() if isinstance(value, int | str)]
+    # Their JSON is compared, because NaN does not equal itself.
+    is_unchanged = current is not None and msgspec.json.encode(outputs) == msgspec.json.encode(model_outputs(current))
+    return exact_values, is_unchanged

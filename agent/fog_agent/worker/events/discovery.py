@@ -1,0 +1,126 @@
+"""Describes a source and its model to Home Assistant, in the retained messages of its MQTT discovery.
+
+All entities read the retained status and not the events. So they have a state as soon as Home Assistant starts, and old
+events that arrive after an outage set off no automation.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from fog_agent.worker.events.messages import Topics
+from fog_common.compat.version import VERSION
+from fog_common.wire.serving.deployment import Signature
+from fog_learning.serving.inference.flat_answers import is_anomaly_detector
+
+EXPIRE_AFTER_S: Final = 60
+"""An entity becomes unavailable after this long without a status, which covers a last will that the broker has lost."""
+MAX_VALUE_ENTITIES: Final = 16
+MAX_STATE_CHARS: Final = 255
+"""Home Assistant's limit for the state of an entity."""
+_MAX_NAME_CHARS: Final = 64
+
+
+class _Entity(NamedTuple):
+    platform: str
+    object_id: str
+    name: str
+    value_template: str
+    options: Mapping[str, Any]
+
+
+# Home Assistant takes the text None, which a missing field gives, as the state "unknown".
+_ANOMALY: Final = _Entity(
+    "binary_sensor",
+    "anomaly",
+    "Anomaly",
+    (
+        "{% if value_json.get('anomaly') %}ON"
+        "{% elif 'anomaly' in value_json and not value_json.unsettled %}OFF"
+        "{% else %}None{% endif %}"
+    ),
+    {"device_class": "problem"},
+)
+_RUNNING: Final = _Entity(
+    "binary_sensor",
+    "running",
+    "Running",
+    "{{ 'ON' if value_json.alive else 'OFF' }}",
+    {"device_class": "running", "entity_category": "diagnostic"},
+)
+
+
+def discovery_messages(topics: Topics, signature: Signature, outputs: Mapping[str, Any]) -> dict[str, bytes]:
+    """Return the message for each entity, by its topic.
+
+    `outputs` is a recent answer, if there is one. Only a model that gives plain values needs it, for their names.
+    """
+    return {
+        topics.discovery(entity.platform, entity.object_id): msgspec.json.encode(_config(topics, entity))
+        for entity in (*_answer_entities(signature, outputs), _RUNNING)
+    }
+
+
+def _answer_entities(signature: Signature, outputs: Mapping[str, Any]) -> list[_Entity]:
+    if is_anomaly_detector(signature):
+        return [_ANOMALY, _number("score")]
+    if signature.classes:
+        return [_text("class"), _number("probability")]
+    entities = [
+        _text(name) if isinstance(value, str | bool) else _number(name)
+        for name, value in outputs.items()
+        if not isinstance(value, list) and len(name) <= _MAX_NAME_CHARS
+    ]
+    return entities[:MAX_VALUE_ENTITIES]
+
+
+def _number(field: str) -> _Entity:
+    options = {"state_class": "measurement", "suggested_display_precision": 3}
+    return _Entity("sensor", _object_id(field), field.capitalize(), "{{ " + _lookup(field) + " }}", options)
+
+
+def _text(field: str) -> _Entity:
+    template = "{{ (" + _lookup(field) + f" | string)[:{MAX_STATE_CHARS}]" + " }}"
+    return _Entity("sensor", _object_id(field), field.capitalize(), template, {})
+
+
+def _lookup(field: str) -> str:
+    """Return the Jinja expression for a field. Its name comes from a model, so it is escaped."""
+    escaped = re.sub(r"[^A-Za-z0-9_]", lambda match: f"\\U{ord(match[0]):08x}", field)
+    return f"value_json.get('{escaped}')"
+
+
+def _object_id(field: str) -> str:
+    """Return a name that a discovery topic may have, and that no other field of the model gets."""
+    plain = re.sub(r"[^A-Za-z0-9_]", "_", field)
+    return plain if plain == field and field else f"{plain}_{zlib.crc32(field.encode()):08x}"
+
+
+def _config(topics: Topics, entity: _Entity) -> dict[str, Any]:
+    config = {
+        "name": entity.name,
+        "unique_id": f"{topics.device_id}_{entity.object_id}",
+        "state_topic": topics.status,
+        "value_template": entity.value_template,
+        "expire_after": EXPIRE_AFTER_S,
+        **entity.options,
+        "device": {
+            "identifiers": [topics.device_id],
+            "name": f"{topics.model} {topics.source} on {topics.node}",
+            "manufacturer": "foglearn",
+            "model": topics.model,
+        },
+        "origin": {"name": "foglearn", "sw_version": VERSION},
+    }
+    if entity is _RUNNING:  # it stays available, to say why the others are not
+        config["json_attributes_topic"] = topics.status
+        config["json_attributes_template"] = "{{ {'reason': value_json.reason} | tojson }}"
+    else:
+        config["availability_topic"] = topics.status
+        config["availability_template"] = "{{ 'online' if value_json.alive else 'offline' }}"
+    return config

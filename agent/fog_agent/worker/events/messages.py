@@ -1,0 +1,125 @@
+"""The topics of one source, and the JSON of its events and its status."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from fog_common.errors import ConfigError
+from fog_common.ids import validate_id
+
+MAX_MESSAGE_BYTES: Final = 8192
+"""The largest event or status."""
+_MAX_WARNING_CHARS: Final = 300
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Answer(NamedTuple):
+    """A model's answer for one example of a source."""
+
+    id: str
+    """The id of the request, which becomes that of the event."""
+    time: float
+    """When the frame was taken or the window ended, in seconds since 1970."""
+    arrived_at: float
+    """When the frame or the last reading reached the node, by `time.monotonic`."""
+    version: int
+    fields: dict[str, Any]
+    """The example's details, followed by the flat answer."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Topics:
+    """Makes every topic on which a source's publisher writes, so that none lies outside the owner's prefixes.
+
+    Raises:
+        ConfigError: There is no prefix, or a name is not an id and so could add levels or wildcards to a topic.
+    """
+
+    publish_under: str
+    discovery_prefix: str
+    fleet: str
+    node: str
+    model: str
+    source: str
+
+    def __post_init__(self) -> None:
+        if not self.publish_under:
+            raise ConfigError("this node publishes nothing on that broker; set its `publish_under` in agent.yaml")
+        for subject in ("fleet", "node", "model", "source"):
+            validate_id(getattr(self, subject), subject)
+
+    @property
+    def events(self) -> str:
+        return f"{self.publish_under}/{self.node}/{self.model}/{self.source}/events"
+
+    @property
+    def status(self) -> str:
+        return f"{self.publish_under}/{self.node}/{self.model}/{self.source}/status"
+
+    @property
+    def device_id(self) -> str:
+        """The name of the source's device in Home Assistant. It is unambiguous, because ids have no underscores."""
+        return f"foglearn_{self.fleet}_{self.node}_{self.model}_{self.source}"
+
+    @property
+    def names(self) -> dict[str, str]:
+        """The fields that say where a message comes from."""
+        return {"node": self.node, "model": self.model, "source": self.source}
+
+    def discovery(self, platform: str, object_id: str) -> str:
+        assert self.discovery_prefix and f"{platform}_{object_id}".isidentifier()
+        return f"{self.discovery_prefix}/{platform}/{self.device_id}/{object_id}/config"
+
+
+def iso_time(seconds: float) -> str:
+    """Return a Unix time as ISO 8601 in UTC, with milliseconds. One that is no date gives the present time."""
+    try:
+        moment = _EPOCH + timedelta(milliseconds=round(seconds * 1000))
+    except (OverflowError, ValueError):
+        return iso_time(time.time())
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def event_payload(topics: Topics, answer: Answer) -> bytes:
+    envelope = {"id": answer.id, "time": iso_time(answer.time), **topics.names, "version": answer.version}
+    return bounded_json(envelope, answer.fields)
+
+
+def bounded_json(envelope: Mapping[str, Any], fields: Mapping[str, Any]) -> bytes:
+    """Return one JSON object of at most MAX_MESSAGE_BYTES, in which NaN and infinity are null.
+
+    No field replaces one of the envelope. The largest fields are left out if need be, and `warning` names them.
+    """
+    fields = {name: value for name, value in fields.items() if name not in envelope}
+    payload = _encode({**envelope, **fields})
+    if len(payload) <= MAX_MESSAGE_BYTES:
+        return payload
+    sizes = {name: len(_encode({name: value})) for name, value in fields.items()}
+    room = MAX_MESSAGE_BYTES - len(_encode(envelope)) - 6 * _MAX_WARNING_CHARS  # JSON may need 6 bytes for a character
+    left_out = []
+    for name in sorted(sizes, key=sizes.__getitem__):
+        room -= sizes[name]
+        if room < 0:
+            left_out.append(name)
+            del fields[name]
+    warning = f"left out to stay within {MAX_MESSAGE_BYTES} bytes: {', '.join(left_out)}"
+    if fields.get("warning"):
+        warning += f"; {fields['warning']}"
+    return _encode({**envelope, **fields, "warning": warning[:_MAX_WARNING_CHARS]})
+
+
+def _encode(message: Mapping[str, Any]) -> bytes:
+    try:
+        return msgspec.json.encode(message)
+    except UnicodeEncodeError:  # the name of a file need not be UTF-8
+        return msgspec.json.encode({name: _printable(value) for name, value in message.items()})
+
+
+def _printable(value: Any) -> Any:
+    return value.encode(errors="replace").decode() if isinstance(value, str) else value

@@ -1,0 +1,365 @@
+"""Publishes the answers for one source as events on a broker of the site, with a retained status beside them.
+
+Every event goes through the queue on disk, and leaves it when the broker has acknowledged it. Each connection begins
+with the status, so that a subscriber knows beforehand whether old events follow.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from fog_agent.shared.source_config import SiteBroker
+from fog_agent.worker.events.changes import ChangeFilter, model_outputs, verdict
+from fog_agent.worker.events.discovery import discovery_messages
+from fog_agent.worker.events.disk_queue import DiskQueue, QueuedEvent
+from fog_agent.worker.events.messages import Answer, Topics, event_payload
+from fog_agent.worker.events.status import LOST, STARTING, STOPPED, condition_of, status_payload
+from fog_common.bus.backoff import Backoff
+from fog_common.bus.base import BusEvent, Connected, Disconnected, Will
+from fog_common.bus.mqtt import MqttBus
+from fog_common.errors import ConfigError, TooLarge
+from fog_common.ids import validate_id
+from fog_common.system.log_throttle import LogThrottle
+from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, EventDelivery, SourceHealth
+
+__all__ = ["Answer", "EventPublisher"]
+
+log = logging.getLogger(__name__)
+
+MAX_UNACKNOWLEDGED: Final = 64
+"""How many events the bus holds at a time."""
+MAX_RECONNECT_WAIT_S: Final = 4.0
+RETRY_REFUSED_S: Final = 5.0
+"""The pause after the broker has refused a message."""
+REPEAT_STATUS_S: Final = 10.0
+"""An unchanged status is repeated this often. That shows that the node still works, and it replaces the last will of an
+earlier connection, which the broker may publish long after this one has begun.
+"""
+SYNC_EVERY_S: Final = 5.0
+"""The shortest time between two syncs of the queue, and so about the most that a power cut loses of it."""
+OLD_AFTER_S: Final = 2.0
+"""An event is old once it has waited for between one and two of these periods."""
+
+
+class EventPublisher:
+    """Turns the answers for one source into events, and delivers them. Any thread may call its methods.
+
+    Args:
+        broker_name: The broker's name in the agent's configuration.
+        broker: How to reach the broker, and under which topics to publish.
+        fleet: With the next three names, it identifies the source to Home Assistant.
+        node: The node's name.
+        model: The served model's name.
+        source: The source's name.
+        state_dir: The agent's state folder. The queue is outside the job's folder, so that a later job delivers it.
+        hold_s: How long a change must last to be an event, or None to publish every answer.
+        clock: A monotonic clock.
+
+    Raises:
+        ConfigError: The broker has no `publish_under`, a name is not an id, or a credential cannot be read.
+    """
+
+    def __init__(
+        self,
+        broker_name: str,
+        broker: SiteBroker,
+        *,
+        fleet: str,
+        node: str,
+        model: str,
+        source: str,
+        state_dir: Path,
+        hold_s: float | None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._broker_name = validate_id(broker_name, "broker")
+        self._topics = Topics(
+            publish_under=broker.publish_under,
+            discovery_prefix=broker.discovery_prefix,
+            fleet=fleet,
+            node=node,
+            model=model,
+            source=source,
+        )
+        connection = broker.connection()
+        self._address = connection.address_text
+        will = Will(topic=self._topics.status, payload=status_payload(self._topics, LOST, None))
+        backoff = Backoff(max_s=MAX_RECONNECT_WAIT_S)
+        try:
+            self._bus = MqttBus(connection, f"events-{node}", self._on_bus_event, will, backoff=backoff)
+        except ConfigError as error:
+            raise ConfigError(self._in_site_terms(str(error))) from None
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._queue = DiskQueue(state_dir / "events" / broker_name / model / source)
+        self._filter = ChangeFilter(hold_s)
+        self._log_throttle = LogThrottle()
+        self._condition = STARTING
+        self._is_closed = False
+        self._is_connected = False
+        self._connection_problem: str | None = None
+        self._refusals: dict[str, str] = {}
+        """What the broker has refused, in words, by topic."""
+        self._retry_at = 0.0
+        self._unacknowledged = 0
+        self._is_paused = False
+        """Whether events wait for `_retry_at`, because the broker has refused one."""
+        self._unusable = 0
+        """The answers of which no event could be made."""
+        self._old_count = 0
+        """The first this many events of the queue are old. At `_marked_at`, the queue had taken `_marked_count`."""
+        self._marked_count = 0
+        self._marked_at = clock()
+        self._synced_at = clock() - SYNC_EVERY_S
+        self._published_status: object = None
+        """The essentials of the last status on this connection, or None if another one is due."""
+        self._status_at = 0.0
+        self._awaits_status_puback = False
+        self._outputs: dict[str, Any] = {}
+        """A recent answer."""
+        self._is_unsettled = False
+        self._discovery: dict[str, bytes] = {}
+        """The messages for Home Assistant. An empty one removes an entity that an earlier version had."""
+        self._announced: dict[str, bytes] = {}
+        """Those of them that were published on this connection."""
+
+    def start(self) -> None:
+        """Begin to connect, without blocking."""
+        self._bus.start()
+
+    def close(self) -> None:
+        """Say in the status that the model was stopped, and disconnect. Undelivered events stay on disk. Idempotent."""
+        with self._lock:
+            if self._is_closed:
+                return
+            self._is_closed = True
+            stopped = STOPPED._replace(version=self._condition.version)
+            waiting = max(0, len(self._queue) - self._unacknowledged)
+            payload = status_payload(self._topics, stopped, time.time(), queued=waiting, dropped=self._dropped)
+        self._bus.close(Will(topic=self._topics.status, payload=payload))
+        with self._lock:
+            self._queue.close()
+
+    def add(self, answers: Sequence[Answer]) -> None:
+        """Queue the events that these answers make. They are on disk when this returns, and it never raises."""
+        with self._lock:
+            payloads = []
+            for answer in answers:
+                try:
+                    if self._filter.passes(answer):
+                        payloads.append(event_payload(self._topics, answer))
+                except (TypeError, ValueError) as error:
+                    self._unusable += 1
+                    self._warn(f"dropped an answer that JSON cannot hold ({type(error).__name__})")
+            self._queue.append(payloads)
+            self._send()
+
+    def set_status(
+        self, health: SourceHealth, model_problem: str | None, version: int, signature: Signature | None
+    ) -> None:
+        """Report how source and model are doing. Call this about once a second, because it also does all timed work."""
+        with self._lock:
+            now = self._clock()
+            self._condition = condition_of(health, model_problem, None if signature is None else version)
+            if not self._condition.is_alive:
+                self._filter.forget()
+            if now >= self._marked_at + OLD_AFTER_S:
+                self._old_count = max(self._old_count, self._marked_count)
+                self._marked_count = self._queue.added
+                self._marked_at = now
+            self._save_queue(now)
+            if now >= self._retry_at:
+                self._retry_refused()
+            self._follow_answers()
+            if self._topics.discovery_prefix and signature is not None:
+                removals = dict.fromkeys(self._discovery, b"")
+                self._discovery = removals | discovery_messages(self._topics, signature, self._outputs)
+            if now >= self._status_at + REPEAT_STATUS_S:
+                self._published_status = None
+            self._send()
+            self._announce()
+
+    def delivery(self) -> EventDelivery:
+        """Return the counts and any problem. It takes no lock, so that a slow disk does not hold up the caller."""
+        refusal = next(iter(self._refusals.copy().values()), None)
+        problems = (self._connection_problem or refusal, self._queue.problem)
+        return EventDelivery(
+            broker=self._broker_name,
+            topic=self._topics.events,
+            connected=self._is_connected,
+            sent=self._queue.acknowledged,
+            queued=max(0, len(self._queue)),
+            dropped=self._dropped,
+            problem="; ".join(filter(None, problems))[:MAX_PROBLEM_CHARS],
+        )
+
+    @property
+    def _dropped(self) -> int:
+        return self._queue.dropped + self._unusable
+
+    @property
+    def _is_catching_up(self) -> bool:
+        return self._queue.added - len(self._queue) < self._old_count
+
+    @property
+    def _status_essentials(self) -> object:
+        """What is published at once when it changes. A score changes with each answer, so it waits for a repetition."""
+        return self._condition, self._filter.changes, self._is_unsettled, self._is_catching_up
+
+    @property
+    def _may_send(self) -> bool:
+        return self._is_connected and not self._is_closed
+
+    def _save_queue(self, now: float) -> None:
+        are_events_waiting = self._is_catching_up or (len(self._queue) > 0 and not self._is_connected)
+        sync = are_events_waiting and now >= self._synced_at + SYNC_EVERY_S
+        if sync:
+            self._synced_at = now
+        self._queue.save(sync=sync)
+
+    def _follow_answers(self) -> None:
+        """Look at what would be too costly to follow with each answer."""
+        self._is_unsettled = self._filter.is_unsettled
+        if current := self._filter.current():
+            newest = list(current.values())[-1]
+            outputs = model_outputs(newest)
+            if verdict(newest) is None and outputs != self._outputs:
+                self._published_status = None
+            self._outputs = outputs
+
+    def _retry_refused(self) -> None:
+        if self._is_paused and not self._unacknowledged:
+            self._is_paused = False
+            self._queue.rewind()
+        for topic in self._refusals:
+            self._announced.pop(topic, None)
+
+    def _send(self) -> None:
+        if self._may_send:
+            self._send_status()
+            self._send_events()
+
+    def _send_status(self) -> None:
+        """Publish the status if it has changed. One is under way at a time, so quick changes do not pile up."""
+        if self._awaits_status_puback:
+            return
+        if self._status_essentials == self._published_status:
+            return
+        self._is_unsettled = self._filter.is_unsettled
+        payload = status_payload(
+            self._topics,
+            self._condition,
+            time.time(),
+            self._filter.current(),
+            unsettled=self._is_unsettled,
+            catching_up=self._is_catching_up,
+            queued=len(self._queue),
+            dropped=self._dropped,
+        )
+        self._published_status = self._status_essentials
+        self._status_at = self._clock()
+        self._awaits_status_puback = self._publish(self._topics.status, payload, self._on_status_puback, retain=True)
+
+    def _send_events(self) -> None:
+        if self._is_paused or self._unacknowledged > MAX_UNACKNOWLEDGED // 2:
+            return
+        topic = self._topics.events
+        window = 1 if topic in self._refusals else MAX_UNACKNOWLEDGED
+        while events := self._queue.take(window - self._unacknowledged):
+            for event in events:
+                if self._publish(topic, event.payload, partial(self._on_event_puback, event)):
+                    self._unacknowledged += 1
+                    continue
+                # This broker will never take the event. It is dropped once it is the oldest.
+                self._is_paused = self._unacknowledged > 0
+                if self._is_paused:
+                    return
+                self._queue.remove(event, is_acknowledged=False)
+
+    def _announce(self) -> None:
+        for topic, payload in self._discovery.items():
+            if self._may_send and self._announced.get(topic) != payload:
+                self._announced[topic] = payload
+                self._publish(topic, payload, partial(self._on_discovery_puback, topic), retain=True)
+
+    def _publish(
+        self, topic: str, payload: bytes, on_puback: Callable[[str | None], None], *, retain: bool = False
+    ) -> bool:
+        """Hand a message to the bus, and return False if it is too large for the broker."""
+        try:
+            self._bus.publish_confirmed(topic, payload, on_puback, retain)
+        except TooLarge:
+            self._record_refusal(topic, f"{len(payload)} bytes are too many; raise its limit for packets")
+            return False
+        return True
+
+    def _on_bus_event(self, event: BusEvent) -> None:
+        with self._lock:
+            if isinstance(event, Connected):
+                self._is_connected = True
+                self._connection_problem = None
+                self._old_count = self._queue.added
+                self._send()
+                self._announce()
+            elif isinstance(event, Disconnected):
+                self._is_connected = False
+                self._connection_problem = None if self._is_closed else self._in_site_terms(event.reason)
+                self._unacknowledged = 0
+                self._is_paused = False
+                self._awaits_status_puback = False
+                self._published_status = None
+                self._announced.clear()
+                self._refusals.clear()
+                self._queue.rewind()
+
+    def _on_event_puback(self, event: QueuedEvent, refusal: str | None) -> None:
+        with self._lock:
+            self._unacknowledged -= 1
+            if refusal is not None:
+                self._is_paused = True
+                self._retry_at = self._clock() + RETRY_REFUSED_S
+            else:
+                self._queue.remove(event)
+            if refusal is not None or not self._is_paused:
+                self._record_refusal(self._topics.events, refusal)
+            self._send()
+
+    def _on_status_puback(self, refusal: str | None) -> None:
+        with self._lock:
+            self._awaits_status_puback = False
+            self._record_refusal(self._topics.status, refusal)
+            self._send()
+
+    def _on_discovery_puback(self, topic: str, refusal: str | None) -> None:
+        with self._lock:
+            if refusal is not None:
+                self._retry_at = self._clock() + RETRY_REFUSED_S
+            self._record_refusal(topic, refusal)
+
+    def _record_refusal(self, topic: str, refusal: str | None) -> None:
+        """Record why the broker has refused a message, or with None that it has taken one."""
+        if refusal is None:
+            self._refusals.pop(topic, None)
+            return
+        remedy = "; let this node write there in the broker's access list" if refusal == "Not authorized" else ""
+        self._refusals[topic] = f"the broker {self._broker_name} refuses messages on {topic}: {refusal}{remedy}"
+        self._warn(self._refusals[topic])
+
+    def _warn(self, text: str) -> None:
+        count, is_due = self._log_throttle.add(text)
+        if is_due:
+            log.warning("%s count=%d", text, count)
+
+    def _in_site_terms(self, reason: str) -> str:
+        """Reword an error of the bus, which names an address and the keys of the fleet's broker."""
+        reason = reason.replace(self._address, f"the broker {self._broker_name}")
+        reason = re.sub(r"\bbroker\.password\b", "broker.password_file", reason)
+        return re.sub(r"\bbroker\.(?=[a-z])", f"brokers.{self._broker_name}.", reason)

@@ -1,0 +1,80 @@
+"""The retained status of a source, which says whether source and model are alive, and what the model now answers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, Literal, NamedTuple
+
+from fog_agent.worker.events.changes import model_outputs, verdict
+from fog_agent.worker.events.messages import Answer, Topics, bounded_json, iso_time
+from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceStatus
+
+MAX_LISTED_SERIES: Final = 64
+
+
+class Condition(NamedTuple):
+    """How source and model are doing."""
+
+    state: SourceStatus | Literal["no_model", "stopped", "lost"]
+    reason: str
+    version: int | None = None
+
+    @property
+    def is_alive(self) -> bool:
+        return self.state == "live"
+
+
+STARTING: Final = Condition("connecting", "the model is starting")
+STOPPED: Final = Condition("stopped", "the job or the node's agent was stopped")
+LOST: Final = Condition("lost", "the node has crashed, or has lost its power or its connection to this broker")
+"""The last will."""
+
+
+def condition_of(health: SourceHealth, model_problem: str | None, version: int | None) -> Condition:
+    """Return the condition. If both source and model have a problem, it names the model's."""
+    if model_problem is not None:
+        return Condition("no_model", model_problem[:MAX_PROBLEM_CHARS], version)
+    if health.state == "live":
+        return Condition("live", "", version)
+    return Condition(health.state, health.problem[:MAX_PROBLEM_CHARS] or "the source delivers nothing", version)
+
+
+def status_payload(
+    topics: Topics,
+    condition: Condition,
+    now: float | None,
+    current: Mapping[str, Answer] | None = None,
+    *,
+    unsettled: bool = False,
+    catching_up: bool = False,
+    queued: int = 0,
+    dropped: int = 0,
+) -> bytes:
+    """Return a status. `now` is None for the last will, whose time nobody knows in advance.
+
+    `current` has the answer of each series. It is left out unless all is alive, so that an old "normal" never shows.
+    """
+    envelope = {
+        "alive": condition.is_alive,
+        "state": condition.state,
+        "reason": condition.reason,
+        "time": None if now is None else iso_time(now),
+        **topics.names,
+        "version": condition.version,
+        "unsettled": unsettled,
+        "catching_up": catching_up,
+        "queued": queued,
+        "dropped": dropped,
+    }
+    return bounded_json(envelope, _answer_fields(current) if current and condition.is_alive else {})
+
+
+def _answer_fields(current: Mapping[str, Answer]) -> dict[str, Any]:
+    """Return the fields of the newest answer. Among several series, one with an anomaly goes first."""
+    answers = list(current.values())
+    anomalies = [answer for answer in answers if verdict(answer) is True]
+    shown = (anomalies or answers)[-1]
+    fields = {"answer_time": iso_time(shown.time), **shown.fields}
+    if "series" in shown.fields and len(current) <= MAX_LISTED_SERIES:
+        fields["all_series"] = {name: model_outputs(answer) for name, answer in current.items()}
+    return fields
