@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from fog_agent.daemon.certificate.renewer import prepare_for_renewal
 from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.messaging import AgentMessaging
-from fog_agent.daemon.node import dataset_contents, privacy_ledgers
+from fog_agent.daemon.node import privacy_ledgers
 from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.daemon.service import Daemon, DaemonEvent
@@ -129,8 +129,6 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
         sampler=sampler,
         measure_profile=measure_profile,
     )
-    if dataset_paths:
-        dataset_contents.inspect_in_background(dataset_paths, inbox.put, config.memory_mb)
     return daemon.run()
 
 

@@ -66,6 +66,7 @@ from fog_coordinator.state.wall_clock import WallClock
 from fog_coordinator.telemetry.heartbeats import HeartbeatHandler
 from fog_coordinator.telemetry.log_relay import LogRelay
 from fog_coordinator.telemetry.missing_updates import fail_if_quorum_missed
+from fog_coordinator.telemetry.recording_relay import RecordingRelay
 from fog_coordinator.telemetry.stats_relay import StatsRelay
 
 
@@ -200,6 +201,7 @@ class Core:
         self._unknown_nodes = UnknownNodes(rules.resend_s)
         self.adoption = Adoption(fleet_state)
         self.log_relay = LogRelay(nonce, fleet_state.effects)
+        self.recording_relay = RecordingRelay(fleet_state.effects)
         self.stats_relay = StatsRelay(fleet_state.effects)
         self.ingress = InferenceAccess(fleet_state, self.operators)
         """Lets operators send inference requests to serving jobs."""

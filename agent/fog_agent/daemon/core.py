@@ -15,13 +15,23 @@ from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_agent.daemon.assignments import AssignmentTracker, StoredAssignments, is_serving_entry
-from fog_agent.daemon.effects import Effect, Log, MeasureDataset, RenewCertificate, SendControl, SendLog, StoreTerm
+from fog_agent.daemon.effects import (
+    AnswerRecordingQuery,
+    Effect,
+    Log,
+    MeasureDataset,
+    RenewCertificate,
+    SendControl,
+    SendLog,
+    StoreTerm,
+)
 from fog_agent.daemon.heartbeat_timing import COALESCE_S, HeartbeatScheduler, earliest
 from fog_agent.daemon.link_monitor import AGENT_CONNECTION, LinkMonitor
 from fog_agent.daemon.link_probes import LinkProber
 from fog_agent.daemon.supervised_job import SupervisedJob, is_answering_requests, is_serving_steadily
 from fog_agent.daemon.supervisor import AgentLimits, Supervisor
 from fog_agent.shared.pipe_frames import LinkLimits
+from fog_agent.shared.policy import Policy
 from fog_agent.shared.traffic_budget import Date
 from fog_common.bus.base import LinkStats
 from fog_common.errors import WireError
@@ -49,6 +59,7 @@ from fog_common.wire.control.messages import (
 from fog_common.wire.control.table_delta import expand_table
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
+from fog_common.wire.data.recordings import RecordingQuery
 from fog_common.wire.security.enrolment import Renewal
 from fog_common.wire.security.privacy import PrivacyLedgerState
 from fog_common.wire.serving.deployment import Release
@@ -253,6 +264,13 @@ class AgentCore:
         return self._supervisor.jobs
 
     @property
+    def dataset_readers(self) -> dict[str, str]:
+        """For each data set that a job on this node trains on, one such job. It may also be waiting or paused."""
+        tables = self._assignments.tables | self._desired_jobs
+        data_by_job = {job: table.spec.get("data") for job, table in tables.items() if table.deployment is None}
+        return {str(data.get("name")): job for job, data in data_by_job.items() if isinstance(data, dict)}
+
+    @property
     def incarnations(self) -> dict[str, int]:
         """For each job, the highest incarnation that was ever started here."""
         return self._supervisor.incarnations
@@ -407,6 +425,8 @@ class AgentCore:
             self._effects.append(self._answer_log_query(message))
         elif isinstance(message, StatsQuery):
             self.stats_queries.on_query(message, self._stats_refusal(message))
+        elif isinstance(message, RecordingQuery):
+            self._effects.append(AnswerRecordingQuery(message))
         elif isinstance(message, Renewal):
             self._effects.append(RenewCertificate(message.certificate))
 
@@ -487,6 +507,11 @@ class AgentCore:
         """Announce a changed profile, such as one with a new certificate."""
         self.on_profile(profile)
         self._heartbeats.on_profile_changed(now)
+
+    def on_policy(self, policy: Policy) -> None:
+        """Replace the policy with one that has other privacy budgets, because recorded data sets inherit them."""
+        self._supervisor.limits = replace(self._supervisor.limits, policy=policy)
+        self._supervisor.enforcer.policy = policy
 
     def on_dataset_contents(self, contents: tuple[DatasetContents, ...], now: float) -> None:
         """Announce what the node's data sets contain, except for what its policy keeps private."""

@@ -12,6 +12,7 @@ from fog_common.wire.control.logs import LogQuery
 from fog_common.wire.control.messages import ControlMessage, DesiredJob, Presence, Probe
 from fog_common.wire.control.retained_jobs import JobEnd
 from fog_common.wire.data.data_stats import StatsQuery
+from fog_common.wire.data.recordings import RecordingQuery
 
 
 class SaveIncarnation(Struct, frozen=True, tag=True):
@@ -125,6 +126,12 @@ class MeasureDataset(Struct, frozen=True, tag=True):
     query: StatsQuery
 
 
+class AnswerRecordingQuery(Struct, frozen=True, tag=True):
+    """Start, stop, delete or list recordings as far as the policy allows, and send the coordinator the answer."""
+
+    query: RecordingQuery
+
+
 class RenewCertificate(Struct, frozen=True, tag=True):
     """Check a certificate that the coordinator has sent, and use it from the next connection on."""
 
@@ -159,6 +166,7 @@ Effect = (
     | UnsealChunks
     | SendLog
     | MeasureDataset
+    | AnswerRecordingQuery
     | RenewCertificate
     | Log
     | Exit

@@ -11,8 +11,9 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.daemon import effects as do
@@ -21,17 +22,18 @@ from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.messaging import AgentMessaging, PublishEffect
 from fog_agent.daemon.node.assignment_files import AssignmentFiles
 from fog_agent.daemon.node.data_stats import measure_in_background
-from fog_agent.daemon.node.dataset_contents import DatasetsInspected
+from fog_agent.daemon.node.dataset_contents import DatasetsInspected, inspect_in_background
 from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.privacy_ledgers import PrivacyLedgerReader
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.daemon.node.traffic_file import TrafficFile
 from fog_agent.daemon.node.unsealing import UnsealingFinished, unseal_in_background
 from fog_agent.daemon.node.worker_logs import LogFile
+from fog_agent.daemon.recording.datasets import RecordedDatasets, find_recorded_datasets
 from fog_agent.daemon.supervisor import EXIT_CANNOT_START
 from fog_agent.daemon.worker_processes import WorkerEvent, WorkerExited, WorkerProcesses, WorkerReported
 from fog_agent.shared.capture_config import stored_models
-from fog_agent.shared.config import AgentConfig
+from fog_agent.shared.config import AgentConfig, datasets
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.pipe_frames import LinkLimits
 from fog_agent.shared.traffic_budget import Date
@@ -42,7 +44,12 @@ from fog_common.system.inbox import Inbox, StopRequested
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.system.systemd_notify import WatchdogNotifier, notify
 from fog_common.wire.control.messages import Heartbeat, Profile
+from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import StatsAnswer
+from fog_common.wire.data.recordings import RecordingAnswer
+
+if TYPE_CHECKING:
+    from fog_agent.daemon.recording.manager import RecordingManager
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +62,15 @@ MAX_SAMPLE_AGE_S: Final = 0.2
 
 
 DaemonEvent = (
-    BusEvent | WorkerEvent | DatasetsInspected | StatsAnswer | UnsealingFinished | RenewalFinished | StopRequested
+    BusEvent
+    | WorkerEvent
+    | DatasetsInspected
+    | RecordedDatasets
+    | RecordingAnswer
+    | StatsAnswer
+    | UnsealingFinished
+    | RenewalFinished
+    | StopRequested
 )
 
 
@@ -91,7 +106,15 @@ class Daemon:
         self._state_dir = state_dir
         self._workers = workers
         self._sampler = sampler
-        self._measure_profile = measure_profile
+        self._measure_hardware = measure_profile
+        self._configured_datasets = datasets(config)
+        self._recorded = RecordedDatasets()
+        self._recordings: RecordingManager | None = None
+        self._contents: dict[str, DatasetContents] = {}
+        self._generation = 0
+        """It rises with each change of the recorded data sets."""
+        self._changed_in: dict[str, int] = {}
+        """The generation in which each recorded data set last changed."""
         self._assignment_files = AssignmentFiles(state_dir.folder, config.fleet, config.node)
         self._privacy_ledgers = PrivacyLedgerReader(config, state_dir.folder)
         """Reads how much of each data set's differential privacy budget is spent."""
@@ -113,7 +136,12 @@ class Daemon:
         """Run until SIGTERM has arrived and the node has drained (handed over its work), and return the exit code 0."""
         config = self._config
         self._measure_link(time.monotonic())
+        if self._configured_datasets:
+            inspect_in_background(self._configured_datasets, self._inbox.put, config.memory_mb)
+        self._on_recorded_datasets(find_recorded_datasets(config, self._state_dir.folder), time.monotonic())
         self._core.on_start(self._assignment_files.read(), time.monotonic())
+        if self._recorded.names:
+            self._recording_manager()  # goes on with those that have not ended
         self._apply_link_limits()
         self._bus.subscribe(*self._messaging.topic_filters, qos=1)
         self._bus.start()
@@ -130,9 +158,13 @@ class Daemon:
                 self._run_housekeeping(now, timer_due)
                 if timer_due:
                     self._core.on_timer(now)
+                if self._recordings is not None:
+                    self._recordings.readers = self._core.dataset_readers
                 self._perform_effects(now)
         finally:
             self._workers.kill_all()
+            if self._recordings is not None:
+                self._recordings.close()
             self._bus.close(self._messaging.last_will)
             self._measure_link(time.monotonic())
             self._traffic_file.save(self._core.link.traffic_counter.traffic, clean_shutdown=self._exit_requested)
@@ -171,8 +203,15 @@ class Daemon:
                 self._workers.on_exited(job)
                 self._next_sample_at = now  # the next heartbeat is the last one that counts for the job
                 self._core.on_worker_exited(job, incarnation, exit_code, now, hint)
-            case DatasetsInspected(contents):
-                self._core.on_dataset_contents(contents, now)
+            case DatasetsInspected(contents, generation):
+                for dataset in contents:
+                    if self._changed_in.get(dataset.name, 0) == generation:
+                        self._contents[dataset.name] = dataset
+                self._announce_contents(now)
+            case RecordedDatasets():
+                self._on_recorded_datasets(event, now)
+            case RecordingAnswer():
+                self._publish(do.SendControl(event))
             case StatsAnswer():
                 self._core.stats_queries.on_measured(event)
             case UnsealingFinished(digest, reason):  # the decryption of a downloaded file has ended
@@ -185,6 +224,44 @@ class Daemon:
             case StopRequested():
                 notify("STOPPING=1")
                 self._core.on_stop(now)
+
+    def _on_recorded_datasets(self, recorded: RecordedDatasets, now: float) -> None:
+        """Offer the recorded data sets to jobs, under the privacy budgets that they inherit."""
+        before, self._recorded = self._recorded, recorded
+        if recorded == before:
+            return
+        config = recorded.added_to(self._config)
+        self._core.on_policy(config.policy)
+        self._workers.set_datasets(config, self._configured_datasets | recorded.paths, recorded.sources)
+        self._privacy_ledgers = PrivacyLedgerReader(self._config, self._state_dir.folder)
+        self._generation += 1
+        for name in before.numbers | recorded.numbers:
+            if before.numbers.get(name) != recorded.numbers.get(name):
+                self._changed_in[name] = self._generation
+                self._contents.pop(name, None)
+                if name in recorded.paths:
+                    paths = {name: recorded.paths[name]}
+                    inspect_in_background(paths, self._inbox.put, config.memory_mb, self._generation)
+        self._core.on_profile(self._measure_profile())
+        self._announce_contents(now)
+
+    def _announce_contents(self, now: float) -> None:
+        self._core.on_dataset_contents(tuple(self._contents[name] for name in sorted(self._contents)), now)
+
+    def _measure_profile(self) -> Profile:
+        profile = self._measure_hardware()
+        names = tuple(sorted({*profile.datasets, *self._recorded.paths}))
+        return replace(profile, datasets=names, recordings=self._recorded.names or UNSET)
+
+    def _recording_manager(self) -> RecordingManager:
+        """Return the manager of recordings, which is started at its first use, because most agents never need it."""
+        if self._recordings is None:
+            from fog_agent.daemon.recording.manager import RecordingManager
+
+            self._recordings = RecordingManager(self._config, self._state_dir.folder, self._inbox.put)
+            self._recordings.readers = self._core.dataset_readers
+            self._recordings.start()
+        return self._recordings
 
     def _receive(self, event: Received, now: float) -> None:
         self._sampler.increment("ctl_received_bytes", len(event.payload))
@@ -334,7 +411,9 @@ class Daemon:
                         chunk = log_file.read_chunk(self._config.node, query, running, share_private=share_private)
                         self._publish(do.SendControl(chunk))
                     case do.MeasureDataset(stats_query):
-                        measure_in_background(self._config, stats_query, self._inbox.put)
+                        measure_in_background(self._recorded.added_to(self._config), stats_query, self._inbox.put)
+                    case do.AnswerRecordingQuery(recording_query):
+                        self._recording_manager().submit(recording_query)
                     case do.RenewCertificate(certificate):
                         self._renewer.start_renewal(certificate)
                     case do.Log(text, warning):

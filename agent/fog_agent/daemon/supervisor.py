@@ -48,7 +48,7 @@ class PolicyEnforcer:
 
     def __init__(self, node: str, policy: Policy) -> None:
         self._node = node
-        self._policy = policy
+        self.policy = policy
         self._daily_usage = {"bytes": 0.0, "joules": 0.0, "hours": 0.0}
         self._day_ends_at: float | None = None
         """The end of the current day, or None if none has begun."""
@@ -58,7 +58,7 @@ class PolicyEnforcer:
         self._last_joules: float | None = None
 
     def refusal(self, job: DesiredJob) -> str | None:
-        return self._policy.refusal(self._node, job)
+        return self.policy.refusal(self._node, job)
 
     def on_time(self, now: float, running: bool) -> None:
         """Count the hours up to `now`, and begin a new day if due. `running` says whether any worker is running."""
@@ -94,7 +94,7 @@ class PolicyEnforcer:
     def daily_limit_refusal(self) -> str | None:
         """Return a message about the first daily limit that has been reached, or None if none has."""
         for name, used in self._daily_usage.items():
-            limit = getattr(self._policy.day, name)
+            limit = getattr(self.policy.day, name)
             if limit is not None and used >= limit * (1 - 1e-9):  # allow for rounding in the sums
                 return (
                     f"this node has used its daily limit of {limit:g} {name} (policy.day in its agent's configuration)"
@@ -108,7 +108,7 @@ class PolicyEnforcer:
 
     def next_timer(self) -> float | None:
         """Return when the daily hours run out if the workers keep running, or None if that is not pending."""
-        max_hours = self._policy.day.hours
+        max_hours = self.policy.day.hours
         if max_hours is None or self._hours_counted_until is None or self.daily_limit_refusal():
             return None
         return self._hours_counted_until + 3600 * max(0.0, max_hours - self._daily_usage["hours"])

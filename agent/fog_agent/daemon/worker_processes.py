@@ -169,6 +169,7 @@ class WorkerProcesses:
         self._config = config
         self._state_dir = state_dir
         self._datasets = datasets
+        self._ledger_names: dict[str, str] = {}
         self._on_event = on_event
         self._running: dict[str, _WorkerProcess] = {}
         self._throttle = Throttle()
@@ -204,6 +205,7 @@ class WorkerProcesses:
             sd_card=on_sd_card(config, self._state_dir),
             rows=config.policy.rows,  # the nodes with which this one may exchange data samples
             privacy_budgets=config.policy.privacy_budgets,
+            ledger_names=self._ledger_names,
             max_row_share=config.policy.max_row_share,  # of the examples in a secure aggregate
             withhold=config.policy.withhold,  # the statistics that must not leave the node
             backend=config.backend,
@@ -232,6 +234,12 @@ class WorkerProcesses:
         if self._link_limits != LinkLimits():
             worker.set_link_limits(self._link_limits)
         worker.start()
+
+    def set_datasets(self, config: AgentConfig, datasets: dict[str, str], ledger_names: dict[str, str]) -> None:
+        """Give the workers that start from now on these data sets, and the privacy budgets in `config`."""
+        self._config = config
+        self._datasets = datasets
+        self._ledger_names = ledger_names
 
     def throttle(self, throttle: Throttle) -> None:
         """Limit the fraction of the time spent on training for all workers, including those that start later."""

@@ -15,14 +15,15 @@ of a data set, and a *site* is a group of nodes that share a local network. An e
       withhold: [class_counts, rating]       # statistics that stay here; `rating` means evaluation metrics
       secure_aggregation: true               # it trains only in such jobs
       privacy_budgets: {gait: {epsilon: 8}}  # what all jobs together may spend of a data set
+      record: {sources: [pump]}              # the cameras and sensors that operators may record
       day: {bytes: 2e9, hours: 8}
       month: {bytes: 5e8}                    # all that its link carries for foglearn
       max_kbit: 500                          # the rate limit for training and downloads
       modules: {keys: [ssh-ed25519 AAAA…]}   # whose shipped code may run here
 
-A key that is left out allows everything, except `capture` (keeping inference requests) and `modules`. Only `modules`
-also protects against a dishonest coordinator, because the names of operators and sites, and the placements, all come
-from the coordinator.
+A key that is left out allows everything, except `capture` (keeping inference requests), `record` and `modules`. Only
+`modules` also protects against a dishonest coordinator, because the names of operators and sites, and the placements,
+all come from the coordinator.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from msgspec.structs import replace
 
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.module_trust import ModuleTrust
+from fog_agent.shared.record_policy import RecordPolicy
 from fog_agent.shared.traffic_budget import MonthLimits
 from fog_agent.shared.training_policy import TrainingPolicy
 from fog_common.errors import ConfigError
@@ -143,12 +145,14 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """Maps the name of a data set to the ε that all jobs together may spend of it, as in `{gait: {epsilon: 8}}`. The
     node then uses this data set only to train and evaluate with `privacy.dp` per row, reports no statistics of it, and
     runs no Learner (a user's training code) without `privacy.dp`. A budget needs a ledger of the ε spent so far, which
-    `fog-agent ledger --create` begins.
+    `fog-agent ledger --create` begins. The budget of a source is shared by all data sets that are recorded from it.
     """
     capture: CapturePolicy = CapturePolicy()
     """The requests that this node may keep, so that they can be labelled and trained on here. Nothing is kept by
     default.
     """
+    record: RecordPolicy = RecordPolicy()
+    """The cameras and sensors that operators may record into data sets on this node. None may be by default."""
     training: TrainingPolicy = TrainingPolicy()
     """When training on this node pauses or slows down. Serving goes on."""
 
@@ -160,6 +164,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         reason = (
             self._module_refusal(node, desired)
             or self._chain_refusal(node, desired)
+            or self._split_source_refusal(node, desired)
             or self._privacy_refusal(node, desired)
         )
         if reason:
@@ -179,12 +184,18 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             return f"this node withholds data_stats ({CONFIG_HINT})"
         return self._name_refusal(user, "stats", "stats")
 
+    def operator_refusal(self, user: str) -> str | None:
+        """Return why the node does nothing for this user, or None if it may."""
+        if self.operators is None or user in self.operators:
+            return None
+        return (
+            f"this node accepts no jobs from {printable(user or 'unknown', 64)} (operators: "
+            f"{_format_names(self.operators)}; {CONFIG_HINT})"
+        )
+
     def _name_refusal(self, user: str, job: str, method: object) -> str | None:
-        if self.operators is not None and user not in self.operators:
-            return (
-                f"this node accepts no jobs from {printable(user or 'unknown', 64)} (operators: "
-                f"{_format_names(self.operators)}; {CONFIG_HINT})"
-            )
+        if reason := self.operator_refusal(user):
+            return reason
         if self.jobs is not None and not any(fnmatchcase(job, pattern) for pattern in self.jobs):
             return f"this node accepts only jobs named {_format_names(self.jobs)} ({CONFIG_HINT})"
         if self.methods is not None and method not in self.methods:
@@ -209,6 +220,23 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             if group in modules and (reason := self.modules.refusal(modules[group], verify=False)):
                 return reason
         return None
+
+    def _split_source_refusal(self, node: str, desired: DesiredJob) -> str | None:
+        """Return why a split model may not read this node's sources, or None. A helper ("segment") reads none."""
+        if desired.deployment is None or not roles_on(desired, node) - {"segment"}:
+            return None
+        method = _section(desired.spec, "method")
+        has_split_release = any(release.split is not None for release in desired.deployment.releases)
+        sources = method.get("sources")
+        if not (isinstance(sources, list | tuple) and (has_split_release or method.get("cut") not in (None, "none"))):
+            return None
+        source = next((name for name in self.privacy_budgets if name in sources), None)
+        if source is None:
+            return None
+        return (
+            f"source {source} has a privacy budget ({CONFIG_HINT}), and a split model would send its inputs to "
+            "other nodes; serve the model without method.cut"
+        )
 
     def _privacy_refusal(self, node: str, desired: DesiredJob) -> str | None:
         """Return why the job violates the node's demand for secure aggregation or a privacy budget, or None.
@@ -378,6 +406,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         parts += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]
         if self.capture.models:
             parts.append(f"captures requests to {_format_names(self.capture.models)}")
+        if self.record.sources:
+            parts.append(f"records {_format_names(self.record.sources)} up to {self.record.max_mb:g} MB")
         if self.training != TrainingPolicy():
             parts.append("training yields")
         if not parts:

@@ -37,6 +37,7 @@ from fog_common.wire.control.messages import (
     Request,
 )
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
+from fog_common.wire.data.recordings import RecordingAnswer, RecordingQuery
 from fog_common.wire.files.chunks import ChunkQuery, ChunkRefusal
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 
@@ -103,6 +104,16 @@ RULES: Final = (
     ),
     MessageRule(
         StatsAnswer, "node", "that was asked", "coordinator", "its own statistics go to the operator who asked"
+    ),
+    MessageRule(
+        RecordingQuery,
+        "coordinator",
+        "",
+        "node",
+        "the node records a source that its policy names, or stops, deletes or lists its recordings",
+    ),
+    MessageRule(
+        RecordingAnswer, "node", "that was asked", "coordinator", "the names and counts go to the operator who asked"
     ),
     MessageRule(
         EnrolRequest,

@@ -38,6 +38,7 @@ from fog_common.wire.control.messages import (
     Request,
 )
 from fog_common.wire.data.data_stats import StatsAnswer
+from fog_common.wire.data.recordings import RecordingAnswer
 from fog_common.wire.security.enrolment import EnrolRequest
 from fog_coordinator.core import Core
 from fog_coordinator.files.stored_files import FILE_NOT_NAMED
@@ -440,9 +441,9 @@ class Exchange:
                 message = heartbeat_delta.expand_heartbeat(message, node.keyframe) or message
             elif isinstance(message, Heartbeat) and len(payload) <= heartbeat_delta.MAX_KEYFRAME_BYTES:
                 node.keyframe = bytes(payload)
-        if isinstance(message, Presence | Announce | Heartbeat | Goodbye | LogChunk | StatsAnswer) and (
-            message.node != route.sender or message.node == COORDINATOR
-        ):
+        if isinstance(
+            message, Presence | Announce | Heartbeat | Goodbye | LogChunk | StatsAnswer | RecordingAnswer
+        ) and (message.node != route.sender or message.node == COORDINATOR):
             raise WireError(f"{type(message).__name__} of {message.node!r} came from {route.sender!r}", "wrong_sender")
         if (
             isinstance(message, Heartbeat)
@@ -474,6 +475,8 @@ class Exchange:
                 core.log_relay.on_chunk(message)
             case StatsAnswer() if route.kind == topics.CONTROL:
                 core.stats_relay.on_answer(now, message)
+            case RecordingAnswer() if route.kind == topics.CONTROL:
+                core.recording_relay.on_answer(message)
             case EnrolRequest() if route.kind == topics.ENROL:
                 core.enrolments.on_request(now, route.sender, message)
             case _:

@@ -25,6 +25,7 @@ from fog_common.wire.control.messages import (
     Presence,
 )
 from fog_common.wire.data.data_stats import StatsQuery
+from fog_common.wire.data.recordings import RecordingQuery
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest
 from fog_coordinator.core import Core
 from fog_coordinator.messaging.exchange import Effect, Exchange
@@ -116,6 +117,8 @@ class ReadOnlyExchange(Exchange):
 
 def _is_read_only_effect(effect: Effect) -> bool:
     """Whether the effect is a reply, a question to a node, or offers a job's result for download (`ShareResult`)."""
+    if isinstance(effect, SendToNode) and isinstance(effect.message, RecordingQuery):
+        return effect.message.order.action == "list"
     return isinstance(effect, SendReply | ShareResult) or (
         isinstance(effect, SendToNode) and isinstance(effect.message, Identify | LogQuery | StatsQuery | EnrolAnswer)
     )

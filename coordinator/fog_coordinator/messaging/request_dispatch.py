@@ -22,6 +22,7 @@ from fog_common.wire.api.requests import (
     AddDevices,
     ApiRequest,
     CancelJob,
+    ChangeRecording,
     ControlRollout,
     DrainNode,
     EnrolNodes,
@@ -47,6 +48,7 @@ from fog_common.wire.api.requests import (
     ReadModel,
     ReadNode,
     ReadPush,
+    ReadRecordings,
     ReadRevocationList,
     ReadRollout,
     ReadTop,
@@ -150,7 +152,8 @@ def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[R
         # A new job's id comes from the reply, because a name that was used before gets a number appended.
         subject = body.job if isinstance(body, JobSubmitted) else _audit_subject(request)
         # fogctl repeats an enrolment with the same token until the broker has the nodes' accounts. Log it only once.
-        request_id = api_request.token if isinstance(api_request, EnrolNodes) else request.id
+        # The same goes for a change of recordings, which it repeats until the nodes have answered.
+        request_id = api_request.token if isinstance(api_request, EnrolNodes | ChangeRecording) else request.id
         core.audit.record_change(now, user, request_id, request.command, subject)
         core.files.sweep(now)  # the change may have left stored files unused
     reply = Reply(request.id, body)
@@ -208,6 +211,7 @@ def _audit_subject(request: Request) -> str:
         arguments.pop("job", "")
         or arguments.pop("node", "")
         or arguments.pop("model", "")
+        or (arguments.pop("name", "") if request.command == ChangeRecording.command else "")
         or str(arguments.pop("digest", ""))[:12]
     )
     if isinstance(arguments.get("nodes"), list | tuple) and not subject:
@@ -268,6 +272,8 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             )
         case ReadDataStats():
             return core.stats_relay.fetch(now, user, require_node(core, request.node), request.ask)
+        case ReadRecordings() | ChangeRecording():
+            return core.recording_relay.fetch(now, user, core.operators.role(user) == "admin", core.node_table, request)
         case FetchResult():
             return job_result(core, now, require_job(core, request.job), request.round)
         case OpenFile():

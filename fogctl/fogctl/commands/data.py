@@ -1,6 +1,7 @@
 """`fogctl data stats` shows statistics of a data set that is spread over the nodes, before anything is trained.
 
-The nodes are asked in two rounds: first for a summary of each column, then for counts in common histogram bins.
+The nodes are asked in two rounds: first for a summary of each column, then for counts in common histogram bins. The
+other commands of `fogctl data` are in `recordings.py`.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ import typer
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT, MIN_ROWS
+from fogctl.commands import recordings
 from fogctl.session import Session, command
 
-app = typer.Typer(no_args_is_help=True, help="Look at the nodes' data sets. No row leaves a node.")
+app = typer.Typer(no_args_is_help=True, help="Record data sets on the nodes, and look at them. No row leaves a node.")
 
 
 @command(app, "stats")
@@ -70,6 +72,12 @@ def stats(
             log=session.out.note,
         )
     session.out.result(statistics, column_lines(statistics, column) if column else stats_lines(statistics))
+
+
+command(app, "record")(recordings.record)
+command(app, "recordings")(recordings.list_recordings)
+command(app, "stop")(recordings.stop)
+command(app, "delete")(recordings.delete)
 
 
 def _parse_format_option(text: str) -> tuple[str, Any]:

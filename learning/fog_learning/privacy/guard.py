@@ -91,6 +91,7 @@ class PrivacyGuard:
         slots: The number of slots in the whole job.
         logs: Opens a log on this node's disk by name.
         budgets: The privacy budgets in the node's policy, by data set.
+        ledger_names: For each data set that shares a ledger and its budget with others, the name of that ledger.
     """
 
     def __init__(
@@ -102,6 +103,7 @@ class PrivacyGuard:
         logs: Callable[[str], TaskLog],
         ledgers: LedgerStore,
         budgets: Mapping[str, PrivacyBudget] | None = None,
+        ledger_names: Mapping[str, str] | None = None,
     ) -> None:
         self._job = job
         self._backend = cast(PrivateBackend, backend)
@@ -111,6 +113,7 @@ class PrivacyGuard:
         self._open_log = logs
         self._ledgers = ledgers
         self._budgets = budgets or {}
+        self._ledger_names = ledger_names or {}
         # In an aggregation tree, `period` lists for each layer how many rounds it runs per round of the layer above.
         period = job.method.get("period")
         self._planned_trainings = job.train.rounds * (prod(period) if isinstance(period, list) else 1)
@@ -315,7 +318,8 @@ class PrivacyGuard:
     def _read_ledgers(self, slot: int) -> dict[str, list[LedgerEntry]]:
         """Return the ledger of each data set of the slot. A Learner that names none may have read any with a budget."""
         ledgers = {}
-        for dataset_name in sorted(self._backend.data_sets(slot) or self._budgets or [DEFAULT_LEDGER_NAME]):
+        dataset_names = self._backend.data_sets(slot) or self._budgets or [DEFAULT_LEDGER_NAME]
+        for dataset_name in sorted({self._ledger_names.get(name, name) for name in dataset_names}):
             entries = self._ledgers.read(dataset_name)
             if entries is None and dataset_name in self._budgets:
                 raise Refused(missing_ledger_message(dataset_name))

@@ -21,16 +21,18 @@ class DatasetsInspected(Struct, frozen=True):
     """The background inspection of the data sets has finished."""
 
     contents: tuple[DatasetContents, ...]
+    generation: int = 0
+    """The caller's number for the state of the files, by which it can tell an outdated result."""
 
 
 def inspect_in_background(
-    dataset_paths: Mapping[str, str], on_event: Callable[[DatasetsInspected], None], memory_mb: int
+    dataset_paths: Mapping[str, str], on_event: Callable[[DatasetsInspected], None], memory_mb: int, generation: int = 0
 ) -> None:
     """Inspect the data sets, given as paths by name, on another thread, and pass the result to `on_event`."""
 
     def inspect_and_report() -> None:
         contents = inspect_datasets(dataset_paths, headers_only=True, memory_mb=memory_mb)
-        on_event(DatasetsInspected(tuple(contents)))
+        on_event(DatasetsInspected(tuple(contents), generation))
 
     threading.Thread(target=inspect_and_report, name="data sets", daemon=True).start()
 

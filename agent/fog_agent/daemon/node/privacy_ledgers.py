@@ -10,8 +10,11 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from fog_agent.daemon.recording.datasets import find_recorded_datasets
+from fog_agent.daemon.recording.store import RecordingStore
 from fog_agent.shared.config import AgentConfig, datasets, state_dir
 from fog_common.errors import ConfigError
+from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import FolderLedgerStore
 from fog_common.wire.security.privacy import PrivacyLedgerState
 
@@ -21,7 +24,7 @@ class PrivacyLedgerReader:
 
     def __init__(self, config: AgentConfig, state_folder: Path) -> None:
         self._ledgers = FolderLedgerStore(state_folder)
-        self._budgets = config.policy.privacy_budgets
+        self._budgets = _budgets_by_ledger(config, state_folder)
         self._file_stats: object = None
         self._states: tuple[PrivacyLedgerState, ...] = ()
 
@@ -39,13 +42,30 @@ class PrivacyLedgerReader:
         return self._states
 
 
+def _budgets_by_ledger(config: AgentConfig, state_folder: Path) -> dict[str, PrivacyBudget]:
+    """Return the configured budgets, and those that recorded data sets keep although their lines were removed."""
+    return config.policy.privacy_budgets | find_recorded_datasets(config, state_folder).source_budgets
+
+
 def check_budgets(config: AgentConfig) -> None:
-    """Raise ConfigError for a budget that names no data set, because a typo would leave the data unprotected."""
+    """Raise ConfigError for a budget that names no data set or source, because a typo would leave data unprotected."""
+    if not config.policy.privacy_budgets:
+        return
+    store = RecordingStore(state_dir(config))
+    source_by_recorded_name = {recording.name: recording.source for recording in store.recordings()}
     dataset_paths = datasets(config)
-    if unknown := [name for name in config.policy.privacy_budgets if name not in dataset_paths]:
+    known_names = {*dataset_paths, *config.sources, *source_by_recorded_name.values(), *store.budgets()}
+    for name in config.policy.privacy_budgets:
+        if name in known_names:
+            continue
+        if source := source_by_recorded_name.get(name):
+            raise ConfigError(
+                f"policy.privacy_budgets: {name} is recorded from {source}, and shares its budget with all other "
+                f"recordings of that source; give the budget to {source} instead"
+            )
         raise ConfigError(
-            f"policy.privacy_budgets: this node has no data set {unknown[0]} (it has "
-            f"{', '.join(dataset_paths) or 'none'}); name it under `datasets`"
+            f"policy.privacy_budgets: this node has no data set {name} (it has "
+            f"{', '.join(dataset_paths) or 'none'}); name it under `datasets`, or name one of its `sources`"
         )
 
 
@@ -53,8 +73,9 @@ def create(config: AgentConfig, names: Sequence[str]) -> None:
     """Create empty ledgers that belong to the owner of the state folder. Existing ledgers are left unchanged."""
     state_folder = state_dir(config)
     ledgers = FolderLedgerStore(state_folder)
-    for name in names:
-        if name not in config.policy.privacy_budgets:
+    source_by_recorded_name = find_recorded_datasets(config, state_folder).sources
+    for name in (source_by_recorded_name.get(name, name) for name in names):
+        if name not in _budgets_by_ledger(config, state_folder):
             raise ConfigError(
                 f"--create: {name} has no budget; add `policy: {{privacy_budgets: {{{name}: {{epsilon: "
                 "8}}}` to the configuration first"

@@ -45,14 +45,16 @@ from fog_common.wire.api.models import (
     VersionTag,
 )
 from fog_common.wire.api.plans import DryRun
+from fog_common.wire.api.recordings import RecordingReport
 from fog_common.wire.api.retraining import LoopList, LoopStatus
 from fog_common.wire.api.rollouts import RolloutStatus
 from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.control.logs import LineCount, LogCursor
 from fog_common.wire.data.data_stats import StatsRequest
+from fog_common.wire.data.recordings import RecordingDuration, RecordingOrder
 from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.serving.deployment import Precision, StoredFile
-from fog_common.wire.types import MAX_ITEMS, Hash, IdOrNone, NonNegativeInt, Tier
+from fog_common.wire.types import MAX_ITEMS, Hash, IdOrNone, NonNegativeInt, ShortStr, Tier
 
 ReplyBody = TypeVar("ReplyBody", bound=Struct)
 MAX_TOKEN_LIFETIME_S: Final = 30 * 86_400
@@ -175,6 +177,59 @@ class ReadDataStats(ApiRequest[RelayedStats], frozen=True):
     node: str
     ask: StatsRequest
     """What the node is to measure."""
+
+
+class ReadRecordings(ApiRequest[RecordingReport], frozen=True):
+    """Ask the nodes for their recordings. Repeat the request with the same `token` while nodes are `pending`."""
+
+    command, reply_type = "data.recordings", RecordingReport
+    token: Id
+    """A random id for this question."""
+    name: IdOrNone = ""
+    """Only the recordings of this data set."""
+    nodes: tuple[Id, ...] = ()
+    """Only these nodes. `tiers`, `sites` and `labels` select nodes too, and all conditions must hold."""
+    tiers: tuple[Tier, ...] = ()
+    sites: tuple[Id, ...] = ()
+    labels: NodeLabels = {}
+
+    def order(self) -> RecordingOrder:
+        return RecordingOrder(self.token, "list", self.name)
+
+
+class ChangeRecording(ApiRequest[RecordingReport], frozen=True):
+    """Start to record a source into a data set on each node that has the source, stop that, or delete the recording.
+
+    Repeat the request with the same `token` while nodes are `pending`. It is carried out once.
+    """
+
+    command, reply_type, required_role = "data.record", RecordingReport, "submit"
+    token: Id
+    """A random id for this change."""
+    action: Literal["start", "stop", "delete"]
+    name: Id
+    """The data set."""
+    source: IdOrNone = ""
+    """For `start`: the camera or sensor."""
+    class_name: ShortStr = ""
+    """For `start`: the class of all that is recorded."""
+    duration_s: RecordingDuration = 0.0
+    """For `start`: how long to record."""
+    number: NonNegativeInt = 0
+    """For `delete`: only this recording of the data set."""
+    nodes: tuple[Id, ...] = ()
+    """Only these nodes. `tiers`, `sites` and `labels` select nodes too, and all conditions must hold."""
+    tiers: tuple[Tier, ...] = ()
+    sites: tuple[Id, ...] = ()
+    labels: NodeLabels = {}
+
+    def __post_init__(self) -> None:
+        self.order()  # checks the fields
+
+    def order(self) -> RecordingOrder:
+        return RecordingOrder(
+            self.token, self.action, self.name, self.source, self.class_name, self.duration_s, self.number
+        )
 
 
 class FetchResult(ApiRequest[JobResult], frozen=True):

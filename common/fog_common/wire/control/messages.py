@@ -41,6 +41,7 @@ from fog_common.wire.data.consent import RowPolicies, RowTerms
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
 from fog_common.wire.data.inputs import ExampleSummary, Inputs
+from fog_common.wire.data.recordings import RecordingAnswer, RecordingQuery
 from fog_common.wire.facts import NodeFacts
 from fog_common.wire.security.enrolment import EnrolmentMessage
 from fog_common.wire.security.job_key import KeyGrant
@@ -128,6 +129,8 @@ class Profile(NodeFacts, frozen=True):
     """The node's cameras and sensors, by name. It is unset if there are none."""
     event_brokers: Annotated[tuple[Id, ...], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
     """The names of the site's brokers on which the node may publish events. It is unset if there are none."""
+    recordings: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    """The names of the data sets that the node has recorded or is recording. It is unset if there are none."""
 
 
 class Presence(Struct, frozen=True, tag="Presence"):
@@ -551,6 +554,8 @@ ControlMessage = (
     | LogChunk
     | StatsQuery
     | StatsAnswer
+    | RecordingQuery
+    | RecordingAnswer
     | Request
     | Reply
     | MessagePart

@@ -1,0 +1,133 @@
+"""The child process that carries out one recording: `python -m fog_agent.daemon.recording.recorder`.
+
+It reads a `RecorderSetup` from standard input, because the source's address may hold a password. It exits when the
+recording has ended, and on SIGTERM, after which another recorder can go on with it.
+"""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_agent.daemon.recording.store import Recording, RecordingStore
+from fog_agent.daemon.recording.writers import NoRoom, PhotoWriter, TableWriter
+from fog_agent.shared.source_config import SiteBroker, SourceConfig
+from fog_agent.sources.base import Source
+from fog_common.errors import ConfigError
+
+SAVE_INTERVAL_S: Final = 5.0
+"""A power cut loses at most this much of a recording."""
+READ_TIMEOUT_S: Final = 0.25
+DISK_RESERVE_BYTES: Final = 200_000_000
+"""The free space that recordings leave for checkpoints, models and the system."""
+
+
+class RecorderSetup(Struct, frozen=True):
+    """What the daemon tells a recorder."""
+
+    state_dir: str
+    recording: Recording
+    source: SourceConfig
+    brokers: dict[str, SiteBroker]
+    max_mb: float
+
+
+def room_for_recordings(store: RecordingStore, max_mb: float) -> tuple[int, str]:
+    """Return how many more bytes the node's recordings may take, and what to say when those are used up."""
+    left_of_limit = int(max_mb * 1e6) - sum(recording.size_bytes for recording in store.recordings())
+    left_of_disk = shutil.disk_usage(store.folder.parent).free - DISK_RESERVE_BYTES
+    if left_of_disk < left_of_limit:
+        return left_of_disk, f"only {DISK_RESERVE_BYTES / 1e6:g} MB of the node's disk are free; free some space there"
+    return left_of_limit, f"the node's recordings fill {max_mb:g} MB; delete one, or raise policy.record.max_mb"
+
+
+class Recorder:
+    """Copies what a started source delivers to disk, and keeps the recording's JSON file up to date."""
+
+    def __init__(self, setup: RecorderSetup, source: Source, clock: Callable[[], float] = time.monotonic) -> None:
+        self._store = RecordingStore(Path(setup.state_dir))
+        self._recording = setup.recording
+        self._max_mb = setup.max_mb
+        self._spreads_photos = setup.source.kind != "folder"
+        self._source = source
+        self._clock = clock
+        self._ends_at = clock() + setup.recording.duration_s - setup.recording.elapsed_s
+
+    def run(self, should_exit: Callable[[], bool]) -> None:
+        """Record until the time is up, the room is used up, the disk fails, or `should_exit` says so."""
+        try:
+            with closing(self._open_writer()) as writer:
+                while not (self._recording.ended or should_exit()):
+                    self._record_until_next_save(writer, should_exit)
+        except OSError as error:
+            reason = f"the node cannot write to its disk: {error.strerror}"
+            self._store.save(replace(self._recording, ended=True, reason=reason))
+
+    def _open_writer(self) -> TableWriter | PhotoWriter:
+        folder = self._store.work_folder(self._recording)
+        folder.mkdir(exist_ok=True)
+        if self._recording.kind == "sensor":
+            return TableWriter(folder, self._recording)
+        return PhotoWriter(folder, self._recording, self._spreads_photos)
+
+    def _record_until_next_save(self, writer: TableWriter | PhotoWriter, should_exit: Callable[[], bool]) -> None:
+        room_bytes, full_reason = room_for_recordings(self._store, self._max_mb)
+        max_size = writer.size_bytes + room_bytes
+        # Other recorders share the limit, and see only what is saved.
+        save_at_size = writer.size_bytes + self._max_mb * 1e6 / 100
+        save_at = min(self._clock() + SAVE_INTERVAL_S, self._ends_at)
+        is_full = False
+        try:
+            while self._clock() < save_at and writer.size_bytes < save_at_size and not should_exit():
+                for item in self._source.read(READ_TIMEOUT_S):
+                    writer.add(item, max_size - writer.size_bytes, self._ends_at - self._clock())
+        except NoRoom:
+            is_full = True
+        left_s = max(0.0, self._ends_at - self._clock())
+        recording = replace(writer.sync(self._recording), elapsed_s=self._recording.duration_s - left_s)
+        if is_full:
+            recording = replace(recording, ended=True, reason=full_reason)
+        elif left_s:
+            recording = replace(recording, reason=self._source.health().problem)
+        else:
+            recording = replace(recording, ended=True, reason="" if recording.count else self._why_empty(recording))
+        self._store.save(recording)
+        self._recording = recording
+
+    def _why_empty(self, recording: Recording) -> str:
+        if recording.ranges:
+            return "the sensor has sent no numbers; `fog-agent check` on the node shows a reading"
+        health = self._source.health()
+        return health.problem or health.last_fault or "nothing has arrived; try `fog-agent check` on the node"
+
+
+def main() -> None:
+    from fog_agent.sources.opening import open_source
+
+    exit_requested = threading.Event()
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, lambda *_: exit_requested.set())
+    setup = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=RecorderSetup)
+    try:
+        source = open_source(setup.recording.source, setup.source, setup.brokers)
+    except ConfigError as error:
+        RecordingStore(Path(setup.state_dir)).save(replace(setup.recording, ended=True, reason=str(error)))
+        return
+    with closing(source):
+        source.start()
+        Recorder(setup, source).run(exit_requested.is_set)
+
+
+if __name__ == "__main__":
+    main()

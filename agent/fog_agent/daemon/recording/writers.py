@@ -1,0 +1,148 @@
+"""Writes a sensor's readings into a table, and a camera's photos into files.
+
+A writer goes on where the recording's JSON file says that it was. `sync` makes what was written durable, and returns
+the recording with the new counts.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from fog_agent.daemon.recording.store import TABLE_FILE, Recording
+from fog_agent.sources.base import Photo, Reading
+from fog_common.system.durable_files import sync_folder, write_durably
+from fog_common.wire.types import MAX_ITEMS
+
+MAX_PHOTOS: Final = 2000
+"""The most frames that one recording takes from a camera. They are spread over its duration."""
+MAX_NAME_CHARS: Final = 128
+_MAX_FLOAT32: Final = 3.4e38
+_CLOCK_STEP_S: Final = 1.0
+"""If the time of a quantity goes back by more than this, the clock has been set."""
+
+
+class NoRoom(Exception):
+    """The next photo or reading does not fit. Nothing of it was written."""
+
+
+class TableWriter:
+    """Writes a long table, which has a row for each value and so suits any sensor, however its quantities come and go.
+
+    Its column `recording` names the series, so that no window spans two recordings or a restart. Words are left out,
+    because windows hold none. A word in place of a number, such as `error`, is written as a missing value.
+    """
+
+    def __init__(self, folder: Path, recording: Recording) -> None:
+        self.size_bytes = recording.size_bytes
+        self._count = recording.count
+        self._number = recording.number
+        self._series = recording.series + 1
+        self._ranges = dict(recording.ranges)
+        self._line_end = f",{recording.class_name}\n" if recording.class_name else "\n"
+        self._header = "time,recording,quantity,value" + (",class\n" if recording.class_name else "\n")
+        self._latest: dict[str, tuple[float, float]] = {}
+        """The time and the value of each quantity's last row."""
+        self._file = (folder / TABLE_FILE).open("ab")
+        self._file.truncate(self.size_bytes)
+        sync_folder(folder)
+
+    def add(self, reading: Reading | Photo, room_bytes: int, left_s: float) -> None:
+        assert isinstance(reading, Reading)
+        values = self._numbers_of(reading)
+        if not values:
+            return
+        series = self._series
+        if any(reading.time < self._latest[name][0] - _CLOCK_STEP_S for name in values.keys() & self._latest.keys()):
+            # A quantity that is sent only on change would be missing from the new series for a long time.
+            series += 1
+            values = {name: value for name, (_, value) in self._latest.items()} | values
+        time = datetime.fromtimestamp(reading.time, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        line_start = f"{time},r{self._number}-{series},"
+        lines = [
+            f"{line_start}{_quoted(name)},{'' if math.isnan(value) else repr(value)}{self._line_end}"
+            for name, value in values.items()
+        ]
+        content = "".join(lines if self.size_bytes else [self._header, *lines]).encode()
+        if len(content) > room_bytes:
+            raise NoRoom
+        self._file.write(content)
+        self.size_bytes += len(content)
+        self._count += len(lines)
+        self._series = series
+        for name, value in values.items():
+            self._latest[name] = (reading.time, value)
+            if not math.isnan(value):
+                lowest, highest = self._ranges[name] or (value, value)
+                self._ranges[name] = (min(lowest, value), max(highest, value))
+
+    def sync(self, recording: Recording) -> Recording:
+        self._file.flush()
+        os.fsync(self._file.fileno())
+        return replace(
+            recording, count=self._count, size_bytes=self.size_bytes, series=self._series, ranges=dict(self._ranges)
+        )
+
+    def close(self) -> None:
+        self._file.close()
+
+    def _numbers_of(self, reading: Reading) -> dict[str, float]:
+        """Return the values to write, with NaN for a missing one, and remember the names of new quantities."""
+        numbers = {}
+        for name, value in reading.values.items():
+            if name not in self._ranges:
+                if len(self._ranges) >= MAX_ITEMS or not 0 < len(name) <= MAX_NAME_CHARS or not name.isprintable():
+                    continue
+                self._ranges[name] = None
+            if not isinstance(value, str) and abs(value) < _MAX_FLOAT32:
+                numbers[name] = float(value)
+            elif self._ranges[name] is not None:
+                numbers[name] = math.nan
+        return numbers
+
+
+class PhotoWriter:
+    """Writes each photo into a numbered file.
+
+    With `spread`, it takes only as many frames as fill half of the room by the end, which leaves the other half for
+    the next class, and at most `MAX_PHOTOS`. Otherwise it takes all, as suits a camera that takes one of each part.
+    """
+
+    def __init__(self, folder: Path, recording: Recording, spread: bool) -> None:
+        self.size_bytes = recording.size_bytes
+        self._count = recording.count
+        self._folder = folder
+        self._spread = spread
+        self._next_at_left_s = math.inf
+        for file in folder.iterdir():
+            if not file.stem.isdecimal() or int(file.stem) > self._count:
+                file.unlink()
+
+    def add(self, photo: Reading | Photo, room_bytes: int, left_s: float) -> None:
+        assert isinstance(photo, Photo)
+        if self._spread and (left_s > self._next_at_left_s or self._count >= MAX_PHOTOS):
+            return
+        if len(photo.content) > room_bytes:
+            raise NoRoom
+        write_durably(self._folder / f"{self._count + 1:06}{photo.suffix}", photo.content)
+        share_bytes = (room_bytes + self.size_bytes) / 2
+        self._count += 1
+        self.size_bytes += len(photo.content)
+        fitting_photos = int(share_bytes * self._count / max(1, self.size_bytes))
+        photos_left = max(0, min(MAX_PHOTOS, fitting_photos) - self._count)
+        self._next_at_left_s = left_s - left_s / (photos_left + 1)
+
+    def sync(self, recording: Recording) -> Recording:
+        return replace(recording, count=self._count, size_bytes=self.size_bytes)
+
+    def close(self) -> None:
+        """Do nothing, since no file stays open."""
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"' if any(mark in name for mark in ',";|') else name

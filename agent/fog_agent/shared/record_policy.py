@@ -1,0 +1,28 @@
+"""The configuration section `policy.record`, in which the node's owner allows operators to record sources."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from fog_common.ids import Id
+
+
+class RecordPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+    sources: tuple[Id, ...] = ()
+    """The sources that `fogctl data record` may turn into data sets on this node. Removing one ends its recordings."""
+    max_mb: Annotated[float, Meta(ge=0.01, le=10_000_000)] = 1000.0
+    """The size of all recordings of this node together, in MB. A recording ends when they reach it, or when only 200 MB
+    of the disk are free.
+    """
+
+    def refusal(self, source: str) -> str | None:
+        """Return why the source may not be recorded, or None if it may."""
+        if source in self.sources:
+            return None
+        allowed = ", ".join((*self.sources, source))
+        return (
+            f"the node's owner has not allowed recording {source}; add `record: {{sources: [{allowed}]}}` "
+            "under `policy` in its agent's configuration, and restart the agent"
+        )

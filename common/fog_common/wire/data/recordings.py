@@ -1,0 +1,116 @@
+"""The messages with which an operator has a node record a camera or a sensor into a data set on that node.
+
+A *recording* is one stretch of time with at most one class. A *recorded data set* holds one or more recordings of one
+source. A node reports only names, counts and times.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from fog_common.ids import Id
+from fog_common.wire.serving.sources import Problem
+from fog_common.wire.types import MAX_ITEMS, IdOrNone, NonNegativeFloat, NonNegativeInt, ShortStr, ShortStrs
+
+MAX_RECORDINGS: Final = 200
+"""The most recordings that one node keeps."""
+MAX_DURATION_S: Final = 90 * 86_400
+UNUSABLE_CLASS_NAMES: Final = frozenset({"na", "nan", "nat", "null", "unavailable", "recycler", "trashbox"})
+"""The readers of data sets take these for a missing value or for a folder of the system."""
+_CLASS_NAME: Final = re.compile(r"[^\W\d_][\w-]{0,31}")
+
+RecordingAction = Literal["start", "stop", "delete", "list"]
+RecordingKind = Literal["camera", "sensor"]
+RecordingStatus = Literal["recording", "waiting", "complete", "stopped", "failed"]
+RecordingDuration = Annotated[float, Meta(ge=0, le=MAX_DURATION_S)]
+
+
+def class_name_problem(name: str) -> str | None:
+    """Return why the text cannot be the name of a class, which becomes a folder or a cell of a table, or None."""
+    if not _CLASS_NAME.fullmatch(name):
+        return f"{name[:40]!r} cannot be a class; use up to 32 letters, digits, - and _, and begin with a letter"
+    if name.lower() in UNUSABLE_CLASS_NAMES:
+        return f"{name!r} cannot be a class, because training would skip it; choose another name"
+    return None
+
+
+class RecordingOrder(Struct, frozen=True):
+    """What a node is to do with its recordings."""
+
+    token: Id
+    """A random id. An order that is repeated with the same token is carried out once."""
+    action: RecordingAction
+    name: IdOrNone = ""
+    """The data set. Only `list` may leave it empty, and then means all."""
+    source: IdOrNone = ""
+    class_name: ShortStr = ""
+    duration_s: RecordingDuration = 0.0
+    number: NonNegativeInt = 0
+    """The recording to delete, or 0 for the whole data set."""
+
+    def __post_init__(self) -> None:
+        if self.action != "list" and not self.name:
+            raise ValueError("name: the name of the data set is missing")
+        if self.action == "start" and not (self.source and self.duration_s):
+            raise ValueError("a recording needs `source` and `duration_s`")
+        if self.class_name and (problem := class_name_problem(self.class_name)):
+            raise ValueError(f"class_name: {problem}")
+
+
+class RecordingQuery(Struct, frozen=True, tag="RecordingQuery"):
+    """The coordinator's message that relays an order to an agent. It is repeated until the answer arrives."""
+
+    user: ShortStr
+    order: RecordingOrder
+    is_admin: bool = False
+    """Whether the user may stop and delete the recordings of others."""
+
+
+class RecordingState(Struct, frozen=True, kw_only=True):
+    """One recording on one node."""
+
+    number: NonNegativeInt
+    """It counts from 1 in each data set of each node."""
+    class_name: ShortStr = ""
+    user: ShortStr = ""
+    state: RecordingStatus
+    """`waiting` means that it has ended, but is not yet in the data set. `stopped` means that a user or a limit ended it
+    early, and `failed` that nothing was recorded.
+    """
+    reason: Problem = ""
+    """Why it ended early or waits, or what is wrong with the source while it records."""
+    duration_s: NonNegativeFloat = 0.0
+    left_s: NonNegativeFloat = 0.0
+    count: NonNegativeInt | None = None
+    """The number of photos, or of a sensor's values. It is null if the node's policy withholds it."""
+    size_bytes: NonNegativeInt | None = None
+    """It is null if `count` is."""
+
+
+class RecordedDataset(Struct, frozen=True, kw_only=True):
+    """A recorded data set on one node."""
+
+    name: Id
+    source: Id
+    kind: RecordingKind
+    usable: bool = False
+    """Whether jobs can read it, which they can once its first recording has ended."""
+    private: bool = False
+    """Whether it has inherited a privacy budget from its source. The node then names no quantities."""
+    quantities: ShortStrs = ()
+    """The quantities of a sensor that are worth training on."""
+    other_quantities: ShortStrs = ()
+    """Those that never changed, hold words, are missing in a recording, or describe the sensor's radio or battery."""
+    recordings: Annotated[tuple[RecordingState, ...], Meta(max_length=MAX_ITEMS)] = ()
+
+
+class RecordingAnswer(Struct, frozen=True, tag="RecordingAnswer"):
+    """An agent's answer to a `RecordingQuery`, with the data sets that the order names as they are afterwards."""
+
+    node: Id
+    token: Id
+    datasets: Annotated[tuple[RecordedDataset, ...], Meta(max_length=MAX_ITEMS)] = ()
+    refusal: Problem = ""

@@ -1,0 +1,140 @@
+"""Relays operators' orders about recordings to the nodes, and their answers back. It stores nothing durably.
+
+The coordinator never blocks, so the client polls. Its first request chooses the nodes and sends them the order, and a
+repetition with the same token collects the answers. The nodes keep their recordings themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from fog_common import config
+from fog_common.errors import ConfigError
+from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
+from fog_common.wire.api.requests import ChangeRecording, ReadRecordings
+from fog_common.wire.api.states import OFFLINE
+from fog_common.wire.data.recordings import RecordedDataset, RecordingAnswer, RecordingOrder, RecordingQuery
+from fog_common.wire.text import format_list
+from fog_coordinator.security.rate_limit import RateLimit
+from fog_coordinator.state.effects import EffectQueue, SendToNode
+from fog_coordinator.state.nodes.node import Node
+
+MAX_OPEN_ORDERS: Final = 64
+"""Beyond this number, the least recently polled order is dropped."""
+QUERIES_PER_S: Final = 4.0
+"""The rate of queries to one node, after a burst of twice as many."""
+RESEND_AFTER_S: Final = 2.0
+ANSWER_TIMEOUT_S: Final = 15.0
+"""After this long without an answer from a node, the operator is told that it is absent."""
+
+
+class OpenOrder(Struct):
+    """One operator's order, with the nodes that it concerns."""
+
+    query: RecordingQuery
+    deadline: float
+    resend_at: dict[str, float]
+    """For each of its nodes, when the order is sent next."""
+    skipped: tuple[str, ...]
+    answers: dict[str, RecordingAnswer] = {}
+
+
+class RecordingRelay:
+    """The open orders. Messages to nodes are queued in `effects`, for the caller to send."""
+
+    def __init__(self, effects: EffectQueue) -> None:
+        self._effects = effects
+        self._open_orders: dict[tuple[str, RecordingOrder], OpenOrder] = {}
+        self._rate_limit = RateLimit(2 * QUERIES_PER_S, QUERIES_PER_S)
+
+    def fetch(
+        self, now: float, user: str, is_admin: bool, fleet: Iterable[Node], request: ChangeRecording | ReadRecordings
+    ) -> RecordingReport:
+        """Return the answers so far, and send the order to the nodes that have not answered.
+
+        Raises:
+            ConfigError: No selected node has the source or the data set.
+        """
+        nodes = {node.node: node for node in fleet if not node.revoked}
+        order = request.order()
+        # The order is put back below, which keeps the dict in the order of the last poll.
+        open_order = self._open_orders.pop((user, order), None)
+        if open_order is None:
+            asked, skipped = _choose_nodes(order, _selected_nodes(request, nodes))
+            query = RecordingQuery(user, order, is_admin)
+            open_order = OpenOrder(query, now + ANSWER_TIMEOUT_S, dict.fromkeys(asked, now), skipped)
+        self._open_orders[user, order] = open_order
+        if len(self._open_orders) > MAX_OPEN_ORDERS:
+            del self._open_orders[next(iter(self._open_orders))]
+        results = {name: self._poll(now, open_order, nodes[name]) for name in open_order.resend_at if name in nodes}
+        return RecordingReport(
+            nodes=tuple(result for result in results.values() if result is not None),
+            pending=tuple(name for name, result in results.items() if result is None),
+            skipped=open_order.skipped,
+        )
+
+    def on_answer(self, answer: RecordingAnswer) -> None:
+        """Store the answer of a node that was asked. The caller has verified the sender."""
+        for (_, order), open_order in self._open_orders.items():
+            if order.token == answer.token and answer.node in open_order.resend_at:
+                open_order.answers.setdefault(answer.node, answer)
+
+    def _poll(self, now: float, open_order: OpenOrder, node: Node) -> NodeRecordings | None:
+        """Return the node's answer or why none will come, or None if it is too early to say."""
+        is_late = now >= open_order.deadline
+        if (answer := open_order.answers.get(node.node)) is not None:
+            # The node's announcement follows in a moment. Whoever sees a data set here can then name it at once.
+            is_announced = all(_is_announced(dataset, node) for dataset in answer.datasets)
+            if not (is_announced or is_late):
+                return None
+            return NodeRecordings(node=node.node, datasets=answer.datasets, refusal=answer.refusal)
+        if node.state == OFFLINE:
+            return NodeRecordings(node=node.node, absent=f"offline ({node.reason})" if node.reason else "offline")
+        if is_late:
+            return NodeRecordings(node=node.node, absent="no answer; the agent is cut off, or too old to record")
+        if now >= open_order.resend_at[node.node] and self._rate_limit.try_acquire(now, node.node):
+            open_order.resend_at[node.node] = now + RESEND_AFTER_S
+            self._effects.emit(SendToNode(node.node, node.profile.site, open_order.query))
+        return None
+
+
+def _selected_nodes(request: ChangeRecording | ReadRecordings, nodes: dict[str, Node]) -> list[Node]:
+    if unknown := [name for name in request.nodes if name not in nodes]:
+        raise ConfigError(f"there is no node {format_list(unknown)}; `fogctl nodes` lists them")
+    selected = [
+        node
+        for name, node in sorted(nodes.items())
+        if (not request.nodes or name in request.nodes)
+        and (not request.tiers or node.profile.tier in request.tiers)
+        and (not request.sites or node.profile.site in request.sites)
+        and request.labels.items() <= node.labels.items()
+    ]
+    if not selected and (request.nodes or request.tiers or request.sites or request.labels):
+        raise ConfigError("no node fits the selection; `fogctl nodes` lists their tiers, sites and labels")
+    return selected
+
+
+def _choose_nodes(order: RecordingOrder, selected: Sequence[Node]) -> tuple[list[str], tuple[str, ...]]:
+    """Return the nodes that the order concerns, and those that cannot record its source."""
+    if order.action == "start":
+        asked = [node.node for node in selected if order.source in (node.profile.sources or ())]
+        if not asked:
+            known = sorted({source for node in selected for source in node.profile.sources or ()})
+            hint = "name it under `sources` in the agents' configuration, and upgrade agents that are too old for that"
+            if known:
+                hint = config.unknown_name_message(order.source, known, "source")
+            raise ConfigError(f"no selected node has a source {order.source}: {hint}")
+        return asked, tuple(node.node for node in selected if node.node not in asked)
+    names_by_node = {node.node: node.profile.recordings or () for node in selected}
+    asked = [node for node, names in names_by_node.items() if order.name in names or (names and not order.name)]
+    if order.name and not asked:
+        raise ConfigError(f"no selected node has recorded a data set {order.name}; `fogctl data recordings` lists them")
+    return asked, ()
+
+
+def _is_announced(dataset: RecordedDataset, node: Node) -> bool:
+    is_listed = dataset.name in (node.profile.recordings or ())
+    return is_listed and (dataset.name in node.profile.datasets or not dataset.usable)
