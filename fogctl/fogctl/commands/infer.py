@@ -61,7 +61,9 @@ def infer(
     if find_spec("numpy") is None:
         raise ConfigError("reading samples needs numpy, and for images pillow: pip install numpy pillow")
     from fogctl.prediction.served_answers import query_served_model
+    from fogctl.prediction.video_source import refuse_videos
 
+    refuse_videos(files)
     with session.client() as client:
         predictions = query_served_model(client, model, files, node, id, deadline or session.timeout, format or ())
     for note in predictions["notes"]:

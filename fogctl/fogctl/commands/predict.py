@@ -9,17 +9,24 @@ scaling of its inputs, and the model. `data.format` and `data.scale` are keys of
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fog_common.cli.extras import require_extra
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, parse_v1_options
 from fogctl.session import Session
 from fogctl.show.answers import answer_lines
+
+if TYPE_CHECKING:
+    from fog_agent.shared.source_config import SourceConfig
+    from fogctl.prediction.local_model import LocalModel
+    from fogctl.prediction.video_answers import FrameModel
 
 FormatOption = Annotated[
     list[str] | None,
@@ -45,7 +52,8 @@ def predict(
                 "Raw samples: a table (CSV, Parquet, JSON Lines, xlsx), JSON, npy, npz, an image, a WAV file, "
                 "a folder of either, or the body of an HTTP request. Use - for standard input. Labels are not needed. "
                 "For a model with several sources, give one file for all of them or NAME=FILE for each. "
-                "The features of a source without a file are 0."
+                "The features of a source without a file are 0. "
+                "A model of images also takes a video file, an rtsp:// address or /dev/videoN."
             ),
         ),
     ],
@@ -77,10 +85,42 @@ def predict(
     scale: ScaleOption = "",
     model: ModelOption = "",
     format: FormatOption = None,
+    rate: Annotated[
+        float | None,
+        typer.Option(
+            min=0.001, max=1000, metavar="FRAMES", help="For a video or a camera: the most frames per second."
+        ),
+    ] = None,
+    duration: Annotated[
+        float | None,
+        typer.Option(
+            min=0.001,
+            max=1e8,
+            metavar="SECONDS",
+            help="For a video or a camera: stop after so many seconds of it, not at Ctrl-C.",
+        ),
+    ] = None,
+    password_file: Annotated[
+        str,
+        typer.Option(
+            metavar="FILE",
+            help="File with the password for rtsp://USER@HOST/PATH, or for {password} anywhere in the address.",
+        ),
+    ] = "",
 ) -> None:
-    """Run the model of a finished job on the samples in a file, on this machine."""
+    """Run the model of a finished job on the samples in a file, or on a video or a camera, on this machine."""
     from fog_learning.serving.results.result_file import read_learner_card
+    from fogctl.prediction.video_source import is_video, video_source
 
+    if is_video(str(result)):
+        raise ConfigError("the model comes first, as in `fogctl predict JOB.safetensors video.mp4`")
+    video = video_source(files, password_file) if any(map(is_video, files)) else None
+    if video is None and (rate or duration or password_file):
+        raise ConfigError("--rate, --duration and --password-file apply only to a video or a camera; leave them out")
+    if video is not None:
+        if format:
+            raise ConfigError("--format applies only to tables; leave it out")
+        require_extra("video", "av", purpose="reading a video or a camera")
     path = result.expanduser()
     learner_card = None if path.suffix == ".onnx" else read_learner_card(path)
     if learner_card is not None and project is None and not allow_model:
@@ -96,7 +136,13 @@ def predict(
                 "--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; "
                 "leave them out"
             )
-        predictions = _predict_as_served(path, learner_card, project, allow_model or (), files, format or ())
+        local_model = _load_as_served(path, learner_card, project, allow_model or ())
+        if video is not None:
+            from fogctl.prediction.video_answers import onnx_frame_model
+
+            _predict_frames(session, path, onnx_frame_model(local_model), video, rate, duration)
+            return
+        predictions = _predict_as_served(path, local_model, files, format or ())
     else:
         if find_spec("torch") is None:
             raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
@@ -104,6 +150,13 @@ def predict(
         from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
 
         v1_metadata = parse_v1_options(trained_on, scale, model)
+        if video is not None:
+            from fog_learning.serving.results.loaded import load
+            from fogctl.prediction.video_answers import torch_frame_model
+
+            frame_model = torch_frame_model(str(path), load(path, node, allow_model or (), v1_metadata))
+            _predict_frames(session, path, frame_model, video, rate, duration)
+            return
         predictions = predict_with_stdin(
             files,
             lambda file_args: predict_from_result(
@@ -115,27 +168,41 @@ def predict(
     session.out.result(predictions, answer_lines(predictions))
 
 
-def _predict_as_served(
-    path: Path,
-    card: ModelCard | None,
-    project: Path | None,
-    allow_models: Sequence[str],
-    files: Sequence[str],
-    format: Sequence[str],
-) -> dict[str, Any]:
-    """Run the model through ONNX, as a serving node would, and return the data for --json.
+def _predict_frames(
+    session: Session, path: Path, model: FrameModel, video: SourceConfig, rate: float | None, duration_s: float | None
+) -> None:
+    from fogctl.prediction.video_answers import frame_answers, reader_notes
+    from fogctl.show.frames import print_frames
+
+    notes = list(model.notes)
+    for note in notes:
+        session.out.note(note)
+    about = {"result": str(path), "source": video.text, "notes": notes}
+    with reader_notes(notes, session.out.note), closing(frame_answers(model, video, rate, duration_s)) as answers:
+        print_frames(session.out, about, model.signature.classes, answers)
+
+
+def _load_as_served(
+    path: Path, card: ModelCard | None, project: Path | None, allow_models: Sequence[str]
+) -> LocalModel:
+    """Load the model through ONNX, as a serving node would.
 
     `card` is the model card of a Learner's result, or None if `path` is an ONNX file.
     """
     from fogctl.prediction.local_model import load_learner_model, load_onnx_model
+
+    if card is None:
+        return load_onnx_model(path)
+    return load_learner_model(path, card, project.expanduser() if project is not None else None, allow_models)
+
+
+def _predict_as_served(
+    path: Path, local_model: LocalModel, files: Sequence[str], format: Sequence[str]
+) -> dict[str, Any]:
+    """Return the data for --json."""
     from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
     from fogctl.prediction.served_answers import served_answers
 
-    if card is None:
-        local_model = load_onnx_model(path)
-    else:
-        project_folder = project.expanduser() if project is not None else None
-        local_model = load_learner_model(path, card, project_folder, allow_models)
     source_info = {"result": str(path), "file": " ".join(files)}
 
     def predict_files(file_args: Sequence[str]) -> dict[str, Any]:

@@ -37,6 +37,7 @@ from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.scores import softmax
+from fogctl.prediction.video_source import refuse_videos
 
 ALL_SOURCES: Final = ""
 """Takes the place of a source's name when one file provides the rows for all sources."""
@@ -44,6 +45,7 @@ SUFFIX_BY_MAGIC_BYTES: Final = {
     rb"\x89PNG": ".png",
     rb"\xff\xd8": ".jpg",
     rb"(?s)(RIFF|RF64)....WAVE|fLaC\0|OggS\0|ID3[\2-\4]": ".wav",
+    rb"(?s)\0\0..ftyp|\x1aE\xdf\xa3|RIFF....AVI ": ".mp4",
     rb"\x93NUMPY": ".npy",
     rb"(?s)PK\x03\x04.*xl/workbook": ".xlsx",
     rb"PK\x03\x04": ".npz",
@@ -55,7 +57,8 @@ SUFFIX_BY_MAGIC_BYTES: Final = {
 }
 """Maps a pattern for the first bytes of standard input to the suffix of that format. The first match wins.
 
-FLAC, Ogg and MP3 are passed on as .wav, so that they get the error that only WAV can be read.
+FLAC, Ogg and MP3 are passed on as .wav, so that they get the error that only WAV can be read. Likewise, videos
+are passed on as .mp4.
 """
 
 
@@ -129,6 +132,7 @@ def parse_source_files(file_args: Sequence[str], sources: Collection[str]) -> di
 
     A single file is returned under ALL_SOURCES. Raises ConfigError for any other form.
     """
+    refuse_videos(file_args)
     if len(file_args) == 1 and (Path(file_args[0]).expanduser().exists() or "=" not in file_args[0]):
         return {ALL_SOURCES: Path(file_args[0]).expanduser()}
     if not sources:

@@ -1,0 +1,146 @@
+"""Runs a model on the frames of a video or a camera for `fogctl predict`, and gives the fields that events would have."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import time
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from fog_agent.shared.source_config import SourceConfig
+from fog_common.errors import ConfigError
+from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
+from fog_common.wire.serving.deployment import Signature, TensorSpec
+from fog_learning.core.arrays import Array
+from fog_learning.serving.inference.arrays import array_tensor
+from fog_learning.serving.inference.flat_answers import FlatAnswer, flat_answers
+from fog_learning.serving.inference.messages import InferTensors
+
+if TYPE_CHECKING:
+    from fog_learning.serving.results.loaded import LoadedModel
+    from fogctl.prediction.local_model import LocalModel
+
+MAX_FRAME_VALUES: Final = 10_000
+"""An output with more values in a frame, such as a mask, is left out."""
+MAX_NOTES: Final = 20
+
+
+class FrameModel(NamedTuple):
+    """A model that takes images, whether ONNX Runtime or torch runs it."""
+
+    signature: Signature
+    run: Callable[[Array], InferTensors]
+    """Takes a batch of one frame, and returns all outputs."""
+    notes: Sequence[str] = ()
+
+
+def onnx_frame_model(model: LocalModel) -> FrameModel:
+    """Raise ConfigError unless the model takes images."""
+    signature = model.signature
+    if signature.accepted_image is None:
+        raise _no_images_error(model.route.model)
+
+    def run(batch: Array) -> InferTensors:
+        _, answer = model.infer([array_tensor(signature.inputs[0], batch)])
+        return answer.outputs
+
+    return FrameModel(signature, run, model.notes)
+
+
+def torch_frame_model(name: str, model: LoadedModel) -> FrameModel:
+    """Give a result the signature that it would be served with. Raise ConfigError unless it takes images."""
+    import torch
+
+    if model.image is None or model.sources:
+        raise _no_images_error(name)
+    specs: tuple[TensorSpec, ...]
+    if model.threshold is not None:
+        specs = (TensorSpec(SCORE_OUTPUT, "FP64", (-1,)), TensorSpec(ANOMALY_OUTPUT, "BOOL", (-1,)))
+    else:
+        specs = (TensorSpec("output", "FP64", (-1, len(model.classes or model.target_shift))),)
+    frames = TensorSpec("input", "FP32", (-1, *model.image.shape))
+    signature = Signature((frames,), specs, model.classes, probabilities=False, image=model.image)
+
+    def run(batch: Array) -> InferTensors:
+        with torch.no_grad():
+            output = model(torch.tensor(batch)).double()
+        arrays = [output] if model.threshold is None else [output, model.is_anomaly(output)]
+        return tuple(array_tensor(spec, array.numpy()) for spec, array in zip(specs, arrays, strict=True))
+
+    return FrameModel(signature, run)
+
+
+def frame_answers(
+    model: FrameModel, source: SourceConfig, rate: float | None, duration_s: float | None
+) -> Generator[FlatAnswer, None, None]:
+    """Yield the answer for each frame as it comes, with its `time` in seconds since the start.
+
+    Raises ConfigError if the source cannot be read, also after some frames.
+    """
+    from fog_agent.sources.video_frames import video_rows
+
+    row_shape = model.signature.inputs[0].shape[1:]
+    frames = video_rows(source.rtsp or source.device or source.video, model.signature, rate)
+    if duration_s is not None and not source.video:
+        frames = _ending_after(frames, duration_s)
+    for seconds, row in frames:
+        if duration_s is not None and seconds >= duration_s:
+            return
+        outputs = model.run(row.reshape(1, *row_shape))
+        (answer,) = flat_answers(model.signature, outputs, max_values=MAX_FRAME_VALUES)
+        yield {"time": round(seconds, 3), **answer}
+
+
+class _TimeIsUp(BaseException):
+    """Ends the wait for a frame. Like KeyboardInterrupt, it passes the reader's handlers of errors."""
+
+
+def _ending_after(frames: Iterator[tuple[float, Array]], duration_s: float) -> Iterator[tuple[float, Array]]:
+    """Stop `duration_s` after the first frame, even if the camera has fallen silent. Only for the main thread."""
+
+    def end_waiting(*_: object) -> None:
+        raise _TimeIsUp
+
+    frame = next(frames, None)
+    ends_at = time.monotonic() + duration_s
+    while frame is not None:
+        yield frame
+        if (remaining_s := ends_at - time.monotonic()) <= 0:
+            return
+        previous_handler = signal.signal(signal.SIGALRM, end_waiting)
+        try:
+            signal.setitimer(signal.ITIMER_REAL, remaining_s)
+            frame = next(frames, None)
+            signal.setitimer(signal.ITIMER_REAL, 0)
+        except _TimeIsUp:
+            return
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, previous_handler)
+
+
+@contextmanager
+def reader_notes(notes: list[str], show: Callable[[str], None]) -> Iterator[None]:
+    """Show the reader's warnings, such as of a damaged file or a lost camera, and add the first ones to `notes`."""
+
+    class NoteHandler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            show(record.getMessage())
+            if len(notes) < MAX_NOTES:
+                notes.append(record.getMessage())
+
+    logger, handler = logging.getLogger("fog_agent.sources"), NoteHandler(logging.WARNING)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+
+
+def _no_images_error(name: str) -> ConfigError:
+    return ConfigError(
+        f"{name} does not take images, so it cannot look at a video; "
+        "it must be trained on image files, or declare its image (see `fogctl docs photos-and-sound`)"
+    )

@@ -1,0 +1,145 @@
+"""Prints the answers of `fogctl predict` for a video: a line for each frame as it comes, and then a summary.
+
+No answer stays in memory, because a camera may run for days. With --json they wait in a temporary file.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from fog_common.cli import json_envelope
+from fog_common.wire.text import printable
+from fogctl.show.output import Output, align_columns, format_duration, format_number, write_line
+from fogctl.show.tensors import shape_of
+from fogctl.stopping import interrupt_on_signals
+
+MAX_LINE_VALUES: Final = 8
+TIME_WIDTH: Final = 11
+MIN_ANSWER_WIDTH: Final = 7
+MAX_ANSWER_WIDTH: Final = 30
+_ANSWERS_KEY: Final = '"answers": ['
+
+
+class FrameSummary:
+    """Counts the frames, and how often each class or an anomaly was the answer."""
+
+    def __init__(self) -> None:
+        self.frames = 0
+        self.last_time_s = 0.0
+        self.counts: Counter[str] = Counter()
+        self.is_interrupted = True
+        """Whether the user stopped the frames before they ended."""
+
+    def counting(self, answers: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+        for answer in answers:
+            self.frames += 1
+            self.last_time_s = answer["time"]
+            if (verdict := _verdict(answer)) is not None:
+                self.counts[verdict] += 1
+            yield answer
+        self.is_interrupted = False
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "frames": self.frames,
+            "duration_s": self.last_time_s,
+            "counts": dict(self.counts.most_common()),
+            "interrupted": self.is_interrupted,
+        }
+
+    def lines(self, source: str) -> list[str]:
+        noun = "frame" if self.frames == 1 else "frames"
+        ending = ", until you stopped it" if self.is_interrupted else ""
+        title = f"{self.frames} {noun} from {format_duration(self.last_time_s)} of {source}{ending}"
+        shares = [
+            (f"  {printable(name)}", str(count), f"{100 * count / self.frames:.1f} %")
+            for name, count in self.counts.most_common()
+        ]
+        return ["", title, *(align_columns(shares) if shares else ())]
+
+
+def print_frames(out: Output, about: dict[str, Any], classes: Iterable[str], answers: Iterable[dict[str, Any]]) -> None:
+    """Print the answers until they end or the user stops them. `about` has the `source`, and other data for --json."""
+    summary = FrameSummary()
+    if out.json:
+        _print_envelope(about, summary, summary.counting(answers))
+        return
+    answer_width = min(max([MIN_ANSWER_WIDTH, *map(len, classes)]), MAX_ANSWER_WIDTH)
+    with suppress(KeyboardInterrupt), interrupt_on_signals():
+        for answer in summary.counting(answers):
+            if summary.frames == 1:
+                write_line(_line("time", _header(answer), answer_width))
+            write_line(_line(_clock(answer["time"]), _cells(answer), answer_width))
+    for line in summary.lines(about["source"]):
+        write_line(line)
+
+
+def _print_envelope(about: dict[str, Any], summary: FrameSummary, answers: Iterable[dict[str, Any]]) -> None:
+    with tempfile.TemporaryFile("w+") as spool:
+        with suppress(KeyboardInterrupt), interrupt_on_signals():
+            for answer in answers:
+                spool.write(json.dumps(answer) + "\n")
+        envelope = json_envelope.success_json({**about, **summary.as_json(), "answers": []})
+        head, _, tail = envelope.rpartition(_ANSWERS_KEY)
+        sys.stdout.write(head + _ANSWERS_KEY)
+        spool.seek(0)
+        for index, line in enumerate(spool):
+            sys.stdout.write((", " if index else "") + line.rstrip())
+        write_line(tail)
+
+
+def _verdict(answer: dict[str, Any]) -> str | None:
+    """Return the class, or whether the frame is an anomaly, or None for a model that says neither."""
+    if isinstance(answer.get("anomaly"), bool):
+        return "anomaly" if answer["anomaly"] else "normal"
+    return answer["class"] if isinstance(answer.get("class"), str) else None
+
+
+def _other_fields(answer: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields that follow the time and the verdict."""
+    verdict_key = "anomaly" if isinstance(answer.get("anomaly"), bool) else "class"
+    shown_keys = ("time",) if _verdict(answer) is None else ("time", verdict_key)
+    return {key: value for key, value in answer.items() if key not in shown_keys}
+
+
+def _header(answer: dict[str, Any]) -> list[str]:
+    if _verdict(answer) is None:
+        return ["answer"]
+    return ["answer", *(key for key in _other_fields(answer) if key in ("probability", "score"))]
+
+
+def _cells(answer: dict[str, Any]) -> list[str]:
+    """Return the cells under `_header`, and then any further outputs with their names."""
+    verdict = _verdict(answer)
+    cells = [] if verdict is None else [verdict]
+    for key, value in _other_fields(answer).items():
+        if verdict is not None and key in ("probability", "score") and isinstance(value, float):
+            cells.insert(1, format_number(value))
+        else:
+            cells.append(_value_text(value) if key in ("value", "values") else f"{key}: {_value_text(value)}")
+    return cells
+
+
+def _value_text(value: Any) -> str:
+    if not isinstance(value, list):
+        return f"{value:.6g}" if isinstance(value, float) else "-" if value is None else str(value)
+    shape = shape_of(value)
+    if len(shape) > 1 or len(value) > MAX_LINE_VALUES:
+        return f"{' × '.join(map(str, shape))} values"
+    return ", ".join(map(_value_text, value)) or "none"
+
+
+def _line(time_text: str, cells: list[str], answer_width: int) -> str:
+    return "  ".join([time_text.ljust(TIME_WIDTH), cells[0].ljust(answer_width), *cells[1:]]).rstrip()
+
+
+def _clock(seconds: float) -> str:
+    """Format 75.5 as 0:01:15.500, as a video player shows it."""
+    minutes, milliseconds = divmod(round(seconds * 1000), 60_000)
+    return f"{minutes // 60}:{minutes % 60:02}:{milliseconds / 1000:06.3f}"
