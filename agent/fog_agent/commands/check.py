@@ -7,8 +7,8 @@ what to print, or raises a FogError.
 from __future__ import annotations
 
 import importlib.util
+import logging
 import os
-import queue
 import stat
 import time
 from collections.abc import Sequence
@@ -17,7 +17,9 @@ from typing import Any, Final
 
 import msgspec
 
+from fog_agent.commands.broker_probe import probe_broker
 from fog_agent.commands.provider_check import check_providers
+from fog_agent.commands.source_check import Finding, SiteCheck
 from fog_agent.daemon.certificate.renewer import with_renewed_certificate
 from fog_agent.daemon.node.dataset_contents import inspect_datasets
 from fog_agent.daemon.node.gauges import NodeSampler
@@ -34,37 +36,41 @@ from fog_agent.worker.http.access import (
     server_tls_context,
     server_url,
 )
-from fog_common.bus.base import BusEvent, Connected, Disconnected
-from fog_common.bus.mqtt import MqttBus
 from fog_common.cli import json_envelope
+from fog_common.config.passwords import hide_passwords
 from fog_common.energy.reader import ON_MAINS
-from fog_common.errors import ConfigError, FogError, Refused, Unreachable
+from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.system.guarded_calls import STUCK_TIMEOUT_S
 from fog_common.system.memory import machine_memory
 from fog_common.wire import topics
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.text import printable
 
-CONNECT_TIMEOUT_S: Final = 10.0
 SERVICE_STATE_DIR: Final = Path("/var/lib/foglearn-agent")
 """The state folder of the systemd service, whose certificate may be newer than the configured one."""
 INBOX_REFUSED_HINT: Final = "correct its access list, unless the node is revoked (`fogctl node list`)"
 
 
-def check(config: AgentConfig, as_json: bool = False, config_problems: Sequence[str] = ()) -> int:
+def check(
+    config: AgentConfig, as_json: bool = False, config_problems: Sequence[str] = (), picture_folder: Path | None = None
+) -> int:
     """Run all checks and print the results.
 
     Args:
         config: The agent's configuration.
         as_json: Whether to print JSON instead of text.
         config_problems: Problems that were already found while reading the configuration file.
+        picture_folder: Where to save a picture of each camera, if anywhere.
 
     Returns:
-        0, or the exit code of the first problem: 2 for the configuration, 3 for an unreachable broker, 4 for a refusal.
+        0, or the exit code of the first problem: 2 for the configuration, 3 for an unreachable broker or camera, 4 for
+        a refusal.
     """
+    logging.getLogger("fog_common.bus").addHandler(logging.NullHandler())  # its errors are reported as problems
     results: dict[str, Any] = {"node": config.node, "tier": config.tier, "site": config.site}
     problems: list[FogError] = [ConfigError(text) for text in config_problems]
     sampler, readings = take_first_sample(config)
+    site = SiteCheck(config, picture_folder)
     for name, run_check in (
         ("state_dir", _check_state_dir),
         ("datasets", lambda config: _check_datasets(config, problems)),
@@ -77,6 +83,8 @@ def check(config: AgentConfig, as_json: bool = False, config_problems: Sequence[
         ("http", _check_http),
         ("identity", _check_identity),
         ("broker", _check_broker),
+        ("brokers", lambda _: site.brokers(problems)),
+        ("sources", lambda _: site.sources(problems)),
         ("errors", _withheld_errors),
     ):
         try:
@@ -92,8 +100,10 @@ def check(config: AgentConfig, as_json: bool = False, config_problems: Sequence[
         print(document)  # noqa: T201
     else:
         for key, value in results.items():
+            if key in ("brokers", "sources") and not value:
+                continue  # none is configured, or their failures follow
             if isinstance(value, list):
-                lines = [item.text for item in value if isinstance(item, DatasetContents | WithheldError)]
+                lines = [item.text for item in value if isinstance(item, DatasetContents | WithheldError | Finding)]
             else:
                 lines = [str(value)]
             # `lines` is empty for a list of plain names, which are printed on one line.
@@ -120,7 +130,7 @@ def _check_datasets(config: AgentConfig, problems: list[FogError]) -> list[Datas
 
     An unreadable folder in $FOGLEARN_DATA is not a problem, because it need not be a data set.
     """
-    missing = [f"{name} ({path})" for name, path in datasets(config).items() if not Path(path).exists()]
+    missing = [f"{name} ({hide_passwords(path)})" for name, path in datasets(config).items() if not Path(path).exists()]
     if missing:
         raise ConfigError(f"datasets: not found: {', '.join(missing)}; correct the paths")
     contents = inspect_datasets(datasets(config), memory_mb=config.memory_mb)
@@ -285,36 +295,15 @@ def _check_identity(config: AgentConfig) -> str:
 
 def _check_broker(config: AgentConfig) -> str:
     """Connect as this node and subscribe to its inbox topics, which tests name, password and access list."""
-    events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-    config = _with_newest_certificate(config)
-    bus = MqttBus(config.broker, f"{config.node}_check", events.put)
-    bus.subscribe(*topics.inbox_filters(config.fleet, config.site, config.node, topics.CONTROL), qos=1)
-    address = config.broker.address_text
-    started_at = time.monotonic()
-    bus.start()
-    try:
-        event = events.get(timeout=CONNECT_TIMEOUT_S)
-    except queue.Empty:
-        raise Unreachable(f"cannot reach the broker at {address}: no answer within {CONNECT_TIMEOUT_S:g} s") from None
-    finally:
-        bus.close()
-    match event:
-        case Connected(_, ()):  # no subscription was refused
-            return (
-                f"answers at {address} {'with' if config.broker.has_tls else 'without'} TLS after "
-                f"{1000 * (time.monotonic() - started_at):.0f} ms"
-            )
-        case Connected(_, refused_filters):
-            raise Refused(
-                f"the broker at {address} refuses {config.broker.login_text} its inbox "
-                f"({', '.join(refused_filters)}); {INBOX_REFUSED_HINT}"
-            )
-        case Disconnected(reason, refused=True):
-            raise Refused(reason)
-        case Disconnected(reason):
-            raise Unreachable(reason if address in reason else f"cannot reach the broker at {address}: {reason}")
-        case _:
-            raise Unreachable(f"the broker at {address} behaves unexpectedly")
+    broker = _with_newest_certificate(config).broker
+    inbox = topics.inbox_filters(config.fleet, config.site, config.node, topics.CONTROL)
+    text, refused_filters = probe_broker(broker, config.node, inbox)
+    if refused_filters:
+        raise Refused(
+            f"the broker at {broker.address_text} refuses {broker.login_text} its inbox "
+            f"({', '.join(refused_filters)}); {INBOX_REFUSED_HINT}"
+        )
+    return text
 
 
 def _is_socket(path: str) -> bool:

@@ -60,8 +60,8 @@ def plan_files(config: AgentConfig, config_path: Path, prefix: Path = Path("/"))
         )
     if config.http.enabled and 0 < config.http.port < 1024:
         raise ConfigError(f"{config_path}: http.port: the service may not open ports below 1024; choose a higher one")
-    document = read(config_path)
-    # The paths as they are written, before they were made absolute. Before `join`, the file may lack the node's name.
+    # The paths as they are written, not yet absolute. Before `join`, the file may be empty or lack the node's name.
+    document = read(config_path) if config.sources or config.brokers else Document({}, str(config_path))
     written = document.with_override("node", "node", config.node).to(AgentConfig)
     files = UNIT.plan_files(config_path, CREDENTIAL_KEYS, prefix, _site_credentials(written))
     _require_absolute_media_paths(written, document)

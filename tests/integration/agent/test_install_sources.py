@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fog_agent.commands import install
-from fog_agent.shared.config import load_config
+from fog_agent.shared.config import AgentConfig, load_config
 from fog_common.errors import ConfigError
 from fog_common.system import systemd_units
 from support.boards import write_tree
@@ -94,6 +94,11 @@ def test_systemd_accepts_what_is_installed(tmp_path):
     unit = run_install(tmp_path, SITE) / DROP_INS.removesuffix(".d")
     verify = subprocess.run([program, "verify", "--man=no", unit], capture_output=True, text=True, check=False)
     assert (verify.returncode, verify.stderr) == (0, "")
+
+
+def test_a_file_that_join_has_yet_to_fill_can_be_planned(tmp_path):
+    path = write_tree(tmp_path, **{"agent.yaml": "# nothing yet"}) / "agent.yaml"
+    assert Path("etc/foglearn/agent.yaml") in install.plan_files(AgentConfig(node="pi-1"), path, tmp_path)
 
 
 def test_the_printed_plan_has_no_password(tmp_path, capsys):
