@@ -27,6 +27,7 @@ TESTED: Final = ("torch", "pytest", "hypothesis")
 EMBEDDED_BROKER: Final = "amqtt"
 TESTS: Final = (
     "tests/floors",
+    "tests/broker/test_source_check.py",
     "tests/unit/fogctl/test_help.py",
     "tests/unit/learning/data/tables/reader",
     "tests/unit/learning/data/test_tokens.py",

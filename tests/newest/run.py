@@ -35,6 +35,7 @@ ROLES: Final[dict[str, tuple[str, ...]]] = {
     "onnx": ("onnx",),
     "serve": ("serve",),
     "serve-text": ("serve", "text"),
+    "video": ("video",),
     "export": ("export",),
     "coordinator-export": ("coordinator", "export"),
     "planner": ("planner",),

@@ -233,6 +233,19 @@ def test_a_coordinator_keeps_its_journal_in_postgresql_and_its_files_in_s3(opera
     assert (operator.home / "result/digits.safetensors").read_bytes().endswith(last_weights)
 
 
+def test_a_node_reads_a_frame_of_a_video(operator):
+    Image.new("RGB", (320, 240), "grey").save(operator.home / "clip.mjpeg", "JPEG")
+    code = """\
+from fog_agent.commands.source_check import SiteCheck
+from fog_agent.shared.config import AgentConfig, SourceConfig
+
+problems = []
+config = AgentConfig(node="pi-1", sources={"belt": SourceConfig(video="clip.mjpeg")})
+print(SiteCheck(config).sources(problems), problems)
+"""
+    assert "a frame of 320 x 240 pixels" in operator.python(code, "video")
+
+
 def test_the_demo_trains_over_the_embedded_broker(operator):
     assert operator.fogctl("demo --broker embedded --agents 1 --set train.rounds=3", "demo")["accuracy"] > 0.5
 
