@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from functools import lru_cache
 from math import isnan, nan
 from typing import Any, Final, NamedTuple
 
@@ -16,9 +17,11 @@ from fog_agent.sources.sensor_names import ColumnMatcher
 from fog_agent.sources.sensor_payloads import MISSING_WORDS, Fields, Value, to_number, to_time
 from fog_agent.sources.sensor_series import Cells, EvenSeries, Made, ResampledSeries, Series, TableSeries
 from fog_agent.sources.sensor_times import Rhythm, SensorClock, format_seconds
+from fog_common.wire.data.windows import MAX_PERIOD_RATIO
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import column_inputs, convert_cells, format_names
+from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import InferTensor, pack_texts
 
@@ -77,7 +80,9 @@ class ExampleMaker:
         time_columns = [name for name, column in self._columns.items() if column.kind == "time"]
         # A model's only column of times has the time of the reading, unless a quantity has its name.
         self._time_column = time_columns[0] if len(time_columns) == 1 < len(self._columns) else None
-        self._matcher = ColumnMatcher(self._features, set(topics.names.values()))
+        # In a recording, `time` is always the time of the reading.
+        columns_to_match = [name for name in self._features if not name == self._time_column == "time"]
+        self._matcher = ColumnMatcher(columns_to_match, set(topics.names.values()))
         self._groups: dict[str, _Group] = {}
         self._columns_by_topic: dict[str, Collection[str]] = {}
         """The most columns that one message on each topic has had."""
@@ -184,7 +189,8 @@ class ExampleMaker:
             return now - self.rhythm.last_at <= self.rhythm.patience_s
         if windowing.resampled and self._quiet_s(now) > self._with_batches(windowing.longest_silence + SLACK_S):
             return False
-        expected_s = windowing.step * (windowing.period or windowing.gap) * 1.25 + windowing.period
+        period_s = (windowing.period or windowing.gap) * min(group.series.unit_s for group in self._groups.values())
+        expected_s = (windowing.step * MAX_PERIOD_RATIO + 1) * period_s
         return now - self.rhythm.last_at <= self._with_batches(expected_s + SLACK_S)
 
     def problem(self, now: float) -> str:
@@ -228,10 +234,11 @@ class ExampleMaker:
         if windowing is None:
             return "", values, False
         series_name = _to_word(_field(values, windowing.group)) if windowing.group else ""
-        if windowing.quantity and (value := _field(values, windowing.value)) is not None:
-            parts = [_to_word(_field(values, column)) for column in windowing.quantity]
-            if any(parts):
-                return series_name, {".".join(filter(None, parts)): value}, True
+        name_fields, value_field = _long_layout(tuple(values), windowing.quantity, windowing.value)
+        if name_fields and value_field:
+            name = ".".join(filter(None, (_to_word(values[name_field]) for name_field in name_fields)))
+            if name in self._columns:
+                return series_name, {name: values[value_field]}, True
         return series_name, values, False
 
     def _convert(self, column: str, value: Value, topic: str) -> Value:
@@ -336,6 +343,16 @@ def _number_tensor(spec: TensorSpec, values: Any) -> InferTensor:
     with np.errstate(all="ignore"):  # a value that is too large becomes infinite, which the model refuses
         array = np.asarray(values).astype(DTYPES[spec.datatype], copy=False)
     return InferTensor(spec.name, spec.datatype, (1, *array.shape), array.tobytes())
+
+
+@lru_cache(maxsize=64)
+def _long_layout(names: tuple[str, ...], quantity: tuple[str, ...], value: str) -> tuple[list[str], str | None]:
+    """Return the fields that would name a quantity in a long table, and the field that would have its value."""
+    names_by_ending = {name.rpartition(".")[2]: name for name in names}
+    endings = list(names_by_ending)
+    name_endings = quantity or quantity_columns(endings)[:1]
+    name_fields = [names_by_ending[ending] for ending in name_endings if ending in names_by_ending]
+    return name_fields, names_by_ending.get(value or value_column(endings) or "")
 
 
 def _field(values: Fields, column: str) -> Value | None:

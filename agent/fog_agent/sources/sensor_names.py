@@ -63,7 +63,8 @@ class TopicNamer:
     def _is_chatter(self, topic: str, levels: list[str], pattern: list[str]) -> bool:
         is_open = [index >= len(pattern) or pattern[index] in ("+", "#") for index in range(len(levels))]
         open_levels = {level.lower() for level, opened in zip(levels, is_open, strict=True) if opened}
-        if open_levels & _COMMAND_LEVELS and levels[-1] != "state":
+        is_esphome_sensor = levels[-3::2] == ["sensor", "state"]  # its name may be any word
+        if open_levels & _COMMAND_LEVELS and not is_esphome_sensor:
             return True
         if topic.startswith("zigbee2mqtt/bridge/") and "bridge" in open_levels:
             return True

@@ -25,6 +25,8 @@ SETTLE_S: Final = 0.25
 _RATE_ROWS: Final = 20
 _RATE_S: Final = 10.0
 """The rate is measured over at least so many rows and seconds, so that jitter does not matter."""
+MAX_LEAP_ROWS: Final = 2000
+"""The most rows beyond one window that are made at once from held values. After a longer leap, the window is new."""
 
 Cells = dict[str, Any]
 
@@ -39,6 +41,8 @@ class Made(NamedTuple):
 class Series(Protocol):
     problem: str
     """Why the readings give nothing, if that is known."""
+    unit_s: float
+    """The unit of the model's period. It is less than a second if the training table had times in milliseconds."""
 
     def hold(self, cells: Cells) -> None:
         """Take values of unknown age, which may complete new readings but make nothing by themselves."""
@@ -56,18 +60,28 @@ class ResampledSeries:
 
     def __init__(self, windowing: Windowing, features: Sequence[str], faults: Faults) -> None:
         self.problem = ""
-        self._stream = WindowStream(windowing, features)
+        self.unit_s = 1.0
+        self._windowing = windowing
+        self._features = features
         self._faults = faults
+        self._stream = WindowStream(windowing, features)
         self._held: Cells = {}
-        self._has_begun = False
+        self._latest: Cells = {}
+        self._time: float | None = None
+        """The latest time that the stream has been told. It is None until the stream has had a reading."""
+        max_leap = (windowing.length + MAX_LEAP_ROWS) * windowing.period
+        self._max_leap = max_leap if windowing.longest_silence > max_leap else inf
 
     def hold(self, cells: Cells) -> None:
         self._held |= cells
 
     def add(self, time: float, arrived_at: float, cells: Cells) -> list[Made]:
+        self._move_to(time)
+        if self._time is None:
+            self._time = time
         if self._held:
             cells, self._held = self._held | cells, {}
-        self._has_begun = True
+        self._latest |= cells
         late_before = self._stream.late_readings
         windows = self._stream.add(time, cells)
         if self._stream.late_readings > late_before:
@@ -75,7 +89,19 @@ class ResampledSeries:
         return [Made(*window) for window in windows]
 
     def advance(self, time: float, now: float) -> list[Made]:
-        return [Made(*window) for window in self._stream.advance(time)] if self._has_begun else []
+        self._move_to(time)
+        return [] if self._time is None else [Made(*window) for window in self._stream.advance(time)]
+
+    def _move_to(self, time: float) -> None:
+        if self._time is None:
+            return
+        if time - self._time <= self._max_leap:
+            self._time = max(self._time, time)
+            return
+        self._faults.add("gap", f"no reading came for {format_seconds(time - self._time)}, so the window begins anew")
+        self._stream = WindowStream(self._windowing, self._features)
+        self._held = self._latest | self._held
+        self._time = None
 
 
 class EvenSeries:
@@ -86,13 +112,11 @@ class EvenSeries:
 
     def __init__(self, windowing: Windowing, features: Sequence[str], has_timestamps: bool, faults: Faults) -> None:
         self.problem = ""
+        self._windowing = windowing
         self._features = features
         self._faults = faults
-        self._period = windowing.period
         self._has_timestamps = has_timestamps
-        self._max_distance = inf
-        if windowing.time and windowing.longest_row_distance:
-            self._max_distance = windowing.longest_row_distance + (0 if has_timestamps else JITTER_S)
+        self._set_unit(1.0)
         self._stream = WindowStream(replace(windowing, time=""), features)  # the gaps are found here
         self._row: Cells = {}
         self._piece_time = -inf
@@ -128,6 +152,14 @@ class EvenSeries:
     def advance(self, time: float, now: float) -> list[Made]:
         return []
 
+    def _set_unit(self, unit_s: float) -> None:
+        windowing = self._windowing
+        self.unit_s = unit_s
+        self._period = windowing.period * unit_s
+        self._max_distance = inf
+        if windowing.time and windowing.longest_row_distance:
+            self._max_distance = windowing.longest_row_distance * unit_s + (0 if self._has_timestamps else JITTER_S)
+
     def _begins_new_row(self, time: float, cells: Cells) -> bool:
         pause = time - self._piece_time
         if self._has_timestamps:
@@ -162,7 +194,10 @@ class EvenSeries:
         if self._rate_rows >= _RATE_ROWS and time - self._rate_start >= _RATE_S:
             measured = (time - self._rate_start) / self._rate_rows
             self._rate_start, self._rate_rows = time, 0
-            if is_same_rate(measured, self._period):
+            # A model does not remember in which unit a time column of plain numbers was.
+            units = [unit for unit in (1.0, 1e-3, 1e-6, 1e-9) if is_same_rate(measured, self._windowing.period * unit)]
+            if units:
+                self._set_unit(units[0])
                 self.problem = ""
             else:
                 self._set_wrong_rate(measured)
@@ -185,6 +220,7 @@ class TableSeries:
 
     def __init__(self, columns: int, has_timestamps: bool, is_complete: Callable[[Cells], bool]) -> None:
         self.problem = ""
+        self.unit_s = 1.0
         self._columns = columns
         self._has_timestamps = has_timestamps
         self._is_complete = is_complete

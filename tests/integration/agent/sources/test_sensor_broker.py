@@ -1,0 +1,71 @@
+"""A sensor on a real mosquitto."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+from fog_agent.shared.source_config import SensorTopics, SiteBroker
+from fog_agent.sources import sensor as sensor_module
+from fog_agent.sources.sensor import Sensor
+from fog_common.wire.data.windows import Windowing
+from fog_learning.serving.inference.arrays import tensor_array
+from foglearn.fleet.broker import Broker
+from support.sensors import publishing, signature_of
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+
+
+@contextmanager
+def listening(broker):
+    """Start a sensor, and wait for its subscription, which a retained message proves."""
+    with publishing(broker.port) as publisher:
+        publisher.publish("p/valve", "ON", retain=True)
+        with closing(Sensor("pump", SensorTopics("plant", "p/#"), SiteBroker(broker.host, broker.port))) as sensor:
+            sensor.start()
+            wait_until(lambda: not sensor.read(0.02) and sensor.health().faults)
+            yield sensor, publisher
+
+
+def test_readings_flow_again_after_a_restart_of_the_broker(broker):
+    with listening(broker) as (sensor, publisher):
+        assert sensor.health().state == "connecting"
+        publisher.publish("p/flow", "{")
+        publisher.publish("p/flow", 2)
+        assert [reading.values for reading in sensor.read(60)] == [{"valve": 1, "flow": 2}]
+        health = sensor.health()
+        assert (health.state, health.received, health.faults) == ("live", 3, {"stale_retained": 1, "broken_json": 1})
+        broker.kill()
+        wait_until(lambda: not sensor.read(0.02) and sensor.health().state == "failed")
+        with Broker.start("mosquitto", broker.port), publishing(broker.port) as second_publisher:
+            wait_until(lambda: not sensor.read(0.02) and "reconnected" in sensor.health().faults)
+            second_publisher.publish("p/flow", 3)
+            assert [reading.values for reading in sensor.read(60)] == [{"flow": 3}]
+            assert sensor.health().state == "live"
+
+
+def test_a_flood_drops_the_oldest_messages_and_no_window_spans_the_hole(broker, monkeypatch):
+    monkeypatch.setattr(sensor_module, "MAX_INBOX_BYTES", 10 * (sensor_module.MESSAGE_OVERHEAD_BYTES + 10))
+    model = signature_of("flow", windows=Windowing(4, 4))
+    with listening(broker) as (sensor, publisher):
+        publisher.publish("p/flow", 99)
+        wait_until(lambda: sensor.health().received == 2)
+        assert not sensor.examples(model, 0, 10)
+        for number in range(25):
+            publisher.publish("p/flow", number)
+        wait_until(lambda: sensor.health().received == 27)
+        (example,) = sensor.examples(model, 60, 10)
+        assert tensor_array(example.inputs[0]).tolist() == [[[20, 21, 22, 23]]]
+        assert (sensor.health().dropped, sensor.health().faults["flood"]) == (20, 1)
+
+
+def test_close_wakes_a_waiting_thread(broker):
+    with listening(broker) as (sensor, _), ThreadPoolExecutor() as pool:
+        waiting = pool.submit(sensor.read, 120)
+        sensor.close()
+        assert waiting.result(60) == []
