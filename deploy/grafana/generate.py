@@ -633,6 +633,7 @@ def serving() -> Json:
                 "Events that wait on disk",
                 "short",
                 (f"fog_serving_events_queued{J}", source),
+                (f"1 - fog_serving_events_connected{J}", f"{source} not connected"),
                 about="They are sent when the site's broker is back.",
             ),
             series(

@@ -28,7 +28,7 @@ class Finding(NamedTuple):
 
 
 def source_lines(serving: ServingInfo, indent: str = "") -> list[str]:
-    """Return a table of the job's sources, followed by their problems and faults."""
+    """Return an empty line and a table of the job's sources, followed by their problems and faults."""
     rows: list[tuple[str, ...]] = []
     notes: list[tuple[str, str]] = []
     for server in serving.nodes:
@@ -39,7 +39,7 @@ def source_lines(serving: ServingInfo, indent: str = "") -> list[str]:
         return []
     columns = ("node", "source", "state", "answers/s", "lag", "dropped", "faults", "events")
     table = format_table(columns, rows, indent=indent)
-    return [*table, *(indent + note for note in group_nodes_by_text(notes))]
+    return ["", *table, *(indent + note for note in group_nodes_by_text(notes))]
 
 
 def _figure_cells(source: SourceState) -> tuple[str, ...]:
@@ -50,14 +50,8 @@ def _figure_cells(source: SourceState) -> tuple[str, ...]:
         f"{source.lag_s:.2f} s" if is_live and source.lag_s is not None else "-",
         str(source.dropped),
         str(sum(source.faults.values())),
-        _events_text(source.events) if source.events is not None else "-",
+        f"{source.events.sent} sent" if source.events is not None else "-",
     )
-
-
-def _events_text(events: EventDelivery) -> str:
-    parts = [f"{events.sent} sent"]
-    parts += [f"{count} {noun}" for count, noun in ((events.queued, "queued"), (events.dropped, "dropped")) if count]
-    return ", ".join(parts if events.connected else [*parts, "not connected"])
 
 
 def source_summary(source: SourceState) -> str:
@@ -73,8 +67,20 @@ def source_notes(source: SourceState) -> Iterator[str]:
         yield f"{source.name} {_state_text(source)}"
     if any(source.faults.values()):
         yield f"{source.name} {_faults_text(source)}"
-    if source.events is not None and source.events.problem:
-        yield f"the events of {source.name}: {source.events.problem}"
+    if source.events is not None and (delivery := ", ".join(_delivery_facts(source.events))):
+        yield f"the events of {source.name}: {delivery}"
+
+
+def _delivery_facts(events: EventDelivery) -> Iterator[str]:
+    """Yield a phrase for each way in which the events do not simply arrive."""
+    if events.queued:
+        yield f"{events.queued} queued"
+    if events.dropped:
+        yield f"{events.dropped} dropped"
+    if not events.connected:
+        yield f"not connected to {events.broker}"
+    if events.problem:
+        yield events.problem
 
 
 def _state_text(source: SourceState) -> str:
@@ -107,21 +113,24 @@ def _problems(source: SourceState) -> Iterator[tuple[str, str]]:
         yield _faults_text(source), check
     # A camera's newest frame always wins, so dropped frames are normal.
     if source.dropped and source.kind in ("mqtt", "folder"):
-        text = f"delivers faster than the model answers, and {source.dropped} were dropped"
+        text = f"delivers faster than the model answers ({source.dropped} dropped)"
         yield text, "send less often, or serve a faster model"
     if (events := source.events) is None:
         return
     reason = f": {events.problem}" if events.problem else ""
     check_broker = f"check that the broker runs, and `brokers.{events.broker}` in the node's agent.yaml"
     if not events.connected:
-        yield f"cannot reach the broker {events.broker}, and {events.queued} events wait on disk{reason}", check_broker
+        yield (
+            f"is not connected to the broker {events.broker} ({events.queued} events wait on disk){reason}",
+            check_broker,
+        )
     elif events.queued >= MIN_BACKLOG_EVENTS:
         text = f"has {events.queued} events that wait for the broker {events.broker}{reason}"
         yield text, "if their number does not fall, publish only changes: `fogctl serve --hold SECONDS`"
     elif events.problem:
         yield f"has a problem with its events{reason}", check_broker
     if events.dropped:
-        text = f"has lost {events.dropped} events since its worker started"
+        text = f"has lost {events.dropped} of its events since its worker started"
         yield text, f"{check_broker}; with `fogctl serve --hold SECONDS` the queue lasts through a longer outage"
 
 

@@ -384,7 +384,8 @@ def job_status_lines(status: JobStatus) -> Iterator[str]:
     if status.serving is not None:
         yield f"{status.job} ({status.method}): {status.line}"
         wait_lines = [_wait_line(wait) for wait in status.waits if wait.who]  # only the waits for particular nodes
-        for line in (*wait_lines, *summary_lines(status)):
+        warnings = [f"warning: {warning}" for warning in status.warnings]
+        for line in (*wait_lines, *warnings, *summary_lines(status)):
             yield f"  {line}"
         if status.serving.nodes:
             yield from ("", *server_lines(status.serving, "  "))

@@ -17,6 +17,8 @@ from fog_coordinator.state.jobs.worker_reports import READY, worker_of
 from fog_coordinator.state.nodes.node import Node
 
 MAX_FAULT_NAME_CHARS: Final = 40
+MAX_REPORT_AGE_S: Final = 30.0
+"""A worker reports to its agent every few seconds. One whose last report is older than this hangs."""
 
 
 def sources_on(job: Job, node: Node) -> dict[str, SourceKind]:
@@ -40,10 +42,10 @@ def believed_sources(job: Job, node: Node, worker: WorkerState) -> list[SourceSt
 def current_sources(job: Job, node: Node) -> tuple[list[SourceState], list[str]]:
     """Return the reports that hold now, and the names of the node's sources for which there is none.
 
-    The last report of an offline node, or of a worker that has ended, says nothing about the present.
+    The last report of an offline node, or of a worker that hangs or has ended, says nothing about the present.
     """
     worker = worker_of(job, node)
-    is_current = node.online and worker is not None and worker.phase == READY
+    is_current = node.online and worker is not None and worker.phase == READY and worker.age_s <= MAX_REPORT_AGE_S
     reports = believed_sources(job, node, worker) if worker is not None and is_current else []
     reported = {report.name for report in reports}
     return reports, [name for name in sources_on(job, node) if name not in reported]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -15,9 +16,11 @@ from fog_common.wire.serving.monitoring import CaptureState, DriftState, Monitor
 from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_learning.serving.inference.messages import InferRequest
+from support.fed_fleet import TABLE_MODEL, equip, live_source, report_sources
 from support.panels import DEPLOY, queries
 from support.prometheus import promtool
 from support.rollouts import NODES, RolloutWorld
+from support.serving import ServingWorld
 
 
 def scrape(world: RolloutWorld) -> Samples:
@@ -31,15 +34,29 @@ def scrape(world: RolloutWorld) -> Samples:
         return MetricsExporter(world.core).collect(world.kernel.now, connected=True, rejected={})
 
 
+class FedRolloutWorld(RolloutWorld):
+    """Each node also feeds the model from a sensor."""
+
+    def add_model(self, content: bytes = b"first", name: str = "m", **fields: Any) -> str:
+        return super().add_model(content, name, signature=TABLE_MODEL)
+
+    def serve(self, model: str = "", name: str = "s", **sections: Any) -> ServingWorld:
+        for node in NODES:
+            equip(self, node, belt="mqtt")
+        return super().serve(method={"name": "serve", "sources": ["belt"], "events": "plant"})
+
+
 @pytest.fixture(scope="module")
 def scraped() -> tuple[RolloutWorld, Samples, Samples]:
     """The world, and its samples before and after a rollout and one bad request."""
-    world = RolloutWorld("node-1")
-    before = scrape(world)
-    world.roll_out().wait_until_settled()
-    world.infer("node-2", InferRequest(()))
-    world.busy_nodes = ()
-    return world, before, scrape(world)
+    with pytest.MonkeyPatch.context() as patch:
+        report_sources(patch, {node: (live_source(node),) for node in NODES})
+        world = FedRolloutWorld("node-1")
+        before = scrape(world)
+        world.roll_out().wait_until_settled()
+        world.infer("node-2", InferRequest(()))
+        world.busy_nodes = ()
+        return world, before, scrape(world)
 
 
 def test_serving_metrics_match_what_the_clients_saw(scraped: tuple[RolloutWorld, Samples, Samples]):
