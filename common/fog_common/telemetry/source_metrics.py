@@ -26,7 +26,7 @@ METRIC_BY_COUNT: Final = {
 
 def source_counters(reports: Iterable[SourceState]) -> dict[str, float]:
     """Return the counts of the reports as a worker's counters."""
-    counters = {}
+    counters: dict[str, float] = {}
     for report in reports:
         counts = {"answers": report.answers, "dropped": report.dropped, "faults": sum(report.faults.values())}
         if report.events is not None:
