@@ -1,0 +1,190 @@
+"""A feed between a scripted source, a scripted model and a publisher that only collects."""
+
+from __future__ import annotations
+
+import queue
+from contextlib import contextmanager
+
+import numpy as np
+
+from fog_agent.sources.base import Example
+from fog_agent.worker.events.feed import Feed
+from fog_agent.worker.events.throughput import Throughput
+from fog_common.errors import ConfigError
+from fog_common.runtime.serving_events import ServedVersions
+from fog_common.wire.serving.deployment import Signature, TensorSpec
+from fog_common.wire.serving.sources import EventDelivery, SourceHealth
+from fog_learning.methods.serve.plan import Plan
+from fog_learning.serving.inference.arrays import array_tensor, tensor_array
+from fog_learning.serving.inference.messages import InferAnswer, InferRefusal
+
+INPUT = TensorSpec("input", "FP32", (-1, 1))
+OUTPUT = TensorSpec("scores", "FP32", (-1, 2))
+SIGNATURE = Signature((INPUT,), (OUTPUT,), classes=("cold", "hot"), features=("heat",), probabilities=True)
+WAIT_S = 30
+
+
+class ScriptedSource:
+    def __init__(self):
+        self.values = queue.SimpleQueue()
+        self.is_closed = False
+
+    def start(self):
+        pass
+
+    def examples(self, signature, timeout_s, limit):
+        try:
+            value = self.values.get(timeout=0.01)
+        except queue.Empty:
+            return []
+        if isinstance(value, Exception):
+            raise value
+        return [Example(100.0 + value, 0.0, (array_tensor(INPUT, np.array([[value]], np.float32)),), {"series": "a"})]
+
+    def health(self):
+        return SourceHealth(state="live", faults={"broken_json": 2})
+
+    def close(self):
+        self.is_closed = True
+
+
+class HeatModel:
+    """Gives its input as the probability of `hot`, and refuses a negative one."""
+
+    def __init__(self):
+        self.served_versions = ServedVersions("oven", 3, {3: SIGNATURE})
+        self.request_ids = []
+
+    def submit_request(self, request, on_reply):
+        self.request_ids.append(request.id)
+        heat = tensor_array(request.inputs[0]).item()
+        if heat < 0:
+            on_reply(InferRefusal("deadline", "too slow"))
+        else:
+            on_reply(InferAnswer((array_tensor(OUTPUT, np.array([[1 - heat, heat]], np.float32)),), 3))
+
+
+class Collector:
+    def __init__(self):
+        self.answers = queue.SimpleQueue()
+        self.statuses = queue.SimpleQueue()
+        self.is_closed = False
+
+    def start(self):
+        pass
+
+    def add(self, answers):
+        for answer in answers:
+            self.answers.put(answer)
+
+    def set_status(self, health, model_problem, version, signature):
+        self.statuses.put((health, model_problem))
+
+    def status_where(self, condition):
+        for _ in range(2 * WAIT_S):
+            if condition(*(status := self.statuses.get(timeout=WAIT_S))):
+                return status
+        raise AssertionError(status)
+
+    def delivery(self):
+        return EventDelivery(broker="plant", topic="hall/alarms")
+
+    def close(self):
+        self.is_closed = True
+
+
+@contextmanager
+def running_feed(make_source, model=None, kind="mqtt"):
+    collector = Collector()
+    feed = Feed("oven-1", kind, Plan(), model or HeatModel(), make_source, lambda: collector)
+    feed.start()
+    try:
+        yield feed, collector
+    finally:
+        feed.close()
+
+
+def test_each_example_becomes_an_event_with_the_id_of_its_request():
+    source, model = ScriptedSource(), HeatModel()
+    with running_feed(lambda: source, model) as (feed, collector):
+        source.values.put(0.25)
+        source.values.put(1.0)
+        answers = [collector.answers.get(timeout=WAIT_S) for _ in range(2)]
+    feed.join(WAIT_S)
+    assert [(answer.time, answer.version, answer.fields) for answer in answers] == [
+        (100.25, 3, {"series": "a", "class": "cold", "probability": 0.75}),
+        (101.0, 3, {"series": "a", "class": "hot", "probability": 1.0}),
+    ]
+    assert [answer.id for answer in answers] == model.request_ids
+    assert len(set(model.request_ids)) == 2
+    assert feed.state().answers == 2
+    assert source.is_closed and collector.is_closed
+
+
+def test_a_model_that_gives_no_answer_is_named_until_it_answers_again():
+    source = ScriptedSource()
+    with running_feed(lambda: source) as (feed, collector):
+        source.values.put(-1.0)
+        _, problem = collector.status_where(lambda health, problem: problem)
+        assert problem == "the model gave no answer: too slow"
+        assert (feed.state().state, feed.state().problem) == ("failed", problem)
+        source.values.put(1.0)
+        collector.answers.get(timeout=WAIT_S)
+        assert feed.state().state == "live"
+        assert feed.state().faults == {"broken_json": 2, "model_deadline": 1}
+
+
+def test_the_status_says_that_the_model_is_not_loaded():
+    model = HeatModel()
+    model.served_versions = ServedVersions()
+    with running_feed(ScriptedSource, model) as (_, collector):
+        assert collector.statuses.get(timeout=WAIT_S)[1] == "the model is not loaded"
+
+
+def test_a_camera_is_not_read_for_a_model_that_takes_no_images():
+    source, model = ScriptedSource(), HeatModel()
+    source.values.put(1.0)
+    with running_feed(lambda: source, model, kind="rtsp") as (feed, collector):
+        _, problem = collector.statuses.get(timeout=WAIT_S)
+    feed.join(WAIT_S)
+    assert problem.startswith("oven-1 gives images, but the model takes none")
+    assert feed.state().state == "failed"
+    assert model.request_ids == []
+
+
+def test_a_source_that_cannot_be_opened_is_named_in_the_status():
+    def make_source():
+        raise ConfigError("sources.oven-1.password_file: no such file")
+
+    with running_feed(make_source) as (feed, collector):
+        health, _ = collector.statuses.get(timeout=WAIT_S)
+        assert (health.state, health.problem) == ("failed", "sources.oven-1.password_file: no such file")
+        assert feed.state().problem == health.problem
+
+
+def test_an_unexpected_error_ends_nothing_and_its_text_is_not_logged(caplog):
+    source = ScriptedSource()
+    with running_feed(lambda: source) as (_, collector):
+        source.values.put(RuntimeError("secret"))
+        source.values.put(1.0)
+        assert collector.answers.get(timeout=WAIT_S).fields["class"] == "hot"
+    assert "RuntimeError" in caplog.text
+    assert "secret" not in caplog.text
+
+
+def test_the_rate_follows_the_recent_answers_and_is_zero_once_they_stop():
+    throughput = Throughput()
+    for number in range(100):
+        throughput.add(number / 5, 1, lag_s=0.1234)
+    assert (throughput.rate(20.0), throughput.lag_s) == (5.0, 0.12)
+    for number in range(30):
+        throughput.add(20.0 + number, 40, lag_s=0.1)
+    assert throughput.rate(50.0) == 40.0
+    assert throughput.rate(100.0) == 0.0
+
+
+def test_a_slow_source_keeps_its_rate_between_answers():
+    throughput = Throughput()
+    for number in range(5):
+        throughput.add(600.0 * number, 1, lag_s=0.0)
+    assert throughput.rate(2900.0) == 0.0017
