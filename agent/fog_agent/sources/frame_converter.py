@@ -7,6 +7,7 @@ reduces the frame to twice the model's size, as the JPEG decoder does in trainin
 from __future__ import annotations
 
 import math
+from fractions import Fraction
 from typing import Any, Final
 
 import numpy as np
@@ -19,8 +20,9 @@ from fog_agent.sources.image_rows import WHOLE_IMAGE, Region, region_box
 from fog_common.wire.data.media import ImageInput
 from fog_learning.data.images.pixels import OVERSAMPLING, fit_image
 
-# Without the last two flags, FFmpeg's colours are up to three levels too dark.
+# Without the last two flags, FFmpeg's colours are one or two levels too dark.
 _INTERPOLATION: Final = Interpolation.AREA | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
+_FULL_SCALE: Final = Fraction(1)
 
 
 class FrameConverter:
@@ -34,27 +36,39 @@ class FrameConverter:
         """Return the region as bytes of `image_input.shape`."""
         if image_input.resample == "nearest":  # it picks single pixels, which a reduction would average
             return fit_image(self.image(frame), image_input)
-        width, height = frame.width, frame.height
-        if _quarter_turns(frame) % 2:
-            width, height = height, width
-        left, top, right, bottom = region_box(self._region, width, height)
+        left, top, right, bottom = region_box(self._region, *_upright_size(frame))
         target_height, target_width = image_input.resize or image_input.size
-        scale = OVERSAMPLING * max(target_width / (right - left), target_height / (bottom - top))
-        return fit_image(self.image(frame, min(scale, 1.0)), image_input)
+        scales = (Fraction(target_width, right - left), Fraction(target_height, bottom - top))
+        scale = OVERSAMPLING * (min(scales) if image_input.fit == "pad" else max(scales))
+        return fit_image(self.image(frame, min(scale, _FULL_SCALE)), image_input)
 
-    def image(self, frame: VideoFrame, scale: float = 1.0) -> Image.Image:
+    def image(self, frame: VideoFrame, scale: Fraction = _FULL_SCALE) -> Image.Image:
         """Return the upright region, at `scale` times the camera's resolution."""
-        reduced = self._reformatter.reformat(
-            frame,
-            width=math.ceil(frame.width * scale),
-            height=math.ceil(frame.height * scale),
-            format="rgb24",
-            interpolation=_INTERPOLATION,
-            threads=1,
-        )
-        upright = np.rot90(reduced.to_ndarray(), _quarter_turns(frame))
-        left, top, right, bottom = region_box(self._region, upright.shape[1], upright.shape[0])
-        return Image.fromarray(upright[top:bottom, left:right])
+        full_width, full_height = _upright_size(frame)
+        left, top, right, bottom = region_box(self._region, full_width, full_height)
+        width, columns = _reduced_axis(full_width, left, right, scale)
+        height, rows = _reduced_axis(full_height, top, bottom, scale)
+        turns = _quarter_turns(frame)
+        if turns % 2:
+            width, height = height, width
+        reduced = self._reformatter.reformat(frame, width, height, "rgb24", interpolation=_INTERPOLATION, threads=1)
+        return Image.fromarray(np.rot90(reduced.to_ndarray(), turns)[rows, columns])
+
+
+def _reduced_axis(length: int, start: int, end: int, scale: Fraction) -> tuple[int, slice]:
+    """Return the reduced length of one of the frame's axes, and the region's part of it.
+
+    The region's length is rounded down, as `fit_image` does it. Otherwise a crop could be off by half a model's pixel.
+    """
+    region_length = max(1, math.floor((end - start) * scale))
+    factor = Fraction(region_length, end - start)
+    reduced_length = round(length * factor)
+    reduced_start = min(round(start * factor), reduced_length - region_length)
+    return reduced_length, slice(reduced_start, reduced_start + region_length)
+
+
+def _upright_size(frame: VideoFrame) -> tuple[int, int]:
+    return (frame.height, frame.width) if _quarter_turns(frame) % 2 else (frame.width, frame.height)
 
 
 def _quarter_turns(frame: VideoFrame) -> int:

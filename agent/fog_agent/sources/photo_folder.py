@@ -36,7 +36,7 @@ UNFINISHED_WAIT_S: Final = 30.0
 """A JPEG or PNG file that lacks its end and has not changed for this long is read as it is."""
 OTHER_FORMAT_WAIT_S: Final = 2.0
 """The other formats have no mark at their end, and count as complete when they have not changed for this long."""
-_FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF", "HEIF")
+_POSTSCRIPT_STARTS: Final = (b"%!PS", b"\xc5\xd0\xd3\xc6")
 """Pillow goes by a file's content, and would pass PostScript on to another program."""
 
 
@@ -190,13 +190,17 @@ class PhotoFolder:
             raise BadImage(f"has more than {MAX_PHOTO_BYTES >> 20} MB; scale it down")
         with open(os.open(full_path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             content = file.read(status.st_size)
-            return content if file_stamp(os.fstat(file.fileno())) == stamp else None
+            if file_stamp(os.fstat(file.fileno())) != stamp:
+                return None
+        if content.startswith(_POSTSCRIPT_STARTS):
+            raise BadImage("is not an image")
+        return content
 
     def _example(self, arrival: _Arrival, content: bytes, signature: Signature) -> Example:
         image_input = signature.accepted_image
         assert image_input is not None
         if self._region == WHOLE_IMAGE:
-            pixels = decode_image(content, image_input, _known_formats())
+            pixels = decode_image(content, image_input)
         else:
             pixels = fit_image(self._region_image(content, image_input), image_input)
         details = {"file": _printable(arrival.path)}
@@ -210,7 +214,7 @@ class PhotoFolder:
 
     def _region_image(self, content: bytes, image_input: ImageInput | None) -> Image:
         """Decode the upright region, at a resolution that suffices for `image_input`, or else at the photo's own."""
-        with open_image(content, _known_formats()) as image:
+        with open_image(content) as image:
             needed = ImageInput(size=(image.height, image.width))
             if image_input is not None:
                 left, top, right, bottom = self._region
@@ -230,14 +234,6 @@ class PhotoFolder:
         with self._changed:
             self._faults[fault] += 1
             self._last_fault = _printable(text)[-MAX_PROBLEM_CHARS:]
-
-
-def _known_formats() -> list[str]:
-    """Return those of `_FORMATS` that this installation of Pillow reads."""
-    from PIL import Image
-
-    Image.init()
-    return [name for name in _FORMATS if name in Image.OPEN]
 
 
 def _wait_for_rest_s(content: bytes) -> float:
