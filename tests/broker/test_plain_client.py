@@ -16,7 +16,7 @@ from foglearn.fleet.broker import Broker
 from support.broker import Inbox
 from support.renaming import reimport_renamed
 
-PRIVATE = [("_sock_recv",), ("_sock_send",), ("_loop_rc_handle",), ("_send_pingreq",)]
+PRIVATE = [("_sock_recv",), ("_sock_send",), ("_loop_rc_handle",), ("_send_pingreq",), ("_do_on_publish",)]
 
 
 @pytest.fixture

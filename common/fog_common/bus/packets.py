@@ -2,7 +2,7 @@
 
 Bulk data, such as model weights, travels in PUBLISH packets with QoS 0 and no MQTT 5 properties. Only these are parsed
 and built here, because they involve no session state and the MQTT library paho would copy their payload several times
-in each direction. All other packets are passed to paho unparsed.
+in each direction. All other packets are passed on unparsed.
 
 Such a packet consists of a byte with type and flags, the remaining length (7 bits a byte, lowest first, with the top
 bit set if another byte follows), the topic's length in two bytes, the topic, under MQTT 5 a zero byte for the length of
@@ -19,6 +19,7 @@ from fog_common.errors import WireError
 PUBLISH: Final = 0x30
 """The first byte of a PUBLISH with QoS 0, without the retain flag."""
 RETAIN_FLAG: Final = 0x01
+PUBACK: Final = 0x40
 
 
 def publish_header(topic: str, size_bytes: int, retain: bool, v5: bool) -> bytes:
@@ -31,6 +32,15 @@ def publish_header(topic: str, size_bytes: int, retain: bool, v5: bool) -> bytes
         header.append(remaining_length & 127 | 128)
         remaining_length >>= 7
     return bytes((*header, remaining_length, *divmod(len(topic_bytes), 256))) + topic_bytes + properties
+
+
+def acknowledged_id(packet: bytes) -> int | None:
+    """Return the packet id if this is a PUBACK that reports success and has no properties, and otherwise None.
+
+    Its third field, the reason code, may be left out. Codes from 0x80 on are refusals.
+    """
+    is_short_puback = packet[0] == PUBACK and packet[1] in (2, 3, 4) and packet[5:] in (b"", b"\x00")
+    return int.from_bytes(packet[2:4], "big") if is_short_puback and packet[4:5] < b"\x80" else None
 
 
 class PacketReader:

@@ -19,9 +19,12 @@ from typing import Any, Final
 
 import paho.mqtt.client as paho
 from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
+from paho.mqtt.reasoncodes import ReasonCode
 
 from fog_common.bus.base import Received
-from fog_common.bus.packets import PacketReader, publish_header
+from fog_common.bus.packets import PacketReader, acknowledged_id, publish_header
 from fog_common.errors import WireError
 
 log = logging.getLogger(__name__)
@@ -37,6 +40,8 @@ MAX_WRITE_BUFFERS: Final = 512
 """The maximum number of buffers in one write. Linux allows 1 024."""
 _TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 _TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)
+_SUCCESS: Final = ReasonCode(PacketTypes.PUBACK)
+_NO_PROPERTIES: Final = Properties(PacketTypes.PUBACK)  # type: ignore[no-untyped-call]
 
 
 class PlainClient(paho.Client):
@@ -149,6 +154,10 @@ class PahoClient(PlainClient):
             if isinstance(packet, Received):  # a parsed QoS 0 message; any other packet is raw bytes for paho
                 on_received(packet)
                 continue
+            # paho takes longer to parse a PUBACK than to publish the message.
+            if (packet_id := acknowledged_id(packet)) is not None and packet_id in self._out_messages:
+                self._do_on_publish(packet_id, _SUCCESS, _NO_PROPERTIES)
+                continue
             self._paho_input = io.BytesIO(packet)
             self.loop_read()
             if self.socket() is None:
@@ -186,13 +195,15 @@ class PahoClient(PlainClient):
         return bool(self._unsent) or super().want_write()
 
     def loop_write(self) -> MQTTErrorCode:
-        """Write what is queued. TLS writes each record separately, so the socket is corked to send full segments."""
+        """Write what is queued.
+
+        TLS writes each record separately and paho each packet, so for several the socket is corked to fill segments.
+        """
         sock = self.socket()
-        if (
-            _TCP_CORK is None
-            or not isinstance(sock, ssl.SSLSocket)
-            or not any(len(buffer) > TLS_RECORD_BYTES for buffer in self._unsent)
-        ):
+        has_several_writes = len(self._out_packet) > 1 or (
+            isinstance(sock, ssl.SSLSocket) and any(len(buffer) > TLS_RECORD_BYTES for buffer in self._unsent)
+        )
+        if _TCP_CORK is None or not isinstance(sock, socket.socket) or not has_several_writes:
             return self._write_unsent()
         _set_cork(sock, _TCP_CORK, True)
         try:
@@ -249,10 +260,11 @@ class PahoClient(PlainClient):
 
 @cache
 def client_class() -> type[PlainClient]:
-    """Return `PahoClient`, or warn and return `PlainClient` if paho lacks a private method that the former needs."""
+    """Return `PahoClient`, or warn and return `PlainClient` if paho lacks a private name that the former needs."""
     probe = paho.Client(CallbackAPIVersion.VERSION2)
     private_methods = ("_sock_recv", "_sock_send", "_loop_rc_handle", "_send_pingreq")
-    missing = [name for name in private_methods if not hasattr(probe, name)]
+    private_names = (*private_methods, "_do_on_publish", "_out_messages", "_out_packet")
+    missing = [name for name in private_names if not hasattr(probe, name)]
     if missing:
         log.warning(
             "this paho-mqtt has no %s, so large messages cost more CPU and thin links fail; "

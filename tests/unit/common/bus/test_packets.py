@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fog_common.bus.base import Received
-from fog_common.bus.packets import PacketReader, publish_header
+from fog_common.bus.packets import PacketReader, acknowledged_id, publish_header
 from fog_common.bus.paho_client import PahoClient
 from fog_common.errors import WireError
 
@@ -98,3 +98,20 @@ def test_arbitrary_bytes_parse_the_same_at_once_and_byte_by_byte(data: bytes, v5
     reader = PacketReader(v5)
     with suppress(WireError):
         assert PacketReader(v5).feed(data) == [packet for byte in data for packet in reader.feed(bytes([byte]))]
+
+
+@pytest.mark.parametrize(
+    ("packet", "packet_id"),
+    [
+        ("40 02 0102", 258),
+        ("40 03 0102 10", 258),  # no subscriber
+        ("40 04 0102 00 00", 258),
+        ("40 03 0102 87", None),  # not authorised
+        ("40 08 0102 00 04 1f000161", None),  # with a reason string
+        ("40 01 01", None),
+        ("b0 02 0102", None),  # UNSUBACK
+        ("d0 00", None),  # PINGRESP
+    ],
+)
+def test_only_a_plain_successful_puback_bypasses_paho(packet: str, packet_id: int | None) -> None:
+    assert acknowledged_id(bytes.fromhex(packet)) == packet_id
