@@ -19,6 +19,7 @@ These formats have their own version numbers, which start at 1:
 - the inputs captured from requests to a served model: fog_agent/shared/capture_store.py
 - a training job's copy of those inputs: fog_learning/training/captured.py
 - the reference against which drift of the inputs is measured: fog_agent/worker/monitor/drift_references.py
+- the events that wait for a broker of the site: fog_agent/worker/events/disk_queue.py
 - backups (`format` in backup.json): fog_coordinator/shell/backup.py
 """
 

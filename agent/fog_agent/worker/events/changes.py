@@ -16,7 +16,7 @@ import msgspec
 
 from fog_agent.worker.events.messages import Answer
 
-MAX_SERIES: Final = 10_000
+MAX_SERIES: Final = 1024
 """How many series are followed. Beyond that, the one that has been silent for longest is forgotten."""
 MIN_GAP_S: Final = 1.0
 GAP_STEPS: Final = 3.0
@@ -93,7 +93,8 @@ class ChangeFilter:
     def passes(self, answer: Answer) -> bool:
         """Take the next answer, and return whether it is an event."""
         name = str(answer.fields.get("series", ""))
-        series = self._series[name] = self._series.pop(name, None) or _Series()
+        series = self._series.pop(name) if name in self._series else _Series()
+        self._series[name] = series
         if len(self._series) > MAX_SERIES:
             del self._series[next(iter(self._series))]
         before = series.current

@@ -40,7 +40,7 @@ _SEGMENT_NAME: Final = re.compile(r"(\d{12})-[0-9a-f]{8}\.events")
 
 class _Header(msgspec.Struct):
     format: Any
-    offset: int = _HEADER_BYTES
+    offset: Any = None
 
 
 @dataclass(slots=True, eq=False)
@@ -249,10 +249,13 @@ class DiskQueue:
         try:
             descriptor = os.open(segment.path, os.O_WRONLY | (0 if segment.stored_bytes else os.O_CREAT), 0o600)
         except FileNotFoundError:
-            if segment.content is not None:  # somebody has deleted the file, so the next attempt writes all of it
+            if not segment.stored_bytes:
+                raise
+            if segment.content is not None:  # somebody has deleted the file, so it is written anew
                 segment.stored_bytes = 0
-                segment.stored_offset = _HEADER_BYTES
-            raise
+                segment.stored_offset = 0
+                self._write(segment, sync)
+            return
         try:
             while segment.content is not None and segment.stored_bytes < segment.size:
                 segment.is_synced = False
@@ -314,4 +317,4 @@ def _first_offset(path: Path, content: bytearray) -> int:
     except msgspec.MsgspecError:
         return _HEADER_BYTES
     check_format(f"the file of events {path}", header.format, QUEUE_FORMAT)
-    return header.offset
+    return header.offset if isinstance(header.offset, int) else _HEADER_BYTES

@@ -9,7 +9,7 @@ from fog_agent.worker.events.changes import model_outputs, verdict
 from fog_agent.worker.events.messages import Answer, Topics, bounded_json, iso_time
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceStatus
 
-MAX_LISTED_SERIES: Final = 64
+MAX_LISTED_SERIES: Final = 50
 
 
 class Condition(NamedTuple):
@@ -76,5 +76,7 @@ def _answer_fields(current: Mapping[str, Answer]) -> dict[str, Any]:
     shown = (anomalies or answers)[-1]
     fields = {"answer_time": iso_time(shown.time), **shown.fields}
     if "series" in shown.fields and len(current) <= MAX_LISTED_SERIES:
-        fields["all_series"] = {name: model_outputs(answer) for name, answer in current.items()}
+        fields["all_series"] = {
+            name: {"time": iso_time(answer.time), **model_outputs(answer)} for name, answer in current.items()
+        }
     return fields

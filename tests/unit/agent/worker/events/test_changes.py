@@ -1,0 +1,106 @@
+"""With a hold time, only a change that has lasted is an event."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+
+from fog_agent.worker.events import changes
+from fog_agent.worker.events.changes import ChangeFilter
+from fog_agent.worker.events.messages import Answer
+
+
+def passing(change_filter: ChangeFilter, fields: Iterable[dict], times: Iterable[float] = range(10**6)) -> list[int]:
+    """Return the positions of the events. The answers arrive a millisecond apart, as in a fast replay."""
+    answers = [
+        Answer("id", 1.7e9 + time, index / 1000, 1, answer_fields)
+        for index, (answer_fields, time) in enumerate(zip(fields, times, strict=False))
+    ]
+    return [index for index, answer in enumerate(answers) if change_filter.passes(answer)]
+
+
+def anomalies(pattern: str) -> list[dict]:
+    return [{"anomaly": mark == "X", "score": index / 10} for index, mark in enumerate(pattern)]
+
+
+@pytest.mark.parametrize(
+    ("hold_s", "pattern", "expected"),
+    [
+        (None, "..X", [0, 1, 2]),
+        (0, "..XX.", [0, 2, 4]),
+        (2, "....XXXX....", [2, 6, 10]),
+        (2, "....XX....XX...", [2]),
+        (2, "XXXX", [2]),
+    ],
+)
+def test_a_state_is_an_event_once_it_has_lasted(hold_s: float | None, pattern: str, expected: list[int]) -> None:
+    assert passing(ChangeFilter(hold_s), anomalies(pattern)) == expected
+
+
+def test_two_other_classes_do_not_add_up() -> None:
+    assert passing(ChangeFilter(2), [{"class": name} for name in "aaabbccbbb"]) == [2, 9]
+
+
+def test_the_rounding_of_times_delays_no_event() -> None:
+    assert passing(ChangeFilter(0.3), anomalies("....."), [index / 10 for index in range(5)]) == [3]
+
+
+def test_a_flickering_anomaly_is_no_event_but_unsettled() -> None:
+    change_filter = ChangeFilter(2)
+    assert passing(change_filter, anomalies("...XX.XX.XX")) == [2]
+    assert change_filter.is_unsettled
+    assert passing(change_filter, anomalies("X"), [11]) == [0]
+    assert not change_filter.is_unsettled
+
+
+@pytest.mark.parametrize("jump_s", [60, 86_400])
+def test_a_gap_or_a_clock_that_jumps_ahead_counts_as_one_step(jump_s: float) -> None:
+    times = [index + (jump_s if index >= 7 else 0) for index in range(20)]
+    assert passing(ChangeFilter(4), anomalies("......XXXXXX"), times) == [4, 10]
+
+
+def test_a_gap_after_the_very_first_answer_does_not_count() -> None:
+    assert passing(ChangeFilter(2), anomalies("XXXXX"), [0, 100, 101, 102, 103]) == [3]
+
+
+def test_a_clock_that_is_set_back_costs_at_most_one_step() -> None:
+    times = [index - (3600 if index >= 7 else 0) for index in range(20)]
+    assert passing(ChangeFilter(4), anomalies("......XXXXXX"), times) == [4, 11]
+
+
+def test_the_pauses_of_a_slow_or_bursty_source_count_once_they_repeat() -> None:
+    assert passing(ChangeFilter(30), anomalies("....XX"), range(0, 600, 60)) == [2, 5]
+    bursts = [10 * (index // 50) + index % 50 / 1000 for index in range(200)]
+    assert passing(ChangeFilter(15), anomalies("X" * 200), bursts) == [150]
+
+
+def test_each_series_has_its_own_state() -> None:
+    fields = [{"series": name, "anomaly": name == "b"} for name in "ababab"]
+    change_filter = ChangeFilter(2)
+    assert passing(change_filter, fields, [0, 0, 1, 1, 2, 2]) == [4, 5]
+    assert {name: answer.fields["anomaly"] for name, answer in change_filter.current().items()} == {
+        "a": False,
+        "b": True,
+    }
+
+
+def test_the_number_of_series_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(changes, "MAX_SERIES", 2)
+    change_filter = ChangeFilter(0)
+    passing(change_filter, [{"series": name, "anomaly": False} for name in "abac"])
+    assert list(change_filter.current()) == ["a", "c"]
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ([index / 7 for index in range(9)], [2, 5, 8]),
+        ([1.5] * 4 + [9.5] + [1.5] * 4, [2]),
+        ([float("nan")] * 9, [2]),
+        ([1, 1, 1, 2, 3, 4, 4, 4], [2, 7]),
+    ],
+)
+def test_values_are_an_event_once_they_have_differed_from_the_last_one(values: list, expected: list[int]) -> None:
+    fields = [{"value": value, "file": f"{index}.jpg"} for index, value in enumerate(values)]
+    assert passing(ChangeFilter(2), fields) == expected
