@@ -36,6 +36,7 @@ from fogctl.show.output import align_columns, format_bytes
 from fogctl.stopping import interrupt_on_signals
 from foglearn.bundled_files import examples_folder
 from foglearn.job_polling import require_finished
+from foglearn.settings import Settings
 
 if TYPE_CHECKING:
     from fogctl.web.server import WebServer
@@ -73,6 +74,12 @@ def demo(
             "--sites", min=0, max=16, help="Number of sites. Each has its own broker, bridged to the cloud's."
         ),
     ] = 0,
+    sensor: Annotated[
+        bool,
+        typer.Option(
+            "--sensor", help="Show the way from a sensor to an alarm: record made-up pumps, train, serve, and clog one."
+        ),
+    ] = False,
     unequal: Annotated[
         bool, typer.Option("--unequal", help="Slow down one agent, and give another a bad link.")
     ] = False,
@@ -117,12 +124,20 @@ def demo(
         raise ConfigError(f"--broker: expected auto, mosquitto or embedded, got {broker!r}")
     if write and not ui:
         raise ConfigError("--write is for the web page; add --ui")
+    if sensor:
+        job_options = {"--job": job, "--name": name, "--set": sets, "--out": out, "--details": details}
+        fleet_options = {"--agents": agents, "--sites": sites, "--unequal": unequal, "--allow-model": allow_model}
+        if given := [option for option, value in (job_options | fleet_options).items() if value]:
+            raise ConfigError(f"--sensor has its own fleet and job; leave out {', '.join(given)}")
     if ui:
         require_web_packages()
     check_folder((out or Path()).expanduser())
     require_utf8_path(tempfile.gettempdir(), "TMPDIR")
     folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
     try:
+        if sensor:
+            _run_sensor_demo(session, folder, broker, seed or 0, keep=keep, stay=stay or ui, ui=ui, write=write)
+            return
         session.allow_plugin_methods()
         default_job = DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE
         spec = read_job_spec(job or default_job, name=name, overrides=sets, seed=seed)
@@ -152,6 +167,49 @@ def demo(
     finally:
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
+
+
+def _run_sensor_demo(
+    session: Session, folder: Path, broker: str, seed: int, *, keep: bool, stay: bool, ui: bool, write: bool
+) -> None:
+    """Tell the story of --sensor and print its summary. With `stay`, go on showing events until a signal arrives."""
+    require_extra("demo", "sqlalchemy", "torch", "pyarrow", "onnx", "onnxruntime", purpose="the demo")
+    from fogctl.sensor_demo import start_sensor_demo
+
+    with (
+        interrupt_on_signals(),
+        start_sensor_demo(folder, broker, seed, session.out) as story,
+        _serve_web_page(session, story.fleet, Settings().user, write) if ui else contextlib.nullcontext() as web_server,
+    ):
+        data = story.tell_story()
+        rows = [
+            ("alarm", f"{data['alarm_after_s']} s after the fault"),
+            ("normal again", f"{data['normal_after_s']} s after the repair"),
+            ("status silent", f"{data['silence_after_s']} s after the last reading"),
+            ("false alarms", str(data["false_alarms"])),
+        ]
+        lines = ["", *align_columns(rows), "", "to do this yourself, also with a camera: fogctl docs alarms"]
+        if keep:
+            lines.append(f"kept in {folder}")
+        if web_server is not None:
+            data["ui_link"] = web_server.link
+            lines.append(f"web page: {web_server.link}")
+        if not stay:
+            session.out.result(data, lines)
+            return
+        data["broker_address"] = story.fleet.broker_config.address_text
+        data["plant_address"] = f"{story.plant_broker.host}:{story.plant_broker.port}"
+        lines += [
+            "",
+            "the fleet and the pumps run until Ctrl-C, and events appear here; in another terminal:",
+            f"  export FOGLEARN_BROKER={data['broker_address']}",
+            f"  export PLANT_PORT={story.plant_broker.port}",
+            f"  {story.mode_command('pump-1', 'fault')}    # or normal, or silent",
+        ]
+        with contextlib.suppress(KeyboardInterrupt):
+            session.out.result(data, lines, wrap=False)
+            while True:
+                story.show_next_message()
 
 
 def _keep_fleet_running(

@@ -1,0 +1,230 @@
+"""The story of `fogctl demo --sensor`: record two made-up pumps, train on that, serve the model, and get an alarm.
+
+The steps are real fogctl commands in child processes, so what is printed is what has run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import queue
+import re
+import secrets
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from fog_common.bus.base import BrokerConfig
+from fog_common.errors import JobFailed
+from fog_common.system.child_process import child_environment
+from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.wire.api.requests import ReadRecordings
+from fogctl.show.output import Output
+from fogctl.show.recordings import job_file_lines
+from foglearn.demo.plant import ALARM_TOPIC, READINGS_PER_S, Plant, mode_topic
+from foglearn.fleet.broker import Broker
+from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.job_polling import poll
+
+PUMP_BY_NODE: Final = {"agent-1": "pump-1", "agent-2": "pump-2"}
+MODEL: Final = "pumps"
+RECORD_S: Final = 15
+HOLD_S: Final = 2
+PATIENCE_S: Final = 120.0
+"""How long an event or an answer of the coordinator may take on a busy machine."""
+POLL_S: Final = 0.1
+TRAINING_LINES: Final = r"training begins|round \d*[05]/|finished|score above|model in the registry"
+"""The lines of `fogctl submit` that are shown. The costs of the training are no part of this story."""
+
+
+@contextlib.contextmanager
+def start_sensor_demo(folder: Path, broker: str, seed: int, out: Output) -> Iterator[SensorDemo]:
+    """Run a fleet and a plant with a broker of its own for the duration of the `with` block."""
+    with LocalFleet(folder, len(PUMP_BY_NODE), broker=broker, start_agents=False) as fleet:
+        assert fleet.broker is not None
+        if fleet.broker.fallback_notice:
+            out.note(fleet.broker.fallback_notice)
+        kind: Any = fleet.broker.kind
+        with Broker.start(kind, log=folder / "plant-broker.log") as plant_broker:
+            fleet.site_brokers["plant"] = plant_broker  # so that the fleet notices if it ends
+            fleet.start_agent(CLOUD_NODE)
+            for node, pump in PUMP_BY_NODE.items():
+                fleet.start_agent(node, **_agent_options(pump, plant_broker))
+            out.note(f"the fleet's broker is {fleet.broker.name}, and the plant's is {plant_broker.name}")
+            address = BrokerConfig(host=plant_broker.host, port=plant_broker.port)
+            with Plant(address, list(PUMP_BY_NODE.values()), seed) as plant:
+                yield SensorDemo(fleet, plant, plant_broker, out)
+
+
+def _agent_options(pump: str, broker: Broker) -> dict[str, Any]:
+    return {
+        "sources": {"pump": {"mqtt": {"broker": "plant", "topic": f"hall/{pump}/#", "time": "ts"}}},
+        "brokers": {"plant": {"host": broker.host, "port": broker.port, "publish_under": ALARM_TOPIC}},
+        "policy": {"record": {"sources": ["pump"]}},
+    }
+
+
+class SensorDemo:
+    """Tells the story on a running fleet. Its methods raise JobFailed if a step fails or a process exits."""
+
+    def __init__(self, fleet: LocalFleet, plant: Plant, plant_broker: Broker, out: Output) -> None:
+        self.fleet = fleet
+        self.plant_broker = plant_broker
+        self._plant = plant
+        self._out = out
+        self._events: list[dict[str, Any]] = []
+        self._latest: dict[str, dict[str, Any]] = {}
+        """The last message of each topic."""
+
+    def tell_story(self) -> dict[str, Any]:
+        """Go through all steps, and return the summary for --json."""
+        node, pump = next(iter(PUMP_BY_NODE.items()))
+        self._show_configuration(node, pump)
+        self._record_and_train()
+
+        self._heading(f"4. Serve the model. A change is an event on the plant's broker once it has lasted {HOLD_S} s.")
+        self._type(f"fogctl serve {MODEL} --source pump --events plant --hold {HOLD_S}")
+        self._out.note(f"$ mosquitto_sub -p {self.plant_broker.port} -v -t '{ALARM_TOPIC}/#'")
+        for each_node in PUMP_BY_NODE:
+            self.wait_for(each_node, "events", f"{each_node} did not report normal running", anomaly=False)
+
+        self._heading(f"5. The pipe of {pump} clogs, so it gives less flow at a higher pressure.")
+        fault_at = self._set_mode(pump, "fault")
+        alarm = self.wait_for(node, "events", f"no alarm came for the fault of {pump}", anomaly=True)
+        alarm_after_s = time.monotonic() - fault_at
+
+        self._heading("6. The pipe is cleaned.")
+        repaired_at = self._set_mode(pump, "normal")
+        self.wait_for(node, "events", f"the alarm did not end after the repair of {pump}", anomaly=False)
+        normal_after_s = time.monotonic() - repaired_at
+
+        self._heading("7. The sensor falls silent. The status says so, and silence is not taken for normal running.")
+        silent_at = self._set_mode(pump, "silent")
+        self.wait_for(node, "status", f"the status did not show that {pump} is silent", state="silent")
+        silence_after_s = time.monotonic() - silent_at
+        self._set_mode(pump, "normal")
+        self.wait_for(node, "status", f"the status did not show that {pump} is back", alive=True)
+        return {
+            "model": MODEL,
+            "nodes": len(PUMP_BY_NODE),
+            "broker": self.plant_broker.kind,
+            "alarm": alarm,
+            "alarm_after_s": round(alarm_after_s, 1),
+            "normal_after_s": round(normal_after_s, 1),
+            "silence_after_s": round(silence_after_s, 1),
+            "false_alarms": sum(event.get("anomaly") is True and event is not alarm for event in self._events),
+            "events": self._events,
+        }
+
+    def mode_command(self, pump: str, mode: str) -> str:
+        """Return a command that puts a pump into a mode. Unlike mosquitto_pub, it is there wherever foglearn is."""
+        arguments = f"'{mode_topic(pump)}', '{mode}', port={self.plant_broker.port}"
+        return f'python -c "from paho.mqtt.publish import single; single({arguments})"'
+
+    def wait_for(self, node: str, topic_end: str, failure: str, **fields: object) -> dict[str, Any]:
+        """Show the messages that arrive until the node's last event or status has these fields, and return that."""
+        topic = f"{ALARM_TOPIC}/{node}/{MODEL}/pump"
+        deadline = time.monotonic() + PATIENCE_S
+        while not fields.items() <= self._latest.get(f"{topic}/{topic_end}", {}).items():
+            if time.monotonic() > deadline:
+                status = json.dumps(self._latest.get(f"{topic}/status"))
+                raise JobFailed(f"{failure} within {PATIENCE_S:.0f} s; the last status was {status}")
+            self.show_next_message()
+        return self._latest[f"{topic}/{topic_end}"]
+
+    def show_next_message(self) -> None:
+        """Wait briefly for a message, and print it if it is an event or a status with a new `state`."""
+        self.fleet.check_alive()
+        try:
+            message = self._plant.alarm_messages.get(timeout=POLL_S)
+            fields = json.loads(message.payload)
+        except (queue.Empty, ValueError):  # the user may publish anything on the plant's broker
+            return
+        if not isinstance(fields, dict):
+            return
+        is_event = message.topic.endswith("/events")
+        if is_event or fields.get("state") != self._latest.get(message.topic, {}).get("state"):
+            shown = fields if is_event else {key: fields.get(key) for key in ("alive", "state", "reason")}
+            self._out.note(f"  {message.topic} {json.dumps(shown)}")
+        if is_event:
+            self._events.append(fields)
+        self._latest[message.topic] = fields
+
+    def _show_configuration(self, node: str, pump: str) -> None:
+        self._heading(
+            f"1. Two made-up pumps send rpm, flow, pressure and current as JSON, {READINGS_PER_S} times a second. "
+            f"Each has a node, and the agent.yaml of {node} says:"
+        )
+        for key, value in _agent_options(pump, self.plant_broker).items():
+            flow_style = json.dumps(value).replace('"', "")
+            self._out.note(f"  {key}: {flow_style}")
+
+    def _record_and_train(self) -> None:
+        with self.fleet.client_without_timeout(self._out.note) as client:
+            self.fleet.wait_for_nodes(client, len(PUMP_BY_NODE) + 1, math.inf, self._out.note)
+        self._heading(f"2. Record normal running. A real pump needs a day, but for these {RECORD_S} s are enough.")
+        self._type(f"fogctl data record pump --as {MODEL} --for {RECORD_S}s --wait")
+        with self.fleet.client_without_timeout(self._out.note) as client:
+            request = ReadRecordings(secrets.token_hex(12), MODEL, tuple(PUMP_BY_NODE))
+            report = poll(client, request, lambda report: not report.pending)
+        datasets = {node.node: dataset for node in report.nodes for dataset in node.datasets}
+        (self.fleet.folder / f"{MODEL}.yaml").write_text("\n".join([*job_file_lines(datasets), ""]), encoding="utf-8")
+        self._heading("3. Train with the suggested job. The readings stay on their nodes.")
+        self._type(f"fogctl submit {MODEL}.yaml --wait", shown=TRAINING_LINES)
+
+    def _heading(self, text: str) -> None:
+        self._out.note("")
+        self._out.note(text)
+
+    def _set_mode(self, pump: str, mode: str) -> float:
+        self._out.note(f"$ {self.mode_command(pump, mode)}")
+        self._plant.set_mode(pump, mode)
+        return time.monotonic()
+
+    def _type(self, line: str, shown: str = "") -> None:
+        """Run a fogctl command against the demo's fleet, whatever the user's own settings are.
+
+        The lines of its output are printed if their start matches the regular expression `shown`.
+        """
+        self._out.note(f"$ {line}")
+        folder = self.fleet.folder
+        broker = self.fleet.broker_config
+        settings_file = folder / "fogctl.yaml"
+        settings_file.write_text(json.dumps({"broker": {"host": broker.host, "port": broker.port}}), encoding="utf-8")
+        environment = child_environment(PYTHONUNBUFFERED="1", PYTHONIOENCODING="utf-8")
+        environment = {name: value for name, value in environment.items() if not name.startswith("FOGLEARN_")}
+        arguments = [*shlex.split(line)[1:], "--config", str(settings_file), "--timeout", str(PATIENCE_S)]
+        command = command_tied_to_parent(sys.executable, "-c", "from fogctl.app import main; main()", *arguments)
+        log = folder / "command.log"
+        with log.open("wb") as sink:
+            process = subprocess.Popen(
+                command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=sink, stderr=sink
+            )
+        try:
+            lines = self._show_output(process, log, shown)
+        finally:
+            process.kill()
+            process.wait()
+        if process.returncode:
+            reason = lines[-1].removeprefix("error: ") if lines else f"exit code {process.returncode}"
+            raise JobFailed(f"`{line}` failed: {reason}")
+
+    def _show_output(self, process: subprocess.Popen[bytes], log: Path, shown: str) -> list[str]:
+        """Print the lines that the process writes to its log until it exits, and return them."""
+        read_count = 0
+        while True:
+            has_exited = process.poll() is not None
+            *lines, _unfinished = log.read_text(encoding="utf-8", errors="replace").split("\n")
+            for line in lines[read_count:]:
+                if re.match(shown, line):
+                    self._out.note(f"  {line}".rstrip())
+            read_count = len(lines)
+            if has_exited:
+                return lines
+            self.fleet.check_alive()
+            time.sleep(POLL_S)
