@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from fog_agent.shared.source_config import SourceConfig
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
 MAX_FRAME_VALUES: Final = 10_000
 """An output with more values in a frame, such as a mask, is left out."""
 MAX_NOTES: Final = 20
+MAX_MISSING_END_S: Final = 2.0
+"""A file's frames may end so much before the length that it declares, as when its sound goes on."""
+_READER_LOG: Final = logging.getLogger("fog_agent.sources")
 
 
 class FrameModel(NamedTuple):
@@ -85,12 +89,35 @@ def frame_answers(
     frames = video_rows(source.rtsp or source.device or source.video, model.signature, rate)
     if duration_s is not None and not source.video:
         frames = _ending_after(frames, duration_s)
+    seconds = 0.0
     for seconds, row in frames:
         if duration_s is not None and seconds >= duration_s:
             return
         outputs = model.run(row.reshape(1, *row_shape))
         (answer,) = flat_answers(model.signature, outputs, max_values=MAX_FRAME_VALUES)
         yield {"time": round(seconds, 3), **answer}
+    if source.video:
+        _check_file_is_whole(source.video, seconds, skipped_s=1 / rate if rate else 0.0)
+
+
+def _check_file_is_whole(file: str, last_frame_s: float, skipped_s: float) -> None:
+    """Raise ConfigError if the file's index has frames beyond its end, since FFmpeg stops there without a word.
+
+    Without such an index, only a warning is possible. `skipped_s` is how long after the last frame none was taken.
+    """
+    import av
+
+    if not Path(file).is_file():  # a pipe cannot be read again
+        return
+    size_bytes = Path(file).stat().st_size
+    with av.open(f"file:{file}", metadata_errors="ignore") as container:
+        is_truncated = any(entry.pos + entry.size > size_bytes for entry in container.streams.video[0].index_entries)
+        declared_s = (container.duration or 0) / av.time_base
+    ending = f"its frames end after about {last_frame_s:.0f} of {declared_s:.0f} s"
+    if is_truncated:
+        raise ConfigError(f"{file} is truncated, so {ending}; copy all of it, or try its beginning with --duration")
+    if declared_s > last_frame_s + skipped_s + MAX_MISSING_END_S:
+        _READER_LOG.warning("%s may be truncated, because %s", file, ending)
 
 
 class _TimeIsUp(BaseException):
@@ -131,12 +158,12 @@ def reader_notes(notes: list[str], show: Callable[[str], None]) -> Iterator[None
             if len(notes) < MAX_NOTES:
                 notes.append(record.getMessage())
 
-    logger, handler = logging.getLogger("fog_agent.sources"), NoteHandler(logging.WARNING)
-    logger.addHandler(handler)
+    handler = NoteHandler(logging.WARNING)
+    _READER_LOG.addHandler(handler)
     try:
         yield
     finally:
-        logger.removeHandler(handler)
+        _READER_LOG.removeHandler(handler)
 
 
 def _no_images_error(name: str) -> ConfigError:

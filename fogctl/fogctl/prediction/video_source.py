@@ -78,7 +78,10 @@ def video_source(arguments: Sequence[str], password_file: str) -> SourceConfig:
             raise ConfigError("--password-file applies only to an rtsp:// address; leave it out")
         if argument.startswith(_DEVICE_PREFIXES):
             return SourceConfig(device=argument)
-        return SourceConfig(video=str(Path(argument).expanduser()))
+        file = Path(argument).expanduser()
+        if not file.exists():
+            raise ConfigError(f"{file} does not exist; check the path")
+        return SourceConfig(video=str(file))
     try:
         return SourceConfig(rtsp=_with_password(argument, password_file))
     except ValueError:

@@ -27,15 +27,19 @@ ROWS = "fog_agent.sources.video_frames.video_rows"
 DARK = np.zeros((3, 8, 8), np.float32)
 
 
-@pytest.fixture
-def video(tmp_path):
-    """Two seconds at 10 frames a second, of which the first is dark and the second bright."""
-    with av.open(tmp_path / "belt.mp4", "w") as container:
+def write_video(file, repeats=1, **options):
+    """Write 10 frames a second, with a dark second and then a bright one for each repeat."""
+    with av.open(file, "w", options=options) as container:
         stream = container.add_stream("mpeg4", 10, width=64, height=48)
-        for brightness in [20] * 10 + [230] * 10:
+        for brightness in ([20] * 10 + [230] * 10) * repeats:
             container.mux(stream.encode(av.VideoFrame.from_image(Image.new("RGB", (64, 48), (brightness,) * 3))))
         container.mux(stream.encode())
-    return tmp_path / "belt.mp4"
+    return file
+
+
+@pytest.fixture
+def video(tmp_path):
+    return write_video(tmp_path / "belt.mp4")
 
 
 @pytest.fixture
@@ -152,7 +156,18 @@ def test_what_cannot_be_tried_gets_a_clear_error(capsys, monkeypatch, tmp_path, 
     (tmp_path / "sound.mkv").write_bytes(wav(tone(440, 8000), 8000))
     assert "half.mp4: " in predict_error(capsys, result, tmp_path / "half.mp4")
     assert "no video" in predict_error(capsys, result, tmp_path / "sound.mkv")
+    assert "does not exist" in predict_error(capsys, result, tmp_path / "gone.mp4")
     assert "only to a video" in predict_error(capsys, result, "rows.csv", "--rate", "1")
     assert "does not take images" in predict_error(capsys, write_result(tmp_path), video)
     monkeypatch.setattr("fog_common.cli.extras.find_spec", lambda name: None)
     assert "foglearn[video]" in predict_error(capsys, result, video)
+
+
+def test_a_file_that_opens_but_lacks_its_end_is_not_taken_for_a_whole_one(capsys, tmp_path, result):
+    indexed, unindexed = write_video(tmp_path / "a.mp4", 8, movflags="faststart"), write_video(tmp_path / "a.mkv", 8)
+    for file in (indexed, unindexed):
+        assert predict(capsys, result, file, "--rate", "0.2")["notes"] == []
+        file.write_bytes(file.read_bytes()[: file.stat().st_size * 2 // 3])
+    assert "a.mp4 is truncated" in predict_error(capsys, result, indexed)
+    assert predict(capsys, result, indexed, "--duration", "1")["frames"] == 10
+    assert "may be truncated" in predict(capsys, result, unindexed)["notes"][-1]

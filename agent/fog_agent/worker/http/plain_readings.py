@@ -35,7 +35,7 @@ class PlainReadings(NamedTuple):
 
 def reading_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedColumn, ...]]]:
     """Pair each input with the columns that a reading gives it. Return [] if the model names no columns."""
-    if signature.text:
+    if signature.text and signature.text.column:
         return [
             (TensorSpec(signature.inputs[0].name, "BYTES", (-1, 1)), (ServedColumn(signature.text.column, "word"),))
         ]
