@@ -43,13 +43,13 @@ NO_SKIPS := $(if $(CI),-p support.no_skips)
 # the steps of `make chaos`
 CHAOS := chaos-simulated chaos-split chaos-live chaos-team chaos-serving chaos-restart test-slow test-slow-live
 # what `make release-check` runs, the short ones first
-TIERS ?= demo test test-claims test-ui test-tutorials test-flower test-python310 test-openvino test-models test-floors test-newest \
+TIERS ?= demo test test-claims test-ui test-tutorials test-sources test-flower test-python310 test-openvino test-models test-floors test-newest \
 	test-python310-torch test-cluster test-packages arm attacks $(CHAOS)
 
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-sources bench-sources test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -61,6 +61,7 @@ help:
 	@echo "make test-ui  all tests of the web page in Chromium (apt install chromium), and of its HTTP API"
 	@echo "make test-cluster  install RabbitMQ, PostgreSQL and SeaweedFS into build/cluster with micromamba, and test a fleet with a standby on them"
 	@echo "make test-tutorials  type the commands of the tutorials against the demo's fleet"
+	@echo "make test-sources  install mediamtx (micromamba) and Node-RED (npm) into build, and test RTSP cameras and the example flow with them"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
 	@echo "make test-python310  run Learners and Strategies on Python 3.10 with numpy 1.26, in build/python310 (PYTHON310=PATH, or micromamba)"
 	@echo "make test-python310-torch  the same with torch 2.8 for the CPU: TorchLearner, DP-SGD, export and Flower (micromamba, 400 MB)"
@@ -74,6 +75,7 @@ help:
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
 	@echo "make bench-links  rounds, bills and serving behind bad links in network namespaces (about 25 minutes; ARGS=\"flap thin\" for some)"
 	@echo "make bench-loop   drift alarms, their cost, cycles under kills, and random labels (about 40 minutes; ARGS=cost)"
+	@echo "make bench-sources  a camera's lag, CPU, accuracy and recovery, and the throughput of sensors and events (about 25 minutes; ARGS=--help)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
 	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"
 	@echo "make chaos   6 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (hours; SEED=N for other schedules)"
@@ -144,6 +146,30 @@ bench-cluster: $(READY) $(CLUSTER_ENGINES)/.ready
 
 test-tutorials: $(READY)
 	$(BIN)/python -m pytest --tier chaos tests/e2e/test_tutorials.py $(ARGS)
+
+build/mediamtx/.ready: tests/sources/conda.txt
+	@command -v micromamba >/dev/null || { echo "this target installs mediamtx from conda-forge, and needs micromamba on the PATH" >&2; exit 2; }
+	rm -rf $(@D)
+	$(CONDA_CREATE) $(CURDIR)/$(@D) --file $<
+	@touch $@
+
+build/node-red/.ready: tests/sources/npm.txt
+	@command -v npm >/dev/null || { echo "this target installs Node-RED, and needs Node.js 18.5 or newer: apt install nodejs npm" >&2; exit 2; }
+	rm -rf $(@D)
+	npm install --prefix $(@D) --loglevel error --ignore-scripts --no-audit --no-fund --no-update-notifier $$(cat $<)
+	@touch $@
+
+WITH_MEDIAMTX := FOGLEARN_MEDIAMTX=$(CURDIR)/build/mediamtx/bin/mediamtx
+
+test-sources: $(READY) build/mediamtx/.ready build/node-red/.ready
+	$(WITH_MEDIAMTX) FOGLEARN_NODE_RED=$(CURDIR)/build/node-red/node_modules/.bin/node-red \
+		$(BIN)/python -m pytest --tier chaos tests/sources $(ARGS)
+
+# ARGS go to the camera's benchmark, which then runs alone
+bench-sources: $(READY) build/mediamtx/.ready
+	$(WITH_MEDIAMTX) $(BIN)/python -m bench.sources.camera $(ARGS)
+	$(if $(ARGS),,$(BIN)/python -m bench.sources.sensor)
+	$(if $(ARGS),,$(BIN)/python -m bench.sources.events)
 
 # Flower's pins conflict with the tested versions, so it gets an environment of its own
 build/flower/.ready: tests/flower/requirements.txt

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 import av
+from av.video.reformatter import VideoReformatter
 from numpy.typing import NDArray
 
 from fog_common.system.die_with_parent import command_tied_to_parent
@@ -58,16 +59,21 @@ def write_clip(
         "mjpeg": {"huffman": "default", "qmin": "2", "qmax": "2", "force_duplicated_matrix": "1"},  # as RTP needs it
     }[codec]
     color_range = "JPEG" if full_range or codec == "mjpeg" else "MPEG"
+    reformatter = VideoReformatter()  # PyAV's shared one keeps threads, on which a later fork would hang
     with av.open(f"file:{path}", "w") as file:
         stream = file.add_stream(codec, rate=Fraction(fps).limit_denominator(1000), options=options)
         for index, image in enumerate(images):
             frame = av.VideoFrame.from_ndarray(image, format="rgb24")
-            frame = frame.reformat(format=pixel_format, dst_colorspace=colorspace, dst_color_range=color_range)
+            frame = reformatter.reformat(
+                frame, format=pixel_format, dst_colorspace=colorspace, dst_color_range=color_range, threads=1
+            )
             if index == 0:
                 stream.width, stream.height, stream.pix_fmt = frame.width, frame.height, pixel_format
                 stream.codec_context.colorspace = frame.colorspace
                 stream.codec_context.color_range = frame.color_range
                 stream.codec_context.gop_size = max(1, round(fps))
+                if codec == "mjpeg":
+                    stream.codec_context.thread_count = 1  # FFmpeg cannot send a JPEG in slices over RTP
                 if rotation:
                     stream.set_display_rotation(rotation)
             file.mux(stream.encode(frame))

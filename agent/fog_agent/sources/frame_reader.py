@@ -14,7 +14,7 @@ import av
 from av.container import InputContainer
 
 from fog_agent.sources.decoder_messages import Report, VideoKind
-from fog_agent.sources.video_input import NoVideo, decode_packet, explain, file_frames, open_video
+from fog_agent.sources.video_input import READ_TIMEOUT_S, NoVideo, decode_packet, explain, file_frames, open_video
 
 REPORT_INTERVAL_S: Final = 0.5
 MIN_SILENCE_S: Final = 3.0
@@ -154,7 +154,7 @@ class FrameReader:
         connected_at = time.monotonic()
         catch_up = CatchUp(connected_at)
         has_keyframe = False
-        for packet, has_waited in _live_packets(container):
+        for packet, waited_s in _live_packets(container):
             now = time.monotonic()
             if self._stopped.is_set():
                 return
@@ -162,9 +162,11 @@ class FrameReader:
                 # A stream is joined between two keyframes, and what comes before the first one is not damaged.
                 has_keyframe = has_keyframe or packet.is_keyframe
                 was_skipping = catch_up.is_skipping
-                if catch_up.admits(now, has_waited, packet.is_keyframe):
+                # FFmpeg holds a frame back until the next one begins, or until its timeout.
+                age_s = waited_s if waited_s > READ_TIMEOUT_S - _MAX_JITTER_S else 0.0
+                if catch_up.admits(now, waited_s > _MIN_WAIT_S, packet.is_keyframe):
                     for frame in decode_packet(packet, self._count_damage if has_keyframe else lambda: None):
-                        self._keep(frame)
+                        self._keep(frame, age_s)
                 elif not was_skipping:
                     text = "this machine decodes too slowly and skips frames; use the camera's smaller stream"
                     self._count("decoder_behind", text)
@@ -177,8 +179,8 @@ class FrameReader:
             self._report_if_due(now)
         raise EOFError
 
-    def _keep(self, frame: av.VideoFrame) -> None:
-        now = time.monotonic()
+    def _keep(self, frame: av.VideoFrame, age_s: float = 0.0) -> None:
+        now = time.monotonic() - age_s
         is_back = now > self._report.live_until or bool(self._report.problem)
         if self._last_frame_at is not None:
             self._intervals.append(min(now - self._last_frame_at, MAX_INTERVAL_S))
@@ -197,7 +199,8 @@ class FrameReader:
         self._report.received += 1
         if is_back:  # so that the source is live by the time that its frame is taken
             self._send_report()
-        self._report.dropped += self.newest.put(ArrivedFrame(frame, time.time(), now))
+        if age_s < self._silence_limit_s():
+            self._report.dropped += self.newest.put(ArrivedFrame(frame, time.time() - age_s, now))
         self._report_if_due(now)
 
     def _silence_limit_s(self) -> float:
@@ -221,18 +224,18 @@ class FrameReader:
         self._on_report(report)
 
 
-def _live_packets(container: InputContainer) -> Iterator[tuple[av.Packet[av.VideoStream] | None, bool]]:
-    """Yield each packet with whether it had to be waited for, and None whenever none has come for a few seconds."""
+def _live_packets(container: InputContainer) -> Iterator[tuple[av.Packet[av.VideoStream] | None, float]]:
+    """Yield each packet with the seconds that it was waited for, and None whenever none has come for a few seconds."""
     while True:
         try:
             idle_s = _idle_clock()
             for packet in container.demux(container.streams.video[0]):
                 if packet.size:
-                    yield packet, _idle_clock() - idle_s > _MIN_WAIT_S
+                    yield packet, _idle_clock() - idle_s
                 idle_s = _idle_clock()
             return
         except av.error.ExitError:
-            yield None, True
+            yield None, READ_TIMEOUT_S
 
 
 def _idle_clock() -> float:

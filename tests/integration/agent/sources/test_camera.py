@@ -1,0 +1,138 @@
+"""A camera with its decoder process, on video files. The tests with an RTSP server are in tests/sources."""
+
+from __future__ import annotations
+
+import base64
+import os
+import signal
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import psutil
+import pytest
+
+from fog_agent.shared.source_config import SourceConfig
+from fog_agent.sources import camera as camera_module
+from fog_agent.sources.camera import Camera, rtsp_address
+from fog_common.errors import ConfigError
+from fog_learning.serving.inference.media import file_rows
+from support.cameras import (
+    BLUE,
+    GREEN,
+    RED,
+    TIMEOUT_S,
+    has_colour,
+    image_signature,
+    plain_image,
+    started_camera,
+    wait_for_colour,
+    wait_for_health,
+    write_clip,
+)
+
+
+def test_a_missing_file_is_played_in_a_loop_once_it_is_there_and_its_region_is_taken(tmp_path):
+    with started_camera(video=str(tmp_path / "clip.mkv"), region=[0.5, 0, 1, 1], rate=100) as camera:
+        assert "no such file" in wait_for_health(camera, lambda health: health.state == "failed").problem
+        assert camera.read(0) == []
+        image = np.hstack([plain_image(RED), plain_image(BLUE)])
+        write_clip(tmp_path / "new.mkv", [image] * 3).rename(tmp_path / "clip.mkv")
+        wait_for_colour(camera, BLUE)
+        (photo,) = camera.read(TIMEOUT_S)
+        assert (photo.suffix, photo.size) == (".jpg", (64, 48))
+        assert has_colour(file_rows([photo.content], image_signature())[0], BLUE)
+
+        write_clip(tmp_path / "new.mkv", [plain_image(GREEN, 32, 32)] * 3).rename(tmp_path / "clip.mkv")
+        wait_for_colour(camera, GREEN)
+        health = wait_for_health(camera, lambda health: health.dropped and "resolution_changed" in health.faults)
+        assert (health.state, health.problem) == ("live", "")
+        assert health.faults["resolution_changed"] == 1
+        assert health.last_fault == "the resolution changed to 32 x 32"
+
+
+def test_a_decoder_that_crashes_or_hangs_is_counted_and_replaced(tmp_path, monkeypatch):
+    with started_camera(video=str(write_clip(tmp_path / "clip.mp4", [plain_image(RED)] * 5))) as camera:
+        wait_for_colour(camera, RED)
+        monkeypatch.setattr(camera_module, "MAX_REPORT_GAP_S", 2.0)
+        os.kill(camera.decoder_pid, signal.SIGSEGV)
+        wait_for_health(camera, lambda health: "decoder_crashed" in health.faults)
+        wait_for_colour(camera, RED)
+        hung = psutil.Process(camera.decoder_pid)
+        hung.suspend()
+        wait_for_health(camera, lambda health: "decoder_hung" in health.faults)
+        wait_for_colour(camera, RED)
+        assert not hung.is_running()
+        assert camera.health().state == "live"
+        assert camera.health().faults["decoder_crashed"] == 1
+
+
+def test_a_refused_connection_shows_no_password_and_closing_wakes_the_reader():
+    with socket.socket() as unused, ThreadPoolExecutor() as threads:
+        unused.bind(("127.0.0.1", 0))
+        with started_camera(rtsp=f"rtsp://admin:secret@127.0.0.1:{unused.getsockname()[1]}/secret?p=secret") as camera:
+            reading = threads.submit(camera.read, 2 * TIMEOUT_S)
+            health = wait_for_health(camera, lambda health: health.state == "failed")
+            decoder = psutil.Process(camera.decoder_pid)
+            assert "refuses the connection" in health.problem
+            assert "secret" not in repr((health, vars(camera), decoder.cmdline()))
+        assert reading.result(TIMEOUT_S) == []
+    assert not decoder.is_running()
+
+
+def test_the_camera_receives_the_password_as_it_is_in_its_file(tmp_path):
+    password = "a:b@c/d?e#f%41+g [é]&"
+    (tmp_path / "password").write_text(password, encoding="utf-8")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(TIMEOUT_S)
+        address = f"rtsp://127.0.0.1:{server.getsockname()[1]}/main"
+        with started_camera(rtsp=address, username="me@plant", password_file=str(tmp_path / "password")) as camera:
+            connection, _ = server.accept()
+            with connection, connection.makefile("rb") as lines:
+                for number in (1, 2):
+                    request = b"".join(iter(lines.readline, b"\r\n"))
+                    reply = f'RTSP/1.0 401 No\r\nCSeq: {number}\r\nWWW-Authenticate: Basic realm="cam"\r\n\r\n'
+                    connection.sendall(reply.encode())
+                assert "(401)" in wait_for_health(camera, lambda health: health.state == "failed").problem
+    assert b"Authorization: Basic " + base64.b64encode(f"me@plant:{password}".encode()) in request
+
+
+@pytest.mark.slow
+def test_even_a_stopped_decoder_dies_with_its_parent(tmp_path):
+    program = (
+        "import sys; from fog_agent.sources.camera import *; camera = Camera('belt', SourceConfig(video=sys.argv[1]));"
+        "camera.start(); camera.read(60); print(camera.decoder_pid, flush=True); input()"
+    )
+    command = [sys.executable, "-c", program, write_clip(tmp_path / "clip.mp4", [plain_image(RED)])]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        decoder = psutil.Process(int(parent.stdout.readline()))
+        decoder.suspend()
+        parent.kill()
+    assert decoder.wait(TIMEOUT_S) is None
+
+
+def test_the_login_is_quoted_and_replaces_that_in_the_address(tmp_path):
+    (tmp_path / "password").write_text("a@b:/%\n")
+    file = str(tmp_path / "password")
+    for keys, expected in (
+        ({"rtsp": "rtsp://u:p%40@cam/x"}, "rtsp://u:p%40@cam/x"),
+        ({"rtsp": "rtsp://u:p%40@cam/x", "username": "v"}, "rtsp://v:p%40@cam/x"),
+        ({"rtsp": "rtsp://u@[::1]:8554/x?a=b@c", "password_file": file}, "rtsp://u:a%40b:%2F%25@[::1]:8554/x?a=b@c"),
+    ):
+        assert rtsp_address("belt", SourceConfig(**keys)) == expected
+
+
+def test_what_is_missing_is_named_before_the_start(tmp_path, monkeypatch):
+    (tmp_path / "long").write_text("@" * 50)
+    for keys, message in (
+        ({"password_file": str(tmp_path / "long")}, "sources.belt.username"),
+        ({"username": "u", "password_file": str(tmp_path / "none")}, "sources.belt.password_file: cannot read"),
+        ({"username": "u", "password_file": str(tmp_path / "long")}, "too long"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            Camera("belt", SourceConfig(rtsp="rtsp://127.0.0.1/main", **keys))
+    monkeypatch.setitem(sys.modules, "av", None)
+    with pytest.raises(ConfigError, match=r"foglearn\[video\]"):
+        Camera("belt", SourceConfig(video="clip.mp4"))
