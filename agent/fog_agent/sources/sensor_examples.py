@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import lru_cache
-from math import isnan, nan
+from math import isfinite, isnan, nan
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -243,6 +243,8 @@ class ExampleMaker:
 
     def _convert(self, column: str, value: Value, topic: str) -> Value:
         kind = self._columns[column].kind
+        if kind == "number" and isinstance(value, float) and isfinite(value) and value not in self._missing_numbers:
+            return value
         if kind == "word":
             return _to_word(value)
         number = to_number(value)

@@ -77,6 +77,8 @@ class MessageReader:
         self.clock = NodeClock()
         self.offline_devices: set[str] = set()
         """The topics of the devices whose last word was that they are offline."""
+        self.ignored_topic = ""
+        """The latest topic that was taken for commands or chatter."""
         self._config = topics
         self._faults = faults
         self._namer = TopicNamer(topics.filters, publish_under)
@@ -140,6 +142,7 @@ class MessageReader:
     def _add_topic(self, topic: str, now: float) -> _Topic | None:
         name = self._namer.name(topic)
         if name is None:
+            self.ignored_topic = topic
             return None
         if len(self._topics) >= MAX_TOPICS or len(self._topics_by_name) >= MAX_NAMES:
             self._faults.add("too_many_names", f"there are too many topics, such as {topic}; narrow the filter")

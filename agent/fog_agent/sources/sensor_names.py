@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
 _COMMAND_LEVELS: Final = frozenset(["set", "get", "cmd", "cmnd", "command"])
-_CHATTER_ENDINGS: Final = frozenset(["debug", "log", "logging", "config", "info1", "info2", "info3"])
+_CHATTER_ENDINGS: Final = frozenset(["debug", "logging", "config", "info1", "info2", "info3"])
 _AVAILABILITY_ENDINGS: Final = frozenset(["status", "lwt", "availability"])
 _ENTITY_DOMAINS: Final = ("sensor", "binary_sensor", "switch", "number", "input_number", "input_boolean")
 """The first parts of Home Assistant's names for things that have one value."""

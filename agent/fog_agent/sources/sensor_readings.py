@@ -6,7 +6,7 @@ from typing import Final
 
 from fog_agent.sources.base import Reading
 from fog_agent.sources.sensor_messages import MAX_NAMES, Faults, RawReading
-from fog_agent.sources.sensor_payloads import MISSING_WORDS, Fields, Value, is_timestamp, to_number
+from fog_agent.sources.sensor_payloads import Fields, is_timestamp, to_number
 from fog_agent.sources.sensor_times import Rhythm, SensorClock
 
 _TIME_NAMES: Final = frozenset(["time", "timestamp", "ts", "datetime", "last_seen"])
@@ -23,16 +23,16 @@ class PlainReadings:
         self._has_timestamps = has_timestamps
         self._faults = faults
         self._retained: Fields = {}
-        self._word_quantities: set[str] = set()
         self._clocks: dict[str, SensorClock] = {}
 
     def add(self, reading: RawReading) -> list[Reading]:
-        if max(len(self._retained), len(self._word_quantities), len(self._clocks)) > MAX_NAMES:
-            self._retained, self._word_quantities, self._clocks = {}, set(), {}
+        if max(len(self._retained), len(self._clocks)) > MAX_NAMES:
+            self._retained, self._clocks = {}, {}
         values = {}
         for name, value in reading.values.items():
             if name.rpartition(".")[2].lower() not in _TIME_NAMES or not is_timestamp(value):
-                values["time.value" if name == "time" else name] = self._convert(name, value)
+                number = to_number(value)
+                values["time.value" if name == "time" else name] = value if number is None else number
         if reading.retained:
             self._retained |= values
             return []
@@ -45,12 +45,3 @@ class PlainReadings:
         self.rhythm.record(reading.arrived_at)
         values, self._retained = self._retained | values, {}
         return [Reading(reading.time, values)]
-
-    def _convert(self, name: str, value: Value) -> Value:
-        """Return a value as a number if it is one. Once a quantity has had other words, `off` is a word too."""
-        number = to_number(value)
-        if number is None:
-            self._word_quantities.add(name)
-            return value
-        is_word = isinstance(value, str) and value.isalpha() and value.lower() not in MISSING_WORDS
-        return value if is_word and name in self._word_quantities else number

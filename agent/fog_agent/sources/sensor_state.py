@@ -107,6 +107,8 @@ class SensorState:
         names = self._reader.names
         if not names:
             advice = self.faults.last or "check the topic, and that the sensor is on"
+            if self._reader.ignored_topic:
+                advice += f"; {self._reader.ignored_topic} is ignored unless `topic` spells it out"
             return f"no reading has come on {format_names(self._topics.filters)}; {advice}"
         if self._maker is not None:
             return self._maker.problem(now)

@@ -55,11 +55,10 @@ def test_a_missing_value_is_nan(payload):
     assert math.isnan(value)
 
 
-def test_off_stays_a_word_among_other_words():
+def test_the_problem_names_a_topic_that_was_ignored():
     sensor = FakeSensor()
-    sensor.send("p/mode", "heat")
-    sensor.send("p/mode", "off")
-    assert sensor.values == [{"mode": "heat"}, {"mode": "off"}]
+    sensor.send("p/heat/set", 20)
+    assert sensor.problem.endswith("p/heat/set is ignored unless `topic` spells it out")
 
 
 @pytest.mark.parametrize(
