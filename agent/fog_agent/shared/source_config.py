@@ -6,8 +6,8 @@ make the node open an address of its own choice.
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Final
-from urllib.parse import urlsplit
 
 from msgspec import Meta, Struct
 
@@ -15,10 +15,15 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.ids import Id
 from fog_common.wire.serving.sources import SourceKind
 
-Fraction = Annotated[float, Meta(ge=0, le=1)]
+Fraction = Annotated[float, Meta(ge=0, le=1, description="a fraction of the width or height, from 0 to 1")]
 QuantityName = Annotated[str, Meta(min_length=1, max_length=200)]
 DEFAULT_FRAME_RATE: Final = 5.0
 _KINDS: Final[tuple[SourceKind, ...]] = ("rtsp", "device", "video", "folder", "mqtt")
+_RTSP_ADDRESS: Final = re.compile(
+    r"(?P<scheme>rtsps?)://(?:[^/?#\[\]]*@)?"
+    r"(?P<host>(?:[\w.-]+|\[[0-9a-f.]*:[0-9a-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d{0,5}))?)(?P<rest>[/?#].*)?",
+    re.IGNORECASE | re.ASCII,
+)
 
 
 class SiteBroker(Struct, frozen=True, forbid_unknown_fields=True):
@@ -31,7 +36,7 @@ class SiteBroker(Struct, frozen=True, forbid_unknown_fields=True):
     username: str = ""
     """The user name at the broker."""
     password_file: str = ""
-    """A file with the password. It is found in the same way as `broker.password_file`."""
+    """A file with the password. A relative path starts at the configuration file's folder."""
     tls: bool = False
     """Turn TLS on, and trust the system's CAs. Without TLS, password, readings and events travel in the clear."""
     tls_ca: str = ""
@@ -122,7 +127,7 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
     username: str = ""
     """The user name at an RTSP camera."""
     password_file: str = ""
-    """A file with the password of an RTSP camera. It is found in the same way as `broker.password_file`."""
+    """A file with the password of an RTSP camera. A relative path starts at the configuration file's folder."""
     region: tuple[Fraction, Fraction, Fraction, Fraction] | None = None
     """The part of each image that the model sees, as its left, top, right and bottom edge in fractions of the width and
     height. `[0.5, 0, 1, 1]` is the right half, and `null` is the whole image.
@@ -134,7 +139,10 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
         if sum(bool(getattr(self, kind)) for kind in _KINDS) != 1:
             raise ValueError(f"give exactly one of {', '.join(_KINDS)}")
         if self.rtsp and not _is_rtsp_address(self.rtsp):  # the address may hold a password, so it is not quoted
-            raise ValueError("rtsp: expected an address such as rtsp://10.0.0.9/main")
+            raise ValueError(
+                "rtsp: expected an address such as rtsp://10.0.0.9/main; "
+                "give a login with `username` and `password_file`"
+            )
         for key, kinds in (
             ("username", ("rtsp",)),
             ("password_file", ("rtsp",)),
@@ -161,9 +169,10 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
         """Where the source is, for people. Some cameras have the password in the path, so only the host is shown."""
         if self.mqtt is not None:
             return f"{', '.join(self.mqtt.filters)} on {self.mqtt.broker}"
-        if self.rtsp:
-            scheme, _, rest = self.rtsp.partition("://")
-            return f"{scheme}://{urlsplit('//' + rest.rpartition('@')[2]).netloc}"
+        if address := _RTSP_ADDRESS.fullmatch(self.rtsp):
+            # With an @ further on, the host cannot be told from a part of the password.
+            is_ambiguous = "@" in (address["rest"] or "")
+            return f"{address['scheme']}://{'***' if is_ambiguous else address['host']}"
         return self.device or self.video or self.folder
 
     def __repr__(self) -> str:
@@ -183,8 +192,5 @@ def _is_topic_filter(text: str) -> bool:
 
 
 def _is_rtsp_address(address: str) -> bool:
-    try:
-        parts = urlsplit(address)
-        return parts.scheme in ("rtsp", "rtsps") and bool(parts.hostname) and parts.port != 0
-    except ValueError:
-        return False
+    match = _RTSP_ADDRESS.fullmatch(address)
+    return match is not None and 0 < int(match["port"] or 554) <= 65_535
