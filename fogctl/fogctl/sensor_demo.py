@@ -15,6 +15,7 @@ import shlex
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -38,6 +39,7 @@ HOLD_S: Final = 2
 PATIENCE_S: Final = 120.0
 """How long an event or an answer of the coordinator may take on a busy machine."""
 POLL_S: Final = 0.1
+MAX_EVENTS: Final = 1000
 TRAINING_LINES: Final = r"training begins|round \d*[05]/|finished|score above|model in the registry"
 """The lines of `fogctl submit` that are shown. The costs of the training are no part of this story."""
 
@@ -77,7 +79,7 @@ class SensorDemo:
         self.plant_broker = plant_broker
         self._plant = plant
         self._out = out
-        self._events: list[dict[str, Any]] = []
+        self._events = deque[dict[str, Any]](maxlen=MAX_EVENTS)
         self._latest: dict[str, dict[str, Any]] = {}
         """The last message of each topic."""
 
@@ -118,7 +120,7 @@ class SensorDemo:
             "normal_after_s": round(normal_after_s, 1),
             "silence_after_s": round(silence_after_s, 1),
             "false_alarms": sum(event.get("anomaly") is True and event is not alarm for event in self._events),
-            "events": self._events,
+            "events": list(self._events),
         }
 
     def mode_command(self, pump: str, mode: str) -> str:

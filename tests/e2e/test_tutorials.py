@@ -47,3 +47,25 @@ def test_the_tutorials_lead_from_a_first_job_to_a_served_custom_model(reader: Tu
         *(block for block in blocks(DOCS / "tutorials/real-machines.md") if block.text.startswith("fogctl model key"))
     )
     assert "ssh-ed25519" in reader.output("fogctl model key")
+
+
+@pytest.mark.slow
+def test_the_tutorial_on_alarms_leads_to_events_of_a_sensor_and_of_a_camera(reader: TutorialReader):
+    page = blocks(DOCS / "tutorials/alarms.md")
+    fault = next(block for block in page if "'fault'" in block.text)
+    camera_start = page.index(fault) + 1
+    reader.follow(*page[:camera_start])
+    assert "pressure" in reader.output("fog-agent check")
+    reader.wait_for_demo('pi-1/my-pump/pump/events .*"anomaly": true')
+    reader.run(fault.text.replace("'fault'", "'normal'"))
+    reader.wait_for_demo('pi-1/my-pump/pump/events .*"anomaly": false')
+
+    reader.follow(*page[camera_start:])
+    for _ in range(3):
+        assert '"class": "rusty"' in reader.wait_for_demo("pi-1/parts/belt/events")
+    reader.run("python examples/belt.py good 1")
+    assert '"class": "good"' in reader.wait_for_demo("pi-1/parts/belt/events")
+
+    jobs = {block.title: block.text for block in page}
+    assert jobs["my-pump.yaml"] in reader.output("fogctl data record pump")
+    assert jobs["parts.yaml"] in reader.output("fogctl data stop parts")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import queue
 import re
 import shlex
 import shutil
 import signal
 import subprocess
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +20,8 @@ from support.commands import TIMEOUT_S, CommandRunner
 from support.pages import Block
 
 DEMO = "make demo ARGS=--stay"
+DEMO_SILENCE_S = 600
+"""How long the demo may print nothing before the test fails."""
 
 
 class TutorialReader:
@@ -31,7 +35,9 @@ class TutorialReader:
         self.commands = commands
         self.printed = dict[str, str]()
         self.demo: subprocess.Popen[str] | None = None
+        self.agent: subprocess.Popen[str] | None = None
         self._exports: dict[str, str] = {}
+        self._demo_lines = queue.SimpleQueue[str]()
 
     def follow(self, *blocks: Block) -> None:
         for block in blocks:
@@ -42,7 +48,47 @@ class TutorialReader:
                 printed = self.run(f"python -c {shlex.quote(block.text)}")
                 assert printed.splitlines() == re.findall(r"print\(.*\)  # (.*)", block.text)
             elif block.title:
-                (self.commands.home / block.title).write_text(block.text)
+                (self.commands.home / block.title).write_text(self._with_ports(block.text))
+
+    def wait_for_demo(self, pattern: str) -> str:
+        """Return the next line that the demo prints and that contains this regular expression."""
+        while not re.search(pattern, line := self._next_demo_line()):
+            pass
+        return line
+
+    def _next_demo_line(self) -> str:
+        line = self._demo_lines.get(timeout=DEMO_SILENCE_S)
+        assert line, "the demo has ended"
+        print(line, end="")  # noqa: T201  # for the report of a failed test
+        return line
+
+    def _start_demo(self, line: str) -> None:
+        self.demo = self.commands.start(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        threading.Thread(target=self._read_demo, daemon=True).start()
+        while len(self._exports) < 2:
+            self._exports |= re.findall(r"export (\w+)=(.*)", self._next_demo_line())
+
+    def _read_demo(self) -> None:
+        with self.demo.stdout as lines:
+            for line in lines:
+                self._demo_lines.put(line)
+        self._demo_lines.put("")
+
+    def _start_agent(self, line: str) -> None:
+        """Start the reader's own agent, as in a further terminal, and wait until it has joined the demo's fleet."""
+        self.agent = self.commands.start(line)
+        node = re.search(r"^node: (.*)", (self.commands.home / "agent.yaml").read_text(), re.MULTILINE)[1]
+        while not re.search(rf"{node} .*online", self.run("fogctl node list")):
+            assert self.agent.poll() is None, "the agent has ended"
+
+    def _with_ports(self, text: str) -> str:
+        """Put the ports of the demo's two brokers in place of the example ports."""
+        if "PLANT_PORT" not in self._exports:
+            return text
+        fleet_port = self._exports["FOGLEARN_BROKER"].rpartition(":")[2]
+        return text.replace("port: 11111", f"port: {fleet_port}").replace(
+            "port: 22222", f"port: {self._exports['PLANT_PORT']}"
+        )
 
     def open_a_new_terminal(self) -> None:
         """Forget the environment variables that point at the demo fleet."""
@@ -53,11 +99,9 @@ class TutorialReader:
         if line.startswith("export FOGLEARN_DATA="):
             self.commands.environment["FOGLEARN_DATA"] = line.partition("=")[2].replace("$PWD", str(self.commands.home))
         elif line == DEMO or line.startswith("fogctl demo --stay"):
-            self.demo = self.commands.start("fogctl demo --stay" if line == DEMO else line, stdout=subprocess.PIPE)
-            while len(self._exports) < 2:
-                printed = self.demo.stdout.readline()
-                assert printed, "the demo has ended"
-                self._exports |= re.findall(r"export (\w+)=(.*)", printed)
+            self._start_demo("fogctl demo --stay" if line == DEMO else line)
+        elif line.startswith("fog-agent run"):
+            self._start_agent(line)
         elif name := re.match(r"export (\w+)=", line):
             self.commands.environment[name[1]] = self._exports[name[1]]
         elif not line.startswith((". .venv/bin/activate", "pip install")):
@@ -87,8 +131,11 @@ def reader(tmp_path: Path) -> Iterator[TutorialReader]:
     with CommandRunner(tmp_path, {"no_proxy": "127.0.0.1"}) as commands:
         reader = TutorialReader(commands)
         yield reader
+        if reader.agent is not None:
+            reader.agent.send_signal(signal.SIGINT)
+            reader.agent.wait(TIMEOUT_S)
         reader.demo.send_signal(signal.SIGINT)
-        reader.demo.communicate(timeout=TIMEOUT_S)
+        reader.demo.wait(TIMEOUT_S)
         assert reader.demo.returncode == 0
         assert commands.leftover_processes() == []
         assert not list((tmp_path / "tmp").glob("foglearn-demo-*"))
