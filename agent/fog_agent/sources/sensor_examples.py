@@ -295,9 +295,9 @@ class ExampleMaker:
 
     def _is_complete(self, cells: Cells) -> bool:
         """Whether a row can be answered. Even an optional column must have come once, or its name may be wrong."""
-        return not any(
-            self._lacks(name, cells[name]) if name in cells else name != self._time_column for name in self._columns
-        )
+        if len(cells) + (self._time_column is not None and self._time_column not in cells) < len(self._columns):
+            return False
+        return not any(self._lacks(name, value) for name, value in cells.items() if value != value)  # noqa: PLR0124
 
     def _lacks(self, column: str, value: Value) -> bool:
         return isinstance(value, float) and isnan(value) and not self._columns[column].optional
@@ -342,8 +342,10 @@ class ExampleMaker:
 
 
 def _number_tensor(spec: TensorSpec, values: Any) -> InferTensor:
-    with np.errstate(all="ignore"):  # a value that is too large becomes infinite, which the model refuses
-        array = np.asarray(values).astype(DTYPES[spec.datatype], copy=False)
+    array = np.asarray(values, np.float64)
+    if spec.datatype != "FP64":
+        with np.errstate(all="ignore"):  # a value that is too large becomes infinite, which the model refuses
+            array = array.astype(DTYPES[spec.datatype])
     return InferTensor(spec.name, spec.datatype, (1, *array.shape), array.tobytes())
 
 
