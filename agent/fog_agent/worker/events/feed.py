@@ -15,7 +15,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec.structs import asdict, replace
 
@@ -28,7 +28,6 @@ from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceKind, SourceState, source_mismatch
 from fog_common.wire.text import printable
-from fog_learning.methods.serve.plan import Plan
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.input_warnings import warning_texts
 from fog_learning.serving.inference.messages import InferRefusal, InferReply, InferRequest, tensor_bytes
@@ -43,6 +42,17 @@ MAX_EVENT_VALUES: Final = 1000
 """An output with more values is left out of the event."""
 
 
+class FeedPlan(Protocol):
+    """The keys of a serving job's `method` section that concern its feeds."""
+
+    sources: tuple[str, ...]
+    events: str | None
+    hold_s: float | None
+    deadline_s: float
+    queue_requests: int
+    queue_bytes: int
+
+
 class Feed:
     """One source, one model and a thread between them. Any thread may call `state` and `close`.
 
@@ -54,7 +64,7 @@ class Feed:
         self,
         name: str,
         kind: SourceKind,
-        plan: Plan,
+        plan: FeedPlan,
         worker: InferenceWorker,
         make_source: Callable[[], Source],
         make_publisher: Callable[[], EventPublisher] | None,

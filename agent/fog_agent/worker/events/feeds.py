@@ -10,11 +10,10 @@ from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.sources.opening import open_source
-from fog_agent.worker.events.feed import Feed
+from fog_agent.worker.events.feed import Feed, FeedPlan
 from fog_agent.worker.events.publisher import EventPublisher
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_common.errors import ConfigError
-from fog_learning.methods.serve.plan import Plan
 
 CLOSE_TIMEOUT_S: Final = 3.0
 
@@ -22,7 +21,7 @@ CLOSE_TIMEOUT_S: Final = 3.0
 class Feeds:
     """All feeds of one worker. The job's `plan` only names sources and brokers, and `setup` says where they are."""
 
-    def __init__(self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: Plan) -> None:
+    def __init__(self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: FeedPlan) -> None:
         self._feeds = [
             Feed(
                 name,
@@ -56,7 +55,7 @@ class Feeds:
         return StateReport(replace(report.state, sources=sources), report.urgent or (has_changed and not metered))
 
 
-def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: Plan) -> EventPublisher:
+def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: FeedPlan) -> EventPublisher:
     assert plan.events is not None
     broker = setup.brokers.get(plan.events)
     if broker is None or not broker.publish_under:
