@@ -15,33 +15,10 @@ from fog_agent.shared.source_config import SourceConfig
 from fog_common.errors import ConfigError
 from fog_common.system.credentials import read_credential
 
-VIDEO_SUFFIXES: Final = frozenset(
-    [
-        ".3gp",
-        ".asf",
-        ".avi",
-        ".dav",
-        ".flv",
-        ".h264",
-        ".h265",
-        ".hevc",
-        ".m2ts",
-        ".m4v",
-        ".mjpeg",
-        ".mjpg",
-        ".mkv",
-        ".mov",
-        ".mp4",
-        ".mpeg",
-        ".mpg",
-        ".mts",
-        ".ogv",
-        ".ts",
-        ".webm",
-        ".wmv",
-        ".264",
-        ".265",
-    ]
+VIDEO_SUFFIXES: Final = (
+    *(".3gp", ".asf", ".avi", ".dav", ".flv", ".m2ts", ".m4v", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".mts"),
+    *(".ogv", ".ts", ".webm", ".wmv"),
+    *(".264", ".265", ".h264", ".h265", ".hevc", ".mjpeg", ".mjpg"),  # bare streams, as cameras record them
 )
 PASSWORD_PLACEHOLDER: Final = "{password}"
 _ADDRESS: Final = re.compile(r"(^|=)[a-z][a-z0-9+]+:/", re.IGNORECASE)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 import foglearn
 from fog_agent.worker.devices.formats import detect_format
+from fog_agent.worker.http.flat_response import AnswerOrigin
 from fog_common.errors import ConfigError
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn, Inputs
@@ -61,7 +62,11 @@ def by_json(model: SimpleNamespace, datatype: str = "FP64", **inputs: list[Any])
     tensors = [{"name": name, "datatype": datatype, "shape": np.shape(x), "data": x} for name, x in inputs.items()]
     payload = json.dumps({"inputs": tensors}).encode()
     form, request = detect_format(payload).parse(payload, model.served.signature, 1 << 20)
-    return json.loads(form.encode_answer("m", model.served.signature, model.served.infer(request.inputs)[1]))
+    return json.loads(
+        form.encode_answer(
+            AnswerOrigin("pi-1", "m", 0.0), model.served.signature, model.served.infer(request.inputs)[1]
+        )
+    )
 
 
 def by_file(model: SimpleNamespace, name: str, text: str) -> list[dict[str, Any]]:

@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.worker.devices.formats import detect_format
+from fog_agent.worker.http.flat_response import AnswerOrigin
 from fog_agent.worker.http.request import parse_request
 from fog_agent.worker.request_errors import HttpError
 from fog_common.errors import ConfigError
@@ -230,7 +231,9 @@ def test_a_device_sends_columns_as_json_and_gets_the_order_of_unnamed_values():
         (unnamed, {"column_order": "input: door, seen, start, temp, volt; words: mode, site"}),
     ):
         form, request = detect_format(payload).parse(payload, signature, 1 << 20)
-        reply = json.loads(form.encode_answer("m", signature, InferAnswer(served(request.inputs)[0], 1)))
+        reply = json.loads(
+            form.encode_answer(AnswerOrigin("pi-1", "m", 0.0), signature, InferAnswer(served(request.inputs)[0], 1))
+        )
         np.testing.assert_allclose(reply["outputs"][0]["data"][:3], expected()[0], atol=1e-5)
         assert reply.get("parameters") == order
     with pytest.raises(HttpError, match="send JSON"):
