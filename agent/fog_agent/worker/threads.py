@@ -170,7 +170,7 @@ class Worker:
     def __init__(self, sock: socket.socket, setup: WorkerSetup) -> None:
         self._progress_log = ProgressLog()
         read_keys = None if setup.identity is None else partial(_read_keys, setup.identity)
-        self.core = WorkerCore(setup, time.monotonic(), self._joules, read_keys)
+        self.core = WorkerCore(setup, time.monotonic(), self._joules, read_keys, time.time)
         self._sock = sock
         self._setup = setup
         self._inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -486,7 +486,7 @@ class Worker:
         if setup.http is not None:
             from fog_agent.worker.http.startup import HttpFrontend
 
-            self._http = HttpFrontend(self, setup.http)
+            self._http = HttpFrontend(self, setup.http, setup.node)
             self._http.open()
         self._checkpoint_thread = CheckpointThread(self._store, host.refs.blobs.get, self.handle)
         self._checkpoint_thread.start()
