@@ -36,7 +36,7 @@ FILES: Final[dict[str, tuple[type, dict[str, Any]]]] = {
     "faults.yaml": (Schedule, {}),
 }
 """Title -> the file's type, and the required keys that an example may leave out."""
-FOREIGN: Final = ("prometheus.yml",)
+FOREIGN: Final = ("prometheus.yml", "mediamtx.yml")
 EXAMPLES: Final = {
     f"{page.relative_to(ROOT)}:{number}": block
     for page in PAGES
