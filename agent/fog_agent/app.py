@@ -28,6 +28,7 @@ from fog_agent.daemon.messaging import AgentMessaging
 from fog_agent.daemon.node import privacy_ledgers
 from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.state_folder import StateDir
+from fog_agent.daemon.recording.datasets import find_recorded_datasets
 from fog_agent.daemon.service import Daemon, DaemonEvent
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_agent.daemon.worker_processes import WorkerProcesses
@@ -151,7 +152,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             from fog_agent.commands.check import check
 
             config, warning_by_empty_key = read_config(arguments.config)
-            return check(config, as_json=arguments.json, config_problems=list(warning_by_empty_key.values()))
+            config = replace(config, datasets=config.datasets | find_recorded_datasets(config, state_dir(config)).paths)
+            return check(config, arguments.json, list(warning_by_empty_key.values()), arguments.pictures)
         if arguments.command == "ledger":
             return _run_ledger_command(arguments)
         if arguments.command == "capture":
@@ -255,7 +257,8 @@ def _build_parser() -> argparse.ArgumentParser:
     descriptions = {
         "run": "Run the agent in the foreground until SIGTERM.",
         "check": (
-            "Check the configuration, the state folder, the data sets, torch, the sensors and access to the broker."
+            "Check the configuration, the state folder, the data sets, torch, the cameras and sensors, "
+            "and access to the brokers."
         ),
         "join": (
             "Join a fleet with a line from `fogctl enroll`: create this node's key, get its certificate, "
@@ -304,6 +307,13 @@ def _build_parser() -> argparse.ArgumentParser:
                 help="The agent's configuration file; see `fogctl docs agent`.",
             )
         command.add_argument("--debug", action="store_true", help="Show a traceback for errors.")
+        if name == "check":
+            command.add_argument(
+                "--pictures",
+                type=Path,
+                metavar="FOLDER",
+                help="Save a picture of each camera in this folder, with its region and a scale drawn in.",
+            )
         if name == "ledger":
             command.add_argument(
                 "--create",

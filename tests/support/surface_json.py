@@ -167,6 +167,7 @@ def run_training_commands(collector: KeyCollector) -> None:
     from fog_common.wire.api.fleet import FleetOverview
     from fog_common.wire.api.jobs import JobResult
     from fog_common.wire.api.logs import WorkerLog
+    from fog_common.wire.api.recordings import RecordingReport
     from support.operated import OperatedFleet
 
     patch = collector.patch
@@ -185,6 +186,9 @@ def run_training_commands(collector: KeyCollector) -> None:
     )
     patch.setattr("foglearn.data_stats._nodes_to_ask", lambda *_: ["node-1"])
     collector.run_commands("data stats digits")
+    patch.setattr("fogctl.commands.recordings._ask", lambda *_: RecordingReport())  # simulated nodes have no sources
+    collector.run_commands("data record pump --as day --for 24h", "data recordings")
+    collector.run_commands("data stop day", "data delete day --yes", deep=False)
     collector.run_commands("topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml")
     collector.run_commands("submit digits.yaml --wait", "job watch digits", deep=False)
     collector.run_commands(

@@ -12,6 +12,7 @@ from fog_common.telemetry.exposition import CONTENT_TYPE, CachedExposition
 from fog_common.telemetry.http_server import Page, PageServer
 from fog_common.telemetry.inference_counters import REQUESTS_COUNTER, add_request_samples
 from fog_common.telemetry.metrics import Samples, add_link_samples, add_node_samples, add_worker_samples
+from fog_common.telemetry.source_metrics import add_source_counter_samples, add_source_gauge_samples, source_counters
 
 HOST = "127.0.0.1"
 BANDWIDTH_GAUGE = "bandwidth_bytes_per_second"
@@ -46,6 +47,9 @@ def collect_samples(config: AgentConfig, core: AgentCore) -> Samples:
         add_worker_samples(samples, state.job, config.node, state.gauges)
         if REQUESTS_COUNTER in state.counters:
             add_request_samples(samples, state.job, state.counters, {config.node: state.counters[REQUESTS_COUNTER]})
+        if state.sources:
+            add_source_gauge_samples(samples, state.job, config.node, state.sources)
+            add_source_counter_samples(samples, state.job, config.node, source_counters(state.sources))
     # The profile is what the agent announces about its node.
     if core.profile.bandwidth_bytes_s is not None:
         gauges[BANDWIDTH_GAUGE] = core.profile.bandwidth_bytes_s

@@ -239,7 +239,9 @@ class Daemon:
             if before.numbers.get(name) != recorded.numbers.get(name):
                 self._changed_in[name] = self._generation
                 self._contents.pop(name, None)
-                if name in recorded.paths:
+                if name in recorded.paths and name in recorded.tables:
+                    self._contents[name] = recorded.table_contents(name)
+                elif name in recorded.paths:
                     paths = {name: recorded.paths[name]}
                     inspect_in_background(paths, self._inbox.put, config.memory_mb, self._generation)
         self._core.on_profile(self._measure_profile())

@@ -65,6 +65,7 @@ JobNamePattern = Annotated[
 PositiveLimit = Annotated[float, Meta(gt=0, le=1e18)]
 CONFIG_HINT: Final = "policy in its agent's configuration"
 _BYTES_PER_KBIT: Final = 125.0
+_NO_CUT: Final[tuple[object, ...]] = (None, "none", (), [])
 
 
 class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
@@ -228,7 +229,7 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         method = _section(desired.spec, "method")
         has_split_release = any(release.split is not None for release in desired.deployment.releases)
         sources = method.get("sources")
-        if not (isinstance(sources, list | tuple) and (has_split_release or method.get("cut") not in (None, "none"))):
+        if not (isinstance(sources, list | tuple) and (has_split_release or method.get("cut") not in _NO_CUT)):
             return None
         source = next((name for name in self.privacy_budgets if name in sources), None)
         if source is None:

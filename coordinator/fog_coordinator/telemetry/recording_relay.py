@@ -103,7 +103,7 @@ class RecordingRelay:
 
 def _selected_nodes(request: ChangeRecording | ReadRecordings, nodes: dict[str, Node]) -> list[Node]:
     if unknown := [name for name in request.nodes if name not in nodes]:
-        raise ConfigError(f"there is no node {format_list(unknown)}; `fogctl nodes` lists them")
+        raise ConfigError(f"there is no node {format_list(unknown)}; `fogctl node list` lists them")
     selected = [
         node
         for name, node in sorted(nodes.items())
@@ -113,7 +113,7 @@ def _selected_nodes(request: ChangeRecording | ReadRecordings, nodes: dict[str, 
         and request.labels.items() <= node.labels.items()
     ]
     if not selected and (request.nodes or request.tiers or request.sites or request.labels):
-        raise ConfigError("no node fits the selection; `fogctl nodes` lists their tiers, sites and labels")
+        raise ConfigError("no node fits the selection; `fogctl node list` lists their tiers, sites and labels")
     return selected
 
 

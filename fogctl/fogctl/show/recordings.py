@@ -69,6 +69,13 @@ def next_step_lines(report: RecordingReport) -> list[str]:
     usable = {node: dataset for node, dataset in datasets.items() if dataset.usable}
     if not usable:
         return []
+    can_train_privately = first.kind == "camera" and len(_classes_of(usable.values())) > 1
+    if any(dataset.private for dataset in usable.values()) and not can_train_privately:
+        return [
+            "",
+            f"{name} has the privacy budget of {first.source}, so it needs a job with privacy.dp, which trains",
+            "on photos of two or more classes, but not on a sensor's windows; see `fogctl docs record`",
+        ]
     lines = ["", f"next: save this as {name}.yaml", "", *job_file_lines(usable), ""]
     lines += [f"then: fogctl submit {name}.yaml --wait", f"      fogctl serve {name} --source {first.source}"]
     if len(_classes_of(usable.values())) == 1:
@@ -83,11 +90,13 @@ def job_file_lines(datasets: Mapping[str, RecordedDataset]) -> list[str]:
     is_classifier = class_count > 1
     is_private = any(dataset.private for dataset in datasets.values())
     data = [f"  name: {first.name}", "  local: true"]
+    if is_private:
+        data.append("  scale: {shift: [0], divide: [255]}")
     if first.kind == "camera":
         shape = "3, 64, 64" if is_classifier else "3, 32, 32"
     else:
         features, feature_lines = _feature_lines(list(datasets.values()))
-        shape = f"{len(features) or 'QUANTITIES'}, {WINDOW_ROWS}"
+        shape = f"{len(features)}, {WINDOW_ROWS}"
         data += ["  label: class"] if is_classifier else []
         data += [*feature_lines, f"  windows: {{length: {WINDOW_ROWS}, step: 5, time: time, group: recording}}"]
     lines = [f"name: {first.name}", "method: {name: fedavg, local_steps: 30}"]
@@ -98,7 +107,8 @@ def job_file_lines(datasets: Mapping[str, RecordedDataset]) -> list[str]:
     lines += ["data:", *data, f"nodes: {{select: {{names: {_yaml_list(list(datasets))}}}}}"]
     lines += ["train: {rounds: 20, optimizer: adam, lr: 0.003}", "evaluation: {where: federated}"]
     if is_private:
-        lines.append("privacy: {dp: {epsilon: 2}}  # the source has a privacy budget; see `fogctl docs record`")
+        classes = _yaml_list(sorted(_classes_of(datasets.values())))
+        lines.append(f"privacy: {{dp: {{epsilon: 2, classes: {classes}}}}}  # the source has a privacy budget")
     if is_classifier and (lacking := [n for n, one in datasets.items() if len(_classes_of([one])) < class_count]):
         lines.append(f"# Every node needs every class, so first record the missing ones on {format_list(lacking)}.")
     return lines
@@ -106,11 +116,10 @@ def job_file_lines(datasets: Mapping[str, RecordedDataset]) -> list[str]:
 
 def _feature_lines(datasets: Sequence[RecordedDataset]) -> tuple[list[str], list[str]]:
     """Return the quantities that are worth training on at every node, and the lines of the job file that name them."""
-    named = [dataset for dataset in datasets if not dataset.private]
-    all_names = dict.fromkeys(name for dataset in named for name in (*dataset.quantities, *dataset.other_quantities))
-    features = [name for name in all_names if all(name in dataset.quantities for dataset in named)]
+    all_names = dict.fromkeys(name for dataset in datasets for name in (*dataset.quantities, *dataset.other_quantities))
+    features = [name for name in all_names if all(name in dataset.quantities for dataset in datasets)]
     if not features:
-        return [], ["  features: [NAME, NAME]  # list the quantities, which `fog-agent check` on a node shows"]
+        return [], ["  features: []  # the recordings have no quantity in common; give their topics the same names"]
     lines = [f"  features: {_yaml_list(features)}"]
     if left_out := [printable(name) for name in all_names if name not in features]:
         lines.append(f"  # left out as constant, words, incomplete or about the sensor: {format_list(left_out, 10)}")

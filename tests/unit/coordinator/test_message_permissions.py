@@ -34,6 +34,7 @@ from fog_common.wire.control.messages import (
     Request,
 )
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
+from fog_common.wire.data.recordings import RecordingAnswer, RecordingOrder, RecordingQuery
 from fog_common.wire.files.chunks import ChunkMessage
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
 from fog_coordinator.core import Core
@@ -52,6 +53,8 @@ EXAMPLES: dict[type[ControlMessage], ControlMessage] = {
         LogChunk("pi-1", "t1", b"line"),
         StatsQuery("ada", StatsRequest("t1", "machines")),
         StatsAnswer("pi-1", "t1"),
+        RecordingQuery("ada", RecordingOrder("t1", "list")),
+        RecordingAnswer("pi-1", "t1"),
         Desired(1, "c1"),
         Identify(),
         Probe(1, b""),

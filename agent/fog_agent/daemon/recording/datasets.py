@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from fog_agent.daemon.recording.store import RecordingStore
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.privacy.budget import PrivacyBudget
+from fog_common.wire.data.contents import DatasetContents
 
 
 class RecordedDatasets(Struct, frozen=True):
@@ -25,6 +26,13 @@ class RecordedDatasets(Struct, frozen=True):
     """The recordings in each."""
     source_budgets: dict[str, PrivacyBudget] = {}
     """The privacy budgets of these sources."""
+    tables: tuple[str, ...] = ()
+    """Those that hold a sensor's readings."""
+
+    def table_contents(self, name: str) -> DatasetContents:
+        """Describe a sensor's data set without reading it, since its examples depend on the windows of a job."""
+        text = f"readings of {self.sources[name]}; `fogctl data recordings {name}` shows them, and a job file"
+        return DatasetContents(name, problem=text, open=True)
 
     def added_to(self, config: AgentConfig) -> AgentConfig:
         """Return the configuration as if its owner had listed these data sets, each with its source's budget."""
@@ -54,4 +62,5 @@ def find_recorded_datasets(config: AgentConfig, state_dir: Path) -> RecordedData
     budgets = store.budgets() | config.policy.privacy_budgets
     source_budgets = {source: budgets[source] for source in sources.values() if source in budgets}
     names = tuple(dict.fromkeys(recording.name for recording in recordings))
-    return RecordedDatasets(names, paths, sources, numbers, source_budgets)
+    tables = tuple(dict.fromkeys(recording.name for recording in recordings if recording.kind == "sensor"))
+    return RecordedDatasets(names, paths, sources, numbers, source_budgets, tables)

@@ -26,6 +26,7 @@ from fog_common.system.die_with_parent import command_tied_to_parent
 from fog_common.system.inbox import Inbox, StopRequested
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.data.recordings import (
+    MAX_REASON_CHARS,
     MAX_RECORDINGS,
     RecordedDataset,
     RecordingAnswer,
@@ -33,7 +34,6 @@ from fog_common.wire.data.recordings import (
     RecordingOrder,
     RecordingQuery,
 )
-from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS
 from fog_common.wire.text import printable
 
 log = logging.getLogger(__name__)
@@ -146,7 +146,7 @@ class RecordingManager:
             reason = str(error)
         except OSError as error:
             reason = f"the node cannot write to its state folder: {error.strerror}"
-        return RecordingAnswer(self._config.node, order.token, refusal=printable(reason, MAX_PROBLEM_CHARS))
+        return RecordingAnswer(self._config.node, order.token, refusal=printable(reason, MAX_REASON_CHARS))
 
     def _start(self, query: RecordingQuery, earlier: Sequence[Recording]) -> None:
         order = query.order

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from fog_agent.daemon.recording.store import Recording
-from fog_common.wire.data.recordings import RecordedDataset, RecordingState, RecordingStatus
-from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS
+from fog_common.wire.data.recordings import MAX_REASON_CHARS, RecordedDataset, RecordingState, RecordingStatus
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS
 
@@ -43,7 +42,7 @@ def describe_dataset(
                 class_name=recording.class_name,
                 user=recording.user,
                 state=state,
-                reason=printable(reason, MAX_PROBLEM_CHARS),
+                reason=printable(reason, MAX_REASON_CHARS),
                 duration_s=recording.duration_s,
                 left_s=0.0 if recording.ended else recording.duration_s - recording.elapsed_s,
                 count=None if hides_count else recording.count,

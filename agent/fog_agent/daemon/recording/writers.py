@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.recording.store import TABLE_FILE, Recording
 from fog_agent.sources.base import Photo, Reading
+from fog_agent.sources.sensor_times import MAX_LATENESS_S
 from fog_common.system.durable_files import sync_folder, write_durably
 from fog_common.wire.types import MAX_ITEMS
 
@@ -23,8 +24,8 @@ MAX_PHOTOS: Final = 2000
 """The most frames that one recording takes from a camera. They are spread over its duration."""
 MAX_NAME_CHARS: Final = 128
 _MAX_FLOAT32: Final = 3.4e38
-_CLOCK_STEP_S: Final = 1.0
-"""If the time of a quantity goes back by more than this, the clock has been set."""
+_LAST_TIME: Final = 2.5e11
+"""A later time has a year of five digits."""
 
 
 class NoRoom(Exception):
@@ -55,10 +56,10 @@ class TableWriter:
     def add(self, reading: Reading | Photo, room_bytes: int, left_s: float) -> None:
         assert isinstance(reading, Reading)
         values = self._numbers_of(reading)
-        if not values:
+        if not (values and 0 <= reading.time < _LAST_TIME):
             return
         series = self._series
-        if any(reading.time < self._latest[name][0] - _CLOCK_STEP_S for name in values.keys() & self._latest.keys()):
+        if any(reading.time < self._latest[name][0] - MAX_LATENESS_S for name in values.keys() & self._latest.keys()):
             # A quantity that is sent only on change would be missing from the new series for a long time.
             series += 1
             values = {name: value for name, (_, value) in self._latest.items()} | values

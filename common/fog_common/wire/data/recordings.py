@@ -12,17 +12,18 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
-from fog_common.wire.serving.sources import Problem
 from fog_common.wire.types import MAX_ITEMS, IdOrNone, NonNegativeFloat, NonNegativeInt, ShortStr, ShortStrs
 
 MAX_RECORDINGS: Final = 200
 """The most recordings that one node keeps."""
 MAX_DURATION_S: Final = 90 * 86_400
+MAX_REASON_CHARS: Final = 500
 UNUSABLE_CLASS_NAMES: Final = frozenset({"na", "nan", "nat", "null", "unavailable", "recycler", "trashbox"})
 """The readers of data sets take these for a missing value or for a folder of the system."""
 _CLASS_NAME: Final = re.compile(r"[^\W\d_][\w-]{0,31}")
 
 RecordingAction = Literal["start", "stop", "delete", "list"]
+Reason = Annotated[str, Meta(max_length=MAX_REASON_CHARS)]
 RecordingKind = Literal["camera", "sensor"]
 RecordingStatus = Literal["recording", "waiting", "complete", "stopped", "failed"]
 RecordingDuration = Annotated[float, Meta(ge=0, le=MAX_DURATION_S)]
@@ -80,7 +81,7 @@ class RecordingState(Struct, frozen=True, kw_only=True):
     """`waiting` means that it has ended, but is not yet in the data set. `stopped` means that a user or a limit ended it
     early, and `failed` that nothing was recorded.
     """
-    reason: Problem = ""
+    reason: Reason = ""
     """Why it ended early or waits, or what is wrong with the source while it records."""
     duration_s: NonNegativeFloat = 0.0
     left_s: NonNegativeFloat = 0.0
@@ -113,4 +114,4 @@ class RecordingAnswer(Struct, frozen=True, tag="RecordingAnswer"):
     node: Id
     token: Id
     datasets: Annotated[tuple[RecordedDataset, ...], Meta(max_length=MAX_ITEMS)] = ()
-    refusal: Problem = ""
+    refusal: Reason = ""

@@ -14,6 +14,7 @@ from fog_common.wire.api.requests import (
     AddDevices,
     ApiRequest,
     CancelJob,
+    ChangeRecording,
     ControlRollout,
     DrainNode,
     FetchResult,
@@ -38,6 +39,7 @@ from fog_common.wire.api.requests import (
     ReadModel,
     ReadNode,
     ReadPush,
+    ReadRecordings,
     ReadRollout,
     ReadTop,
     ReadTree,
@@ -76,6 +78,8 @@ REQUESTS: list[ApiRequest[Any]] = [
     ReadLog("digits"),
     ReadWorkerLog("digits", "pi-1"),
     ReadDataStats("pi-1", StatsRequest("t1", "machines", certificate=b"der", limits=b"limits")),
+    ReadRecordings("t2"),
+    ChangeRecording("t3", "start", "normal", "pump", duration_s=60.0, sites=("home",)),
     OpenFile(stored_file(b"stored").digest, "s"),
     PutFile("d" * 64, 1, "s"),
     ReadUpload("d" * 64, "s"),
@@ -117,6 +121,8 @@ ROLLOUTS: list[ApiRequest[Any]] = [StartRollout("s", "m:2"), ReadRollout(), Cont
 def world() -> CoordinatorWorld:
     world = CoordinatorWorld(MeasuringNode("cloud-1", "cloud", "cloud"), MeasuringNode("pi-1"), MeasuringNode("pi-2"))
     world.run(1.0)
+    with_sensor = world.core.node_table.get("pi-1")
+    with_sensor.profile = msgspec.structs.replace(with_sensor.profile, sources={"pump": "mqtt"})
     world.core.files.store.put(b"stored")
     for content in (b"stored", b"other"):
         world.core.models.add(standin_version(content, "own"))
