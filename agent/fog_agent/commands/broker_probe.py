@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
-from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected
+from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import Refused, Unreachable
 
@@ -26,7 +26,12 @@ def probe_broker(config: BrokerConfig, node: str, filters: Sequence[str] = ()) -
         Unreachable: The broker does not answer.
     """
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-    bus = MqttBus(config, f"{node}_check", events.put)
+
+    def on_event(event: BusEvent) -> None:
+        if not isinstance(event, Received):  # some brokers send retained messages before the connection is set up
+            events.put(event)
+
+    bus = MqttBus(config, f"{node}_check", on_event)
     if filters:
         bus.subscribe(*filters, qos=1)
     address = config.address_text
