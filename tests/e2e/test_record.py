@@ -51,5 +51,5 @@ def test_a_recording_outlives_its_agent_and_becomes_a_data_set_of_the_running_no
             assert connection.Fleet(client, contextlib.ExitStack()).data_stats("day").rows == recording.count
             poll(client, ChangeRecording("delete", "delete", "day"), lambda report: not report.pending)
             poll(client, ListNodes(), lambda listed: "day" not in listed.nodes[0].datasets)
-            subjects = [entry.subject for entry in client.ask(ReadAudit()).entries]
+            subjects = [entry.what for entry in client.ask(ReadAudit()).entries]
             assert subjects == ["day action=start source=pump duration_s=3600.0", "day action=delete"]

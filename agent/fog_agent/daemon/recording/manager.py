@@ -140,7 +140,8 @@ class RecordingManager:
                 action(query, self._store.recordings(order.name))
                 self._done_tokens = [*self._done_tokens, order.token][-MAX_REMEMBERED_TOKENS:]
                 log.info("recording %s data=%s user=%r", order.action, order.name, printable(query.user, 64))
-            self.check()
+            with suppress(OSError):  # the operator must be able to list and delete recordings on a full disk
+                self.check()
             return RecordingAnswer(self._config.node, order.token, self._describe(order.name))
         except FogError as error:
             reason = str(error)
@@ -242,10 +243,14 @@ class RecordingManager:
                 recordings,
                 private=recordings[-1].source in budgeted_sources,
                 withholds_class_counts="class_counts" in self._config.policy.withhold,
-                waiting_reason=f"it joins the data set when job {self.readers.get(name)} no longer reads that",
+                waiting_reason=self._waiting_reason(name),
             )
             for name, recordings in by_name.items()
         )
+
+    def _waiting_reason(self, name: str) -> str:
+        job = self.readers.get(name)
+        return f"it joins the data set when job {job} has ended" if job else "it is being moved into the data set"
 
     def _budgeted_sources(self) -> set[str]:
         return {*self._config.policy.privacy_budgets, *self._store.budgets()}
