@@ -173,7 +173,7 @@ class Camera:
             with theirs:
                 process = subprocess.Popen(
                     command_tied_to_parent(sys.executable, "-m", "fog_agent.sources.decoder"),
-                    stdin=theirs,
+                    stdin=theirs.fileno(),
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,  # FFmpeg's messages and tracebacks quote the address
                     env=child_environment(OPENBLAS_NUM_THREADS="1"),

@@ -28,8 +28,10 @@ MAX_RETRY_S: Final = 2.0
 LOGIN_RETRY_S: Final = 10.0
 """A refused login is repeated slowly, since cameras lock a user out after many."""
 MAX_BUSY_S: Final = 1.0
-"""A decoder that has not had to wait for a packet for this long is falling behind the camera."""
-_MIN_WAIT_S: Final = 0.002
+MIN_WAITING_SHARE: Final = 0.1
+"""A decoder is falling behind the camera if it has waited for packets less than this share of `MAX_BUSY_S`. Short waits
+prove nothing, since they may have been for the CPU.
+"""
 _MAX_JITTER_S: Final = 0.1
 
 
@@ -83,15 +85,17 @@ class CatchUp:
 
     def __init__(self, now: float) -> None:
         self.is_skipping = False
-        self._waited_at = now
+        self._previous_at = now
+        self._busy_s = 0.0
+        """The recent time for which the waits have not made up."""
 
-    def admits(self, now: float, has_waited: bool, is_keyframe: bool) -> bool:
-        """Return whether to decode a packet. `has_waited` says that it had not arrived yet when it was asked for."""
-        if has_waited:
-            self._waited_at = now
-        if now - self._waited_at > MAX_BUSY_S:
+    def admits(self, now: float, waited_s: float, is_keyframe: bool) -> bool:
+        """Return whether to decode a packet, which came `waited_s` after it was asked for."""
+        self._busy_s = max(0.0, self._busy_s + now - self._previous_at - waited_s / MIN_WAITING_SHARE)
+        self._previous_at = now
+        if self._busy_s > MAX_BUSY_S:
             self.is_skipping = True
-        elif is_keyframe:
+        elif is_keyframe and self._busy_s == 0:
             self.is_skipping = False
         return not self.is_skipping
 
@@ -164,7 +168,7 @@ class FrameReader:
                 was_skipping = catch_up.is_skipping
                 # FFmpeg holds a frame back until the next one begins, or until its timeout.
                 age_s = waited_s if waited_s > READ_TIMEOUT_S - _MAX_JITTER_S else 0.0
-                if catch_up.admits(now, waited_s > _MIN_WAIT_S, packet.is_keyframe):
+                if catch_up.admits(now, waited_s, packet.is_keyframe):
                     for frame in decode_packet(packet, self._count_damage if has_keyframe else lambda: None):
                         self._keep(frame, age_s)
                 elif not was_skipping:
@@ -172,6 +176,8 @@ class FrameReader:
                     self._count("decoder_behind", text)
                 if catch_up.is_skipping or not has_keyframe:
                     connected_at = now  # the camera does send, and a new connection would bring no keyframe sooner
+            else:
+                catch_up.admits(now, waited_s, is_keyframe=False)  # a silence is a wait too
             silent_s = now - max(connected_at, self._last_frame_at or 0.0)
             if silent_s > self._silence_limit_s() + RECONNECT_AFTER_S:
                 self._count("stalled", "the camera stopped sending frames")

@@ -112,6 +112,9 @@ class PhotoFolder:
         self._problem = ""
         for path in changed_paths:
             self._uploads.setdefault(path, _Upload())
+        self._queue_complete_uploads(now)
+
+    def _queue_complete_uploads(self, now: float) -> None:
         for path, upload in list(self._uploads.items()):
             try:
                 if not self._is_complete(path, upload, now):
@@ -124,11 +127,16 @@ class PhotoFolder:
             del self._uploads[path]
 
     def _watch(self) -> None:
+        next_poll_at = 0.0
         while not self._closed.is_set():
-            cpu_s = time.thread_time()
-            self.poll(time.monotonic())
-            pause_s = (time.thread_time() - cpu_s) / POLL_CPU_SHARE
-            self._closed.wait(min(max(pause_s, POLL_S), MAX_POLL_S))
+            now = time.monotonic()
+            if now >= next_poll_at:
+                cpu_s = time.thread_time()
+                self.poll(now)
+                next_poll_at = time.monotonic() + min((time.thread_time() - cpu_s) / POLL_CPU_SHARE, MAX_POLL_S)
+            elif not self._problem:
+                self._queue_complete_uploads(now)
+            self._closed.wait(POLL_S)
 
     def _is_complete(self, path: str, upload: _Upload, now: float) -> bool:
         stamp = file_stamp(os.lstat(os.path.join(self._root, path)))

@@ -47,11 +47,17 @@ def test_a_pause_earns_no_burst_of_frames():
     assert taken == 2
 
 
-def test_a_decoder_that_never_waits_skips_to_the_first_keyframe_after_the_backlog():
+def test_a_decoder_that_hardly_waits_skips_to_the_first_keyframe_after_the_backlog():
     catch_up = CatchUp(0.0)
-    assert catch_up.admits(0.9, has_waited=False, is_keyframe=False)
-    assert not catch_up.admits(1.1, has_waited=False, is_keyframe=False)
-    assert not catch_up.admits(1.2, has_waited=False, is_keyframe=True)
-    assert not catch_up.admits(1.3, has_waited=True, is_keyframe=False)
-    assert catch_up.admits(1.4, has_waited=True, is_keyframe=True)
-    assert catch_up.admits(60.0, has_waited=True, is_keyframe=False)
+    assert catch_up.admits(0.9, waited_s=0.01, is_keyframe=False)
+    assert not catch_up.admits(1.3, waited_s=0.01, is_keyframe=False)
+    assert not catch_up.admits(1.4, waited_s=0.0, is_keyframe=True)
+    assert not catch_up.admits(1.6, waited_s=0.2, is_keyframe=False)
+    assert catch_up.admits(1.7, waited_s=0.1, is_keyframe=True)
+
+
+def test_a_camera_that_sends_in_bursts_loses_no_packet():
+    catch_up = CatchUp(0.0)
+    for second in range(60):
+        for index in range(25):
+            assert catch_up.admits(second + 0.5 + index / 50, 0.0 if index else 0.5, is_keyframe=index == 0)
