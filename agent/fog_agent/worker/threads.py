@@ -454,6 +454,7 @@ class Worker:
                 self._store.log,
                 FolderLedgerStore(Path(setup.state_dir)),
                 setup.privacy_budgets,
+                setup.ledger_names,
             )
             if problems := self._privacy_guard.preflight(local_slots.values()):
                 return problems
