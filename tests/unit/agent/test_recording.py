@@ -22,7 +22,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data import loading
 from fog_learning.data.base import Dataset, LoadOptions
 from fog_learning.data.tables.reader.field_values import MISSING_MARKERS
-from support.recordings import START, RecordingNode, waves
+from support.recording_node import START, RecordingNode, waves
 
 WINDOWS = Windowing(10, 10, time="time", group="recording")
 

@@ -23,7 +23,7 @@ from fog_learning.privacy.guard import PrivacyGuard
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.validation.job_reader import job_from
 from support.agent_core import new_core
-from support.recordings import RecordingNode, waves
+from support.recording_node import RecordingNode, waves
 
 BUDGET = {"privacy_budgets": {"pump": {"epsilon": 4}}}
 
