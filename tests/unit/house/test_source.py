@@ -215,6 +215,9 @@ ALLOWED = {
         "time.time",
         "time.localtime",
     },  # reported in heartbeats, for `fogctl doctor`; the hours of training
+    # the time of a frame or photo, for its event
+    **{f"agent/fog_agent/sources/{name}.py": {"time.time"} for name in ("frame_reader", "photo_folder")},
+    "agent/fog_agent/sources/folder_index.py": {"time.time_ns"},  # compared with the times of files
     "agent/fog_agent/shared/capture_store.py": {"time.time"},  # the age of captured rows, as in the next line
     **{f"agent/fog_agent/worker/monitor/{name}.py": {"time.time"} for name in ("sampling", "training_snapshot")},
     "agent/fog_agent/shared/withheld_errors.py": {"time.time"},  # the date of an error, for `fog-agent check`
