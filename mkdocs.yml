@@ -48,6 +48,7 @@ nav:
       - tutorials/own-code.md
       - tutorials/serve-a-model.md
       - tutorials/photos.md
+      - tutorials/alarms.md
       - tutorials/real-machines.md
   - How-to guides:
       - Train:
@@ -81,6 +82,11 @@ nav:
           - how-to/drift.md
           - how-to/loop.md
           - how-to/mqtt-requests.md
+      - Cameras and sensors:
+          - how-to/sensors.md
+          - how-to/cameras.md
+          - how-to/record.md
+          - how-to/events.md
       - Operate:
           - how-to/install.md
           - how-to/boards.md

@@ -20,6 +20,7 @@ These formats have their own version numbers, which start at 1:
 - a training job's copy of those inputs: fog_learning/training/captured.py
 - the reference against which drift of the inputs is measured: fog_agent/worker/monitor/drift_references.py
 - the events that wait for a broker of the site: fog_agent/worker/events/disk_queue.py
+- recordings of cameras and sensors: fog_agent/daemon/recording/store.py
 - backups (`format` in backup.json): fog_coordinator/shell/backup.py
 """
 
