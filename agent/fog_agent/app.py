@@ -28,7 +28,6 @@ from fog_agent.daemon.messaging import AgentMessaging
 from fog_agent.daemon.node import privacy_ledgers
 from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.state_folder import StateDir
-from fog_agent.daemon.recording.datasets import find_recorded_datasets
 from fog_agent.daemon.service import Daemon, DaemonEvent
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_agent.daemon.worker_processes import WorkerProcesses
@@ -152,7 +151,6 @@ def main(argv: Sequence[str] | None = None) -> int:
             from fog_agent.commands.check import check
 
             config, warning_by_empty_key = read_config(arguments.config)
-            config = replace(config, datasets=config.datasets | find_recorded_datasets(config, state_dir(config)).paths)
             return check(config, arguments.json, list(warning_by_empty_key.values()), arguments.pictures)
         if arguments.command == "ledger":
             return _run_ledger_command(arguments)

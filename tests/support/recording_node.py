@@ -55,6 +55,8 @@ class ReplayedSource:
 
 
 class IdleProcess:
+    pid = -1
+
     def __init__(self, exit_code: int | None = None) -> None:
         self.exit_code = exit_code
 

@@ -25,6 +25,7 @@ from fog_agent.daemon.node.dataset_contents import inspect_datasets
 from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.privacy_ledgers import check_budgets
 from fog_agent.daemon.node.state_folder import StateDir
+from fog_agent.daemon.recording.datasets import find_recorded_datasets
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig, datasets, state_dir
 from fog_agent.shared.withheld_errors import WithheldError, read_withheld_errors
@@ -133,7 +134,10 @@ def _check_datasets(config: AgentConfig, problems: list[FogError]) -> list[Datas
     missing = [f"{name} ({hide_passwords(path)})" for name, path in datasets(config).items() if not Path(path).exists()]
     if missing:
         raise ConfigError(f"datasets: not found: {', '.join(missing)}; correct the paths")
-    contents = inspect_datasets(datasets(config), memory_mb=config.memory_mb)
+    recorded = find_recorded_datasets(config, state_dir(config))
+    photo_paths = {name: path for name, path in recorded.paths.items() if name not in recorded.tables}
+    contents = inspect_datasets(datasets(config) | photo_paths, memory_mb=config.memory_mb)
+    contents += [recorded.table_contents(name) for name in recorded.paths if name in recorded.tables]
     for dataset in contents:
         # `open` means that the files are only ambiguous, which does not affect a job that says how to read them.
         if dataset.problem and not dataset.open and dataset.name in config.datasets:

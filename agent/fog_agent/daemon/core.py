@@ -31,7 +31,7 @@ from fog_agent.daemon.link_probes import LinkProber
 from fog_agent.daemon.supervised_job import SupervisedJob, is_answering_requests, is_serving_steadily
 from fog_agent.daemon.supervisor import AgentLimits, Supervisor
 from fog_agent.shared.pipe_frames import LinkLimits
-from fog_agent.shared.policy import Policy
+from fog_agent.shared.policy import Policy, named_datasets
 from fog_agent.shared.traffic_budget import Date
 from fog_common.bus.base import LinkStats
 from fog_common.errors import WireError
@@ -267,8 +267,8 @@ class AgentCore:
     def dataset_readers(self) -> dict[str, str]:
         """For each data set that a job on this node trains on, one such job. It may also be waiting or paused."""
         tables = self._assignments.tables | self._desired_jobs
-        data_by_job = {job: table.spec.get("data") for job, table in tables.items() if table.deployment is None}
-        return {str(data.get("name")): job for job, data in data_by_job.items() if isinstance(data, dict)}
+        training_specs = {job: table.spec for job, table in tables.items() if table.deployment is None}
+        return {name: job for job, spec in training_specs.items() for name in named_datasets(spec)}
 
     @property
     def incarnations(self) -> dict[str, int]:

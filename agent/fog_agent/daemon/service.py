@@ -40,6 +40,7 @@ from fog_agent.shared.traffic_budget import Date
 from fog_agent.shared.training_policy import TrainingThrottler
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, Received
 from fog_common.errors import WireError
+from fog_common.system.child_process import resident_bytes
 from fog_common.system.inbox import Inbox, StopRequested
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.system.systemd_notify import WatchdogNotifier, notify
@@ -306,12 +307,13 @@ class Daemon:
             metrics_enabled = self._config.metrics
             has_memory_limit = self._config.memory_mb > 0
             rss_by_job = self._workers.resident_bytes() if metrics_enabled or has_memory_limit else {}
+            recorder_pids = () if self._recordings is None else self._recordings.pids
             if metrics_enabled:
-                self._measure_node(now, rss_by_job)
+                self._measure_node(now, rss_by_job, sum(map(resident_bytes, recorder_pids)))
             self._measure_link(now)
             self._core.on_memory(rss_by_job, now)
             if has_memory_limit:
-                self._workers.share_memory_limit()
+                self._workers.share_memory_limit(recorder_pids)
             self._core.privacy_ledgers = self._privacy_ledgers.states()
             self._core.on_warning("disk", self._state_dir.disk_full_warning(), now)
             local_time = time.localtime()
@@ -347,11 +349,11 @@ class Daemon:
         self._core.on_link_stats(stats, Date(today.tm_year, today.tm_mon, today.tm_mday), now)
         self._traffic_file.save_if_due(now, self._core.link.traffic_counter.traffic)
 
-    def _measure_node(self, now: float, rss_by_job: dict[str, int]) -> None:
+    def _measure_node(self, now: float, rss_by_job: dict[str, int], recorders_rss_bytes: int) -> None:
         core = self._core
         sampler = self._sampler
         try:
-            core.on_sample(sampler.sample(now, rss_by_job))
+            core.on_sample(sampler.sample(now, rss_by_job, recorders_rss_bytes))
         except Exception:  # a fault in measuring must not end the daemon, and its workers with it
             _, should_log = self._sample_error_log_throttle.add()
             if should_log:

@@ -25,7 +25,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -272,16 +272,16 @@ class WorkerProcesses:
         self._running.pop(job, None)
 
     def resident_bytes(self) -> dict[str, int]:
-        """Return each running worker's resident memory by job, including the child processes that run user code."""
+        """Return each running worker's resident memory by job, including that of its decoders and user code."""
         sizes = {job: sum(map(resident_bytes, worker.pids())) for job, worker in self._running.items()}
         return {job: size for job, size in sizes.items() if size}
 
-    def share_memory_limit(self) -> None:
-        """Tell each worker the others' processes, so that it refuses what would exceed `memory_mb` together with them."""
+    def share_memory_limit(self, recorder_pids: Sequence[int] = ()) -> None:
+        """Tell each worker the other processes, so that it refuses what would exceed `memory_mb` together with them."""
         pids_by_job = {job: worker.pids() for job, worker in self._running.items()}
         for job, worker in self._running.items():
             other_pids = (pid for other_job, pids in pids_by_job.items() if other_job != job for pid in pids)
-            worker.set_other_workers(OtherWorkers(tuple(other_pids)))
+            worker.set_other_workers(OtherWorkers((*other_pids, *recorder_pids)))
 
     def kill_all(self) -> None:
         for worker in self._running.values():
@@ -322,14 +322,16 @@ class _WorkerProcess:
         self._last_lines: deque[str] = deque(maxlen=LOG_TAIL_LINES)
         self.pid = 0
         self.has_children = False
-        """Whether the job has a custom training loop or aggregation strategy, which runs in a child process."""
+        """Whether the job has a custom training loop or aggregation strategy, or may decode a camera, in a child."""
 
     def start(self) -> None:
         for name, run in (("life", self._run_process), ("write", self._write_frames)):
             threading.Thread(target=run, name=f"{name} {self._setup.job}", daemon=True).start()
 
     def assign(self, desired: DesiredJob) -> None:
-        self.has_children = "learner" in desired.spec or "strategy" in desired.spec
+        method = desired.spec.get("method")
+        has_sources = isinstance(method, dict) and bool(method.get("sources"))
+        self.has_children = "learner" in desired.spec or "strategy" in desired.spec or has_sources
         self._runs_user_code = _has_user_code(desired.spec)
         self._log.private |= is_private(desired, self._setup.privacy_budgets)
         self._pending_assignment.append(desired)
@@ -350,7 +352,7 @@ class _WorkerProcess:
             self._writer_wakeups.put(True)
 
     def pids(self) -> list[int]:
-        """Return the worker's process and its children that run user code, or nothing if it is not running."""
+        """Return the worker's process and its children, or nothing if it is not running."""
         if not (pid := self.pid):
             return []
         return [pid, *(child_pids(pid) if self.has_children else ())]

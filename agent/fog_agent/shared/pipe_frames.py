@@ -81,8 +81,6 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     """Whether `state_dir` is on flash memory that wears out."""
     privacy_budgets: dict[str, PrivacyBudget] = {}
     """The differential privacy budget of each data set, for all jobs together."""
-    ledger_names: dict[str, str] = {}
-    """The source of each recorded data set, whose privacy ledger it shares."""
     capture: CapturePolicy = CapturePolicy()
     """Which inference requests the node may keep, to be labelled and trained on."""
     max_row_share: float | None = None
@@ -91,6 +89,8 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     """The node's cameras and sensors, by name."""
     brokers: dict[str, SiteBroker] = {}
     """The site's own brokers, by name."""
+    ledger_names: dict[str, str] = {}
+    """The source of each recorded data set, whose privacy ledger it shares."""
 
 
 class Assign(Struct, frozen=True, tag="assign"):

@@ -257,14 +257,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             )
         if not self.privacy_budgets or desired.deployment is not None:  # only a serving job has a deployment
             return None
-        # Each entry of a `views` section describes the features of one source, and may name its own data set.
-        view_sections = [_section(section, "views") for section in (data, _section(spec, "method"))]
         main_dataset = data.get("name", "digits")
-        dataset_names = [
-            main_dataset,
-            _section(data, "public").get("name"),
-            *(_section(views, source).get("data") for views in view_sections for source in views),
-        ]
+        dataset_names = named_datasets(spec)
         # A Learner is a user's training code. `card` describes a stored model, which may have been trained by one.
         runs_learner = "learner" in spec or _section(model, "card").get("learner")
         # `retrain` continues the training of an earlier version, for which captured inference requests can be used.
@@ -426,6 +420,19 @@ def is_private(job: DesiredJob, budgets: Collection[str]) -> bool:
     """
     privacy = job.spec.get("privacy")
     return job.deployment is None and bool(budgets or (isinstance(privacy, dict) and privacy.get("dp")))
+
+
+def named_datasets(spec: dict[str, Any]) -> list[str]:
+    """Return the names of all data sets that a training job reads."""
+    data = _section(spec, "data")
+    # Each entry of a `views` section describes the features of one source, and may name its own data set.
+    view_sections = [_section(section, "views") for section in (data, _section(spec, "method"))]
+    names = [
+        data.get("name", "digits"),
+        _section(data, "public").get("name"),
+        *(_section(views, source).get("data") for views in view_sections for source in views),
+    ]
+    return [name for name in names if isinstance(name, str)]
 
 
 def roles_on(desired: DesiredJob, node: str) -> set[str]:

@@ -345,7 +345,7 @@ class _Composer:
                 items.append(self._read_value(event, events, (*path, len(items))))
             return items
         mapping: dict[str, Any] = {}
-        address_end = None  # the offset after the previous value, if that is an address without quotes
+        address_end = None  # the line and column after the previous value, if that is an address without quotes
         while not isinstance(event := next(events), yaml.MappingEndEvent):
             key = self._read_key(event)
             child_path = (*path, key)
@@ -357,10 +357,11 @@ class _Composer:
             self.lines[child_path] = event.start_mark.line + 1
             value_event = next(events)
             value = mapping[key] = self._read_value(value_event, events, child_path)
-            if value is None and address_end == event.start_mark.index - 1:  # the key may be the rest of a password
+            follows_address = address_end == (event.start_mark.line, event.start_mark.column - 1)
+            if value is None and follows_address:  # the key may be the rest of a password
                 raise self._error(event.start_mark, "an address ends at its comma here; put it in quotes")
             is_plain_address = isinstance(value, str) and "://" in value and value_event.implicit[0]
-            address_end = value_event.end_mark.index if is_plain_address else None
+            address_end = (value_event.end_mark.line, value_event.end_mark.column) if is_plain_address else None
         return mapping
 
     def _read_key(self, event: Any) -> str:

@@ -36,6 +36,17 @@ def process_time() -> float:
     return time.process_time() + _children_cpu_s[0]
 
 
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process, or 0 if it is gone or this system has no /proc."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields_after_command = file.read().rpartition(b")")[2].split()
+        user_ticks, system_ticks = fields_after_command[11:13]
+        return (int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK")
+    except (OSError, ValueError):
+        return 0.0
+
+
 def resident_bytes(pid: int) -> int:
     """Return the resident memory of a process, or 0 if it is gone or this system has no /proc."""
     try:

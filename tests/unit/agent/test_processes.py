@@ -11,10 +11,13 @@ from queue import Queue
 from typing import NoReturn
 
 import pytest
+from msgspec.structs import replace
 
+from fog_agent.daemon import worker_processes
 from fog_agent.daemon.supervisor import EXIT_CANNOT_START
 from fog_agent.daemon.worker_processes import WorkerEvent, WorkerExited, WorkerProcesses
 from fog_agent.shared.config import AgentConfig
+from support.agent_core import desired_job
 from support.debian_machines import wait_until
 
 
@@ -56,3 +59,18 @@ def test_each_worker_learns_the_processes_with_which_it_shares_the_memory(tmp_pa
     one, other = (file.read_text().split() for file in tmp_path.glob("*.pids"))
     assert len(one) == 2
     assert one == other[::-1]
+
+
+@pytest.mark.parametrize(("method", "processes"), [({}, 1), ({"sources": ["belt"]}, 2)])
+def test_the_memory_of_a_worker_includes_that_of_its_decoders(tmp_path: Path, monkeypatch, method, processes):
+    monkeypatch.setattr(worker_processes, "child_pids", lambda worker: [-1])
+    monkeypatch.setattr(worker_processes, "resident_bytes", lambda pid: 100)
+    config = AgentConfig("pi-1", worker_command=(sys.executable, "-c", REPORTING_WORKER, str(tmp_path)))
+    workers = WorkerProcesses(config, tmp_path, {}, lambda event: None)
+    try:
+        workers.start("serve", 1)
+        workers.assign("serve", replace(desired_job("serve"), spec={"method": {"name": "serve", **method}}))
+        wait_until(workers.resident_bytes, "the worker runs", 60)
+        assert workers.resident_bytes() == {"serve": 100 * processes}
+    finally:
+        workers.kill_all()

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import math
 import shutil
 from itertools import chain, islice, repeat
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 from PIL import Image
 
+from fog_agent.commands import check
+from fog_agent.daemon.recording import manager
 from fog_agent.daemon.recording.manager import BUILT_IN_DATASETS, MAX_FAILED_STARTS
 from fog_agent.daemon.recording.recorder import DISK_RESERVE_BYTES
 from fog_agent.sources.base import Photo, Reading
@@ -22,6 +27,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data import loading
 from fog_learning.data.base import Dataset, LoadOptions
 from fog_learning.data.tables.reader.field_values import MISSING_MARKERS
+from support.agent_core import COORDINATOR, desired_job, desired_state, new_core
 from support.recording_node import START, RecordingNode, waves
 
 WINDOWS = Windowing(10, 10, time="time", group="recording")
@@ -275,3 +281,40 @@ def test_a_newer_format_is_left_alone_and_a_damaged_file_keeps_its_data_and_name
     restarted = RecordingNode(node.folder)
     assert not restarted.datasets.paths and "has a data set day already" in restarted.start("day")
     assert (node.folder / "recordings/day/data/1.csv").exists()
+
+
+def test_a_recording_outlasts_a_moment_without_file_descriptors(node, monkeypatch):
+    node.record("day", waves())
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+        assert not node.datasets.names
+    assert list(node.datasets.paths) == ["day"]
+
+
+def test_a_job_also_holds_the_data_sets_that_it_reads_beside_its_own():
+    core, job = new_core(), desired_job("views")
+    data = {"name": "day", "public": {"name": "week"}, "views": {"side": {"data": "month"}}}
+    core.on_message(desired_state(1, replace(job, spec=job.spec | {"data": data})), COORDINATOR, 2.0)
+    assert core.dataset_readers == dict.fromkeys(("day", "week", "month"), "views")
+
+
+def test_check_takes_the_recording_of_a_sensor_without_classes_for_what_it_is(node, monkeypatch):
+    monkeypatch.delenv("FOGLEARN_DATA", raising=False)
+    node.record("day", waves())
+    problems = []
+    (contents,) = check._check_datasets(node.config, problems)
+    assert contents.text.startswith("day: readings of pump; `fogctl data recordings day`") and not problems
+
+
+def test_the_cpu_time_of_a_recorder_and_its_decoder_is_counted_once(node, monkeypatch):
+    counted = []
+    monkeypatch.setattr(manager, "add_child_cpu_time", counted.append)
+    monkeypatch.setattr(manager, "child_pids", lambda recorder: [-2])
+    node.start("day", "belt")
+    for cpu_s_by_pid in ({-1: 1.0, -2: 2.0}, {-1: 1.5, -2: 4.0}, {-1: 2.0, -2: 0.0}):
+        monkeypatch.setattr(manager, "cpu_seconds", cpu_s_by_pid.get)
+        node.manager.measure()
+    assert (counted, node.manager.pids) == ([3.0, 2.5, 0.5], (-1, -2))
+    node.order("stop", "day")
+    node.manager.measure()
+    assert node.manager.pids == ()

@@ -106,3 +106,10 @@ def test_a_model_that_reads_a_source_with_a_budget_is_not_split(role, method, is
     job = replace(job_on_node(role, method={"name": "serve", **method}), deployment=SimpleNamespace(releases=()))
     refusal = Policy(privacy_budgets={"pump": PrivacyBudget(4)}).refusal("pi-1", job)
     assert "without method.cut" in refusal if is_refused else refusal is None
+
+
+def test_a_learner_cannot_read_a_running_recording_whose_budget_was_removed(tmp_path):
+    RecordingNode(tmp_path, BUDGET).start("monday")
+    node = RecordingNode(tmp_path)
+    policy = node.datasets.added_to(node.config).policy
+    assert "pump has a privacy budget" in policy.refusal("pi-1", job_on_node(learner={"import": "mine:Learner"}))

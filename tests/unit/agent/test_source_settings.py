@@ -8,6 +8,7 @@ import pytest
 
 from fog_agent import app
 from fog_agent.shared.config import load_config
+from fog_common.config import read
 from fog_common.errors import ConfigError
 
 SITE = """\
@@ -111,3 +112,10 @@ def test_a_mistake_is_named_by_its_line_and_source(tmp_path, source, complaint):
     text = f"node: pi-1\nsources:\n  good: {{video: a.mp4}}\n  belt: {source}\n  last: {{video: a.mp4}}\n"
     with pytest.raises(ConfigError, match=rf"agent\.yaml:4: {complaint}"):
         load_config(write(tmp_path, text))
+
+
+def test_a_key_without_a_value_may_follow_an_address_on_the_next_line(tmp_path):
+    path = write(tmp_path, "broker: mqtt://127.0.0.1\nlabels:\n")
+    assert read(path).to(dict) == {"broker": "mqtt://127.0.0.1", "labels": None}
+    with pytest.raises(ConfigError, match="an address ends at its comma"):
+        read(write(tmp_path, "belt: {rtsp: rtsp://u:one,two@127.0.0.1}\n"))

@@ -7,7 +7,6 @@ daemon's own control traffic, and those named `data_…` are the workers' traffi
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -19,7 +18,7 @@ from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig
 from fog_common.energy.meter import EnergyMeter
 from fog_common.energy.model import carbon_g
-from fog_common.system.child_process import resident_bytes
+from fog_common.system.child_process import process_time, resident_bytes
 from fog_common.system.guarded_calls import GuardedCaller
 from fog_common.system.memory import machine_memory
 from fog_common.wire.byte_counters import DISK_WRITTEN_COUNTER
@@ -115,7 +114,7 @@ class NodeSampler:
         self._preparing_j[state.job] = state.usage.preparing_j
         return previous_preparing_j != state.usage.preparing_j
 
-    def sample(self, now: float, rss_by_job: dict[str, int]) -> NodeSample:
+    def sample(self, now: float, rss_by_job: dict[str, int], recorders_rss_bytes: int = 0) -> NodeSample:
         """Measure the node now. `rss_by_job` holds the resident memory of each worker in bytes.
 
         Energy is given by source: the sensor that measured it, or the power model that estimated it.
@@ -124,7 +123,7 @@ class NodeSampler:
             exited_total + sum(totals[i] for _, totals in self._live_worker_totals.values())
             for i, exited_total in enumerate(self._exited_worker_totals)
         )
-        daemon_cpu_s = time.process_time()
+        daemon_cpu_s = process_time()  # with that of its recorders
         daemon_usage = (
             daemon_cpu_s,
             self._counters.get("ctl_sent_bytes", 0.0),
@@ -150,7 +149,7 @@ class NodeSampler:
             "temperature_celsius": self._temperature.value(),
             "battery_ratio": self._battery.value(),
             "rss_bytes": float(resident_bytes(os.getpid())) or None,
-            "workers_rss_bytes": float(sum(rss_by_job.values())) or None,
+            "workers_rss_bytes": float(sum(rss_by_job.values()) + recorders_rss_bytes) or None,
             "power_watts": self.meter.watts,
             "carbon_g": co2_grams,
         }

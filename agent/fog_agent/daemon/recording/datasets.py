@@ -25,7 +25,7 @@ class RecordedDatasets(Struct, frozen=True):
     numbers: dict[str, tuple[int, ...]] = {}
     """The recordings in each."""
     source_budgets: dict[str, PrivacyBudget] = {}
-    """The privacy budgets of these sources."""
+    """The privacy budgets of all recorded sources. A Learner could also read a recording that has not ended."""
     tables: tuple[str, ...] = ()
     """Those that hold a sensor's readings."""
 
@@ -50,6 +50,8 @@ def find_recorded_datasets(config: AgentConfig, state_dir: Path) -> RecordedData
     """
     store = RecordingStore(state_dir)
     recordings = store.recordings()
+    if not recordings:
+        return RecordedDatasets()
     other_paths = datasets(config)
     paths, sources, numbers = {}, {}, dict[str, tuple[int, ...]]()
     for recording in recordings:
@@ -60,7 +62,8 @@ def find_recorded_datasets(config: AgentConfig, state_dir: Path) -> RecordedData
             sources[name] = recording.source
             numbers[name] = (*numbers.get(name, ()), recording.number)
     budgets = store.budgets() | config.policy.privacy_budgets
-    source_budgets = {source: budgets[source] for source in sources.values() if source in budgets}
+    recorded_sources = {recording.source for recording in recordings}
+    source_budgets = {source: budget for source, budget in budgets.items() if source in recorded_sources}
     names = tuple(dict.fromkeys(recording.name for recording in recordings))
     tables = tuple(dict.fromkeys(recording.name for recording in recordings if recording.kind == "sensor"))
     return RecordedDatasets(names, paths, sources, numbers, source_budgets, tables)

@@ -19,9 +19,10 @@ from fog_agent.daemon.recording.datasets import RecordedDatasets, find_recorded_
 from fog_agent.daemon.recording.recorder import RecorderSetup, room_for_recordings
 from fog_agent.daemon.recording.report import describe_dataset
 from fog_agent.daemon.recording.store import Recording, RecordingStore
+from fog_agent.daemon.worker_processes import child_pids
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.errors import FogError, Refused
-from fog_common.system.child_process import child_environment
+from fog_common.system.child_process import add_child_cpu_time, child_environment, cpu_seconds
 from fog_common.system.die_with_parent import command_tied_to_parent
 from fog_common.system.inbox import Inbox, StopRequested
 from fog_common.system.log_throttle import LogThrottle
@@ -51,6 +52,8 @@ BUILT_IN_DATASETS: Final = ("digits", "diabetes")
 class RecorderProcess(Protocol):
     """The part of `subprocess.Popen` that the manager uses."""
 
+    pid: int
+
     def poll(self) -> int | None: ...
 
     def terminate(self) -> None: ...
@@ -74,7 +77,7 @@ class RecordingManager:
     """The recordings of one node. The files are its only lasting state, so a new daemon simply goes on with them.
 
     Its work blocks, so it has a thread of its own. The daemon calls `start`, `submit` and `close` and sets `readers`,
-    and `on_event` gets the answers and every change of the data sets. Only that thread calls `answer` and `check`.
+    and `on_event` gets the answers and every change of the data sets. Only that thread calls the other methods.
     """
 
     def __init__(
@@ -86,6 +89,9 @@ class RecordingManager:
     ) -> None:
         self.readers: Mapping[str, str] = {}
         """For each data set that a job on this node reads, one such job. These data sets are left as they are."""
+        self.pids: tuple[int, ...] = ()
+        """The recorders and their decoders, whose memory the daemon counts."""
+        self._cpu_s_by_pid: dict[int, float] = {}
         self._config = config
         self._state_dir = state_dir
         self._on_event = on_event
@@ -119,6 +125,7 @@ class RecordingManager:
                 if event is not None:
                     self._on_event(self.answer(event))
                 has_work = self.check()
+                self.measure()
             except Exception:  # such as a full disk, which may be mended in a moment
                 _, should_log = self._error_log_throttle.add()
                 if should_log:
@@ -273,6 +280,13 @@ class RecordingManager:
             self._datasets = found
             self._on_event(found)
         return not all(recording.published for recording in recordings)
+
+    def measure(self) -> None:
+        """Find the processes that record, and count the CPU time that they have used since the last call."""
+        recorder_pids = [process.pid for process, _ in self._recorders.values()]
+        self.pids = (*recorder_pids, *(child for pid in recorder_pids for child in child_pids(pid)))
+        before, self._cpu_s_by_pid = self._cpu_s_by_pid, {pid: cpu_seconds(pid) for pid in self.pids}
+        add_child_cpu_time(sum(max(0.0, cpu_s - before.get(pid, 0.0)) for pid, cpu_s in self._cpu_s_by_pid.items()))
 
     def _keep_running(self, recording: Recording, exit_code: int | None) -> None:
         key = (recording.name, recording.number)

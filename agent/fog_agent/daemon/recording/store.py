@@ -178,9 +178,9 @@ def _read_recording(file: Path) -> Recording | None:
         content = file.read_bytes()
         check_format(str(file), msgspec.json.decode(content, type=_Header).format, RECORDING_FORMAT)
         recording = msgspec.json.decode(content, type=Recording)
-    except (FileNotFoundError, PermissionError):
+    except OSError:  # such as a lack of file descriptors, which says nothing about the file
         return None
-    except (OSError, msgspec.MsgspecError, UnicodeError) as error:
+    except (msgspec.MsgspecError, UnicodeError) as error:
         log.warning("recording unreadable, set aside path=%s error=%s", file, error)
         with suppress(OSError):
             file.rename(file.with_suffix(".damaged"))
