@@ -92,6 +92,13 @@ def test_the_example_flow_gives_a_fail_safe_signal(broker: Broker, tmp_path: Pat
                 fields = {"class": name, "probability": 0.9}
                 publisher.add([answer(number, time=time.time())._replace(fields=fields)])
                 listener.next(SIGNAL, signal=signal)
+
+            # A good series that answered last does not hide a bad one. These events are too old to count.
+            publisher.set_status(SourceHealth(state="silent", problem="no reading"), None, 4, CLASSIFIER)
+            listener.next(SIGNAL, signal="unknown")
+            publisher.add([answer(8)._replace(fields={"series": name, "class": name}) for name in ("bent", "good")])
+            publisher.set_status(LIVE, None, 4, CLASSIFIER)
+            listener.next(SIGNAL, signal="alarm")
         finally:
             publisher.close()
         listener.next(SIGNAL, signal="unknown")

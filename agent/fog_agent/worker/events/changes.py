@@ -3,13 +3,18 @@
 The state of an answer is its `anomaly` or its `class`. For other models it is the values. Real numbers hardly ever
 repeat, so for them the state is only whether they differ from those of the last event.
 
+A new state is an event once it leads by the hold time. Its lead grows while the answers have it, and shrinks while they
+have another. So a fault whose score dips under the threshold now and then is an event too, only later.
+
 Time is measured between the answers' own times, so that a replay gives the events of the original. A step that is much
 longer than those before it is a gap or a jump of the clock, and counts only as an ordinary step.
 """
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Final
 
 import msgspec
@@ -23,8 +28,10 @@ GAP_STEPS: Final = 3.0
 """A step is a gap if it is longer than MIN_GAP_S, and than this many ordinary steps."""
 PACE_MEMORY_S: Final = 5.0
 """A long step is no longer ordinary once shorter ones have added up to its length, or to this time."""
-UNSETTLED_HOLDS: Final = 3.0
-"""A series is unsettled if no state has lasted for this many hold times."""
+UNSETTLED_HOLDS: Final = 2.0
+"""A series is unsettled once its answers have contradicted the last event for this many hold times."""
+DOUBT_DECAY: Final = 0.25
+"""How much of the doubt an agreeing answer takes back. So doubt grows if over a fifth of the answers disagree."""
 _ROUNDING_S: Final = 1e-4
 _DETAILS: Final = frozenset(("file", "series", "warning", "omitted"))
 
@@ -73,11 +80,13 @@ class _Series:
     pace: _Pace = field(default_factory=_Pace)
     current: Answer | None = None
     """The newest answer with the state of the last event."""
-    candidate: object = None
-    """The state of the newest answer, which has lasted for `lasted_s`."""
-    lasted_s: float = 0.0
-    unsettled_s: float = 0.0
-    """The time since a state last had lasted for the hold time."""
+    newest_state: Hashable = None
+    leads_s: dict[Hashable, float] = field(default_factory=dict)
+    """For other states than that of the last event, how much longer the answers have had them than not."""
+    doubt_s: float = 0.0
+    """How long the answers have contradicted the last event, less what agreeing ones have taken back."""
+    differs_since: float = inf
+    """The monotonic time since which no answer has agreed with the last event."""
 
 
 class ChangeFilter:
@@ -113,34 +122,54 @@ class ChangeFilter:
         """Return the newest answer with the lasting state of each series. Without series there is one, with no name."""
         return {name: series.current for name, series in self._series.items() if series.current is not None}
 
-    @property
-    def is_unsettled(self) -> bool:
-        """Whether the answers of a series keep changing too quickly for any state to last."""
+    def is_unsettled(self, now: float) -> bool:
+        """Whether the answers of a series contradict its last event, but make no new one. `now` is monotonic.
+
+        They may flicker. Or their times stand still, or a sensor that reports only changes sends no second reading.
+        """
         limit_s = UNSETTLED_HOLDS * (self._hold_s or 0.0)
-        return any(series.unsettled_s > limit_s for series in self._series.values())
+        return any(max(series.doubt_s, now - series.differs_since) > limit_s for series in self._series.values())
 
 
 def _completes_change(series: _Series, answer: Answer, hold_s: float) -> bool:
-    """Follow a series by one answer, and return whether a new state has now lasted for `hold_s`."""
+    """Follow a series by one answer, and return whether a new state now leads by `hold_s`."""
     step_s = series.pace.step_s(answer)
     state = _state(answer, series.current)
-    series.lasted_s = series.lasted_s + step_s if state == series.candidate else 0.0
-    series.candidate = state
-    has_lasted = series.lasted_s >= hold_s - _ROUNDING_S
-    series.unsettled_s = 0.0 if has_lasted else series.unsettled_s + step_s
+    _update_leads(series, state, step_s)
     if series.current is not None and state == _state(series.current, series.current):
         series.current = answer
+        series.doubt_s = max(0.0, series.doubt_s - DOUBT_DECAY * step_s)
+        series.differs_since = inf
+        series.leads_s.pop(state, None)
         return False
-    if has_lasted:
-        series.candidate = _state(answer, answer)
-    return has_lasted
+    if series.leads_s.get(state, 0.0) < hold_s - _ROUNDING_S:
+        series.doubt_s = min(series.doubt_s + step_s, (UNSETTLED_HOLDS + 1) * hold_s)
+        series.differs_since = min(series.differs_since, answer.arrived_at)
+        return False
+    series.newest_state = _state(answer, answer)
+    series.leads_s.clear()
+    series.doubt_s = 0.0
+    series.differs_since = inf
+    return True
 
 
-def _state(answer: Answer, current: Answer | None) -> object:
+def _update_leads(series: _Series, state: Hashable, step_s: float) -> None:
+    """Count the step up to an answer. One between two different states counts neither for nor against either."""
+    previous_state, series.newest_state = series.newest_state, state
+    leads_s = series.leads_s
+    for other in leads_s.keys() - {previous_state, state}:
+        leads_s[other] -= step_s
+        if leads_s[other] <= 0:
+            del leads_s[other]
+    if state == previous_state and step_s > 0:
+        leads_s[state] = leads_s.get(state, 0.0) + step_s
+
+
+def _state(answer: Answer, current: Answer | None) -> Hashable:
     if (state := verdict(answer)) is not None:
         return state
     outputs = model_outputs(answer)
-    exact_values = [value for value in outputs.values() if isinstance(value, int | str)]
+    exact_values = tuple(value for value in outputs.values() if isinstance(value, int | str))
     # Their JSON is compared, because NaN does not equal itself.
     is_unchanged = current is not None and msgspec.json.encode(outputs) == msgspec.json.encode(model_outputs(current))
     return exact_values, is_unchanged

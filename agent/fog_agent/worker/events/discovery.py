@@ -46,6 +46,13 @@ _ANOMALY: Final = _Entity(
     ),
     {"device_class": "problem"},
 )
+_CLASS: Final = _Entity(
+    "sensor",
+    "class",
+    "Class",
+    "{{ None if value_json.unsettled else (value_json.get('class') | string)" + f"[:{MAX_STATE_CHARS}]" + " }}",
+    {},
+)
 _RUNNING: Final = _Entity(
     "binary_sensor",
     "running",
@@ -70,7 +77,7 @@ def _answer_entities(signature: Signature, outputs: Mapping[str, Any]) -> list[_
     if is_anomaly_detector(signature):
         return [_ANOMALY, _number("score")]
     if signature.classes:
-        return [_text("class"), _number("probability")]
+        return [_CLASS, _number("probability")]
     entities = [
         _text(name) if isinstance(value, str | bool) else _number(name)
         for name, value in outputs.items()

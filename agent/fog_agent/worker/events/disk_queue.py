@@ -11,6 +11,7 @@ only while events stay unacknowledged. What cannot be written waits in memory, a
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import re
@@ -35,6 +36,8 @@ SEGMENTS_PER_QUEUE: Final = 200
 """A full queue drops its oldest segment, which is this part of it."""
 _HEADER_BYTES: Final = 64
 _CHECKSUM_BYTES: Final = 9
+_PASSING_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+"""Errors that say nothing about a file, so that reading it is tried again."""
 _SEGMENT_NAME: Final = re.compile(r"(\d{12})-[0-9a-f]{8}\.events")
 
 
@@ -129,7 +132,8 @@ class DiskQueue:
                 self._remove_oldest_segment()
                 continue
             if segment.content is None:
-                self._load(segment)
+                if not self._load(segment):
+                    break
                 continue
             start = max(self._take_offset, segment.offset)
             end = segment.content.find(b"\n", start) + 1
@@ -214,11 +218,13 @@ class DiskQueue:
         self._size += _HEADER_BYTES
         return self._growing
 
-    def _load(self, segment: _Segment) -> None:
-        """Read a segment back, and count the events that its file has lost meanwhile as dropped."""
+    def _load(self, segment: _Segment) -> bool:
+        """Read a segment back, or return False to try again later. Events that its file has lost count as dropped."""
         try:
             segment.content = _read_lines(segment.path)
         except OSError as error:
+            if error.errno in _PASSING_ERRORS:
+                return False
             log.warning("dropped the events in %s: %s", segment.path, error.strerror)
             segment.content = bytearray()
         count = segment.content.count(b"\n", segment.offset)
@@ -227,6 +233,7 @@ class DiskQueue:
         segment.count = count
         self._size += len(segment.content) - segment.size
         segment.size = segment.stored_bytes = len(segment.content)
+        return True
 
     def _store(self, segment: _Segment, *, sync: bool = False) -> None:
         """Bring a segment's file up to date, and free its memory unless it is being filled or sent."""

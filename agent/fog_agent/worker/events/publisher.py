@@ -227,7 +227,7 @@ class EventPublisher:
 
     def _follow_answers(self) -> None:
         """Look at what would be too costly to follow with each answer."""
-        self._is_unsettled = self._filter.is_unsettled
+        self._is_unsettled = self._filter.is_unsettled(self._clock())
         if current := self._filter.current():
             newest = list(current.values())[-1]
             outputs = model_outputs(newest)
@@ -253,7 +253,7 @@ class EventPublisher:
             return
         if self._status_essentials == self._published_status:
             return
-        self._is_unsettled = self._filter.is_unsettled
+        self._is_unsettled = self._filter.is_unsettled(self._clock())
         payload = status_payload(
             self._topics,
             self._condition,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterable
 
 import pytest
@@ -46,12 +47,35 @@ def test_the_rounding_of_times_delays_no_event() -> None:
     assert passing(ChangeFilter(0.3), anomalies("....."), [index / 10 for index in range(5)]) == [3]
 
 
-def test_a_flickering_anomaly_is_no_event_but_unsettled() -> None:
+def test_a_dip_delays_the_alarm_only_by_the_time_that_it_takes() -> None:
+    assert passing(ChangeFilter(4), anomalies(".....XXX.XXX.XXX")) == [4, 11]
+    assert passing(ChangeFilter(4), anomalies(".....XXXX..XXXX")) == [4, 13]
+
+
+def test_a_noisy_fault_gives_one_alarm_and_one_all_clear() -> None:
+    rng = random.Random(0)
+    fields = [{"anomaly": rng.random() < (0.85 if 1000 <= index < 3000 else 0.05)} for index in range(5000)]
+    change_filter = ChangeFilter(30)
+    normal, alarm, all_clear = passing(change_filter, fields, [index / 10 for index in range(5000)])
+    assert 300 <= normal < 400 and 1300 <= alarm < 1550 and 3300 <= all_clear < 3400
+    assert not change_filter.is_unsettled(5.0)
+
+
+@pytest.mark.parametrize(("flicker", "is_unsettled"), [("X.", True), ("X..", True), ("X.........", False)])
+def test_frequent_short_anomalies_are_no_event_but_unsettled(flicker: str, is_unsettled: bool) -> None:
     change_filter = ChangeFilter(2)
-    assert passing(change_filter, anomalies("...XX.XX.XX")) == [2]
-    assert change_filter.is_unsettled
-    assert passing(change_filter, anomalies("X"), [11]) == [0]
-    assert not change_filter.is_unsettled
+    assert passing(change_filter, anomalies("..." + flicker * 20)) == [2]
+    assert change_filter.is_unsettled(1.0) == is_unsettled
+    passing(change_filter, anomalies("." * 20), range(3 + 20 * len(flicker), 1000))
+    assert not change_filter.is_unsettled(1.0)
+
+
+@pytest.mark.parametrize("later_times", [[3], [2] * 50], ids=["no second reading", "times that stand still"])
+def test_an_anomaly_that_cannot_last_is_unsettled(later_times: list[int]) -> None:
+    change_filter = ChangeFilter(2)
+    assert passing(change_filter, anomalies("..." + "X" * 50), [0, 1, 2, *later_times]) == [2]
+    assert not change_filter.is_unsettled(3.0)
+    assert change_filter.is_unsettled(5.0)
 
 
 @pytest.mark.parametrize("jump_s", [60, 86_400])

@@ -163,3 +163,17 @@ def test_only_waiting_events_are_synced_and_only_once(tmp_path: Path, monkeypatc
     queue.save(sync=True)
     queue.save(sync=True)
     assert len(syncs) == 2  # the file and its folder
+
+
+def test_no_event_is_lost_while_the_process_has_too_many_open_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(path: Path) -> bytes:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    DiskQueue(tmp_path, SMALL).append(events(0, 100))
+    queue = DiskQueue(tmp_path, SMALL)
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", refuse)
+        assert deliver(queue) == []
+    assert (deliver(queue), queue.dropped) == (events(0, 100), 0)

@@ -109,3 +109,4 @@ def test_home_assistant_never_shows_normal_for_a_dead_or_unsettled_source() -> N
     normal = {"anomaly": False, "score": 0.5}
     assert entity_states(DETECTOR, normal, LOST) == {"Anomaly": "unavailable", "Score": "unavailable", "Running": "OFF"}
     assert entity_states(DETECTOR, normal, unsettled=True)["Anomaly"] == "None"
+    assert entity_states(CLASSIFIER, {"class": "good"}, unsettled=True)["Class"] == "None"
