@@ -61,7 +61,7 @@ class FakeSensor:
     """A `SensorState` without broker and threads. `now` is the monotonic time, and `offset` leads to the wall time."""
 
     def __init__(self, model: Signature | None = None, topic: str | tuple[str, ...] = "p/#", **keys: Any) -> None:
-        self.state = SensorState(SensorTopics("plant", topic, **keys), publish_under="p/alarms")
+        self.state = SensorState(SensorTopics("plant", topic, **keys))
         self.now = 1000.0
         self.offset = START - self.now
         self.readings: list[Reading] = []

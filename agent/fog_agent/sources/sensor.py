@@ -44,7 +44,7 @@ class Sensor:
     def __init__(self, name: str, topics: SensorTopics, broker: SiteBroker) -> None:
         self._name = name
         self._broker_name = topics.broker
-        self._state = SensorState(topics, broker.publish_under)
+        self._state = SensorState(topics)
         self._status = self._state.status(time.monotonic())
         self._next_status_at = 0.0
         self._changed = threading.Condition()

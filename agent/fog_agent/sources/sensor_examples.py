@@ -81,7 +81,7 @@ class ExampleMaker:
         # A model's only column of times has the time of the reading, unless a quantity has its name.
         self._time_column = time_columns[0] if len(time_columns) == 1 < len(self._columns) else None
         # In a recording, `time` is always the time of the reading.
-        columns_to_match = [name for name in self._features if not name == self._time_column == "time"]
+        columns_to_match = [name for name in self._features if name != "time" or self._time_column != "time"]
         self._matcher = ColumnMatcher(columns_to_match, set(topics.names.values()))
         self._groups: dict[str, _Group] = {}
         self._columns_by_topic: dict[str, Collection[str]] = {}
@@ -170,9 +170,11 @@ class ExampleMaker:
         return pending
 
     def skip_outage(self, now: float) -> None:
-        """Give no answers for the time without a broker, in which changes went unseen."""
-        if not self._has_timestamps:
-            for group in self._groups.values():
+        """Give no answers for the time without a broker, in which rows were lost and changes went unseen."""
+        for group in self._groups.values():
+            if isinstance(group.series, EvenSeries):
+                group.series.interrupt()
+            elif not self._has_timestamps:
                 group.series.advance(self._reader.clock.time_at(now), now)
 
     def restart(self) -> None:
@@ -295,9 +297,9 @@ class ExampleMaker:
 
     def _is_complete(self, cells: Cells) -> bool:
         """Whether a row can be answered. Even an optional column must have come once, or its name may be wrong."""
-        if len(cells) + (self._time_column is not None and self._time_column not in cells) < len(self._columns):
+        if self._columns.keys() - cells.keys() - {self._time_column}:
             return False
-        return not any(self._lacks(name, value) for name, value in cells.items() if value != value)  # noqa: PLR0124
+        return not any(self._lacks(name, value) for name, value in cells.items())
 
     def _lacks(self, column: str, value: Value) -> bool:
         return isinstance(value, float) and isnan(value) and not self._columns[column].optional
@@ -326,13 +328,27 @@ class ExampleMaker:
                 if not quantity.is_quiet:
                     quantity.is_quiet = True
                     self._faults.add("quiet_quantity", f"{text}, which is far longer than usual")
-                if quantity.repeats >= QUIET_PAUSES:
-                    reason = f"{text}, although it reports even without a change; check the sensor"
+                if self._is_dead(quantity, quiet_s):
+                    reason = f"{text}, although it used to report regularly; check the sensor"
             if (device := self._reader.offline_device(quantity.topic)) is not None:
                 reason = f"the device {device} is reported as offline; check its power and its network"
         if group.dead_reason and not reason and not isinstance(group.series, EvenSeries):
             self._restart(group)  # its rows hold a value that was not measured
         group.dead_reason = reason
+
+    def _is_dead(self, quantity: _Quantity, quiet_s: float) -> bool:
+        """Whether a quiet quantity has stopped, rather than having no change to report.
+
+        A timer and repeated values are both signs that it reports even without a change. One alone may deceive, since
+        a value can change steadily, and a device can send all its values when one of them changes. Then the quantity
+        may be quiet for as long as the model allows for the whole sensor.
+        """
+        has_timer = quantity.rhythm.is_regular
+        repeats_values = quantity.repeats >= QUIET_PAUSES
+        if has_timer and repeats_values:
+            return True
+        allowed_s = self._windowing.longest_silence if self._windowing and self._windowing.resampled else 0.0
+        return (has_timer or repeats_values) and quiet_s > allowed_s
 
     def _to_pending(self, name: str, group: _Group, made: list[Made], arrived_at: float) -> list[Pending]:
         if not made or group.dead_reason:

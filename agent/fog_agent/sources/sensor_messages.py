@@ -73,7 +73,7 @@ class _Topic:
 class MessageReader:
     """Reads the messages of one source. The first topic that uses a name keeps it."""
 
-    def __init__(self, topics: SensorTopics, publish_under: str, faults: Faults) -> None:
+    def __init__(self, topics: SensorTopics, faults: Faults) -> None:
         self.clock = NodeClock()
         self.offline_devices: set[str] = set()
         """The topics of the devices whose last word was that they are offline."""
@@ -81,7 +81,7 @@ class MessageReader:
         """The latest topic that was taken for commands or chatter."""
         self._config = topics
         self._faults = faults
-        self._namer = TopicNamer(topics.filters, publish_under)
+        self._namer = TopicNamer(topics.filters)
         self._topics: dict[str, _Topic] = {}
         self._topics_by_name: dict[str, str] = {}
         self._next_cleanup_at = 0.0
@@ -107,6 +107,8 @@ class MessageReader:
             self._set_availability(*reported)
             return []
         if not message.payload:  # it only deletes a retained message
+            return []
+        if topic not in self._topics and self._namer.is_model_output(topic, message.payload):
             return []
         known = self._topics.get(topic) or self._add_topic(topic, message.arrived_at)
         if known is None:
@@ -144,10 +146,13 @@ class MessageReader:
         if name is None:
             self.ignored_topic = topic
             return None
+        if len(name.bare) > MAX_NAME_CHARS:
+            self._faults.add("too_many_names", f"a topic is too long to be a name, and is left out: {topic}")
+            return None
         if len(self._topics) >= MAX_TOPICS or len(self._topics_by_name) >= MAX_NAMES:
             self._faults.add("too_many_names", f"there are too many topics, such as {topic}; narrow the filter")
             self._forget_topics_used_once(now)
-        if len(self._topics) >= MAX_TOPICS or len(name.bare) > MAX_NAME_CHARS:
+        if len(self._topics) >= MAX_TOPICS:
             return None
         self._topics[topic] = _Topic(name)
         return self._topics[topic]

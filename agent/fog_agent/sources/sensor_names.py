@@ -35,10 +35,9 @@ class TopicNamer:
     The levels before the first wildcard are left out if all filters share them.
     """
 
-    def __init__(self, filters: Sequence[str], publish_under: str) -> None:
+    def __init__(self, filters: Sequence[str]) -> None:
         self._filters = [topic_filter.split("/") for topic_filter in filters]
         self._shared_levels = set.intersection(*(set(_fixed_start(levels)) for levels in self._filters))
-        self._own_topics = re.compile(re.escape(publish_under) + r"(/[^/]+){3}/(events|status)(/.*)?")
 
     def name(self, topic: str) -> TopicName | None:
         """Return the topic's name, or None if it carries no readings. What a filter spells out is never ignored."""
@@ -68,7 +67,16 @@ class TopicNamer:
             return True
         if topic.startswith("zigbee2mqtt/bridge/") and "bridge" in open_levels:
             return True
-        return is_open[-1] and (levels[-1].lower() in _CHATTER_ENDINGS or bool(self._own_topics.fullmatch(topic)))
+        return is_open[-1] and levels[-1].lower() in _CHATTER_ENDINGS
+
+    def is_model_output(self, topic: str, payload: bytes) -> bool:
+        """Whether this is an event or a status of any node, under any prefix, for which no filter asks by name."""
+        levels = topic.split("/")
+        if len(levels) < 5 or levels[-1] not in ("events", "status"):
+            return False
+        node, model, source, ending = levels[-4:]
+        is_wanted = any(pattern[-1] == ending and _matches(pattern, levels) for pattern in self._filters)
+        return not is_wanted and f'"node":"{node}","model":"{model}","source":"{source}"'.encode() in payload
 
 
 def _fixed_start(pattern: list[str]) -> list[str]:

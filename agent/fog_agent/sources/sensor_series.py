@@ -137,8 +137,7 @@ class EvenSeries:
             if self._is_in_step or self._has_timestamps or not self._row.keys().isdisjoint(cells):
                 lacking = format_names([name for name in self._features if name not in self._row])
                 self._faults.add("missing_field", f"a row lacks {lacking}, so the window begins anew")
-            self._row = {}
-            self._end_run()
+            self.interrupt()
         self._row |= cells
         self._piece_time = time
         if len(self._row) < len(self._features):
@@ -151,6 +150,11 @@ class EvenSeries:
 
     def advance(self, time: float, now: float) -> list[Made]:
         return []
+
+    def interrupt(self) -> None:
+        """Begin the window anew, because rows may have been lost."""
+        self._row = {}
+        self._end_run()
 
     def _set_unit(self, unit_s: float) -> None:
         windowing = self._windowing

@@ -29,11 +29,11 @@ TICK_S: Final = 0.1
 class SensorState:
     """Gives readings until it is told a model, and the inputs of that model afterwards. `now` is always monotonic."""
 
-    def __init__(self, topics: SensorTopics, publish_under: str = "") -> None:
+    def __init__(self, topics: SensorTopics) -> None:
         self.faults = Faults()
         self.dropped = 0
         self._topics = topics
-        self._reader = MessageReader(topics, publish_under, self.faults)
+        self._reader = MessageReader(topics, self.faults)
         self._plain = PlainReadings(bool(topics.time), self.faults)
         self._readings: list[Reading] = []
         self._maker: ExampleMaker | None = None

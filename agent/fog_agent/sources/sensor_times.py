@@ -17,6 +17,9 @@ _STEADY_S: Final = 3.0
 _FORGET_PAUSES_S: Final = 60.0
 _UNKNOWN_PAUSE_S: Final = 30.0
 _MIN_PATIENCE_S: Final = 10.0
+_REGULAR_PAUSES: Final = 60
+_JITTER_S: Final = 0.5
+_JITTER_SHARE: Final = 0.2
 
 
 class NodeClock:
@@ -83,9 +86,15 @@ class Rhythm:
         self._pauses: deque[float] = deque(maxlen=20)
         self._steady_since = 0.0
         self._was_steady = False
+        self._last_pause_s = 0.0
+        self._even_pauses = 0
+        """How many pauses in a row were about as long as the one before."""
 
     def record(self, now: float) -> None:
         pause_s = now - self.last_at
+        is_even = abs(pause_s - self._last_pause_s) <= _JITTER_S + _JITTER_SHARE * min(pause_s, self._last_pause_s)
+        self._even_pauses = self._even_pauses + 1 if is_even else 0
+        self._last_pause_s = pause_s
         if pause_s >= _MIN_PAUSE_S:
             if self.count:
                 self._pauses.append(pause_s)
@@ -96,6 +105,11 @@ class Rhythm:
                 self._pauses.clear()
         self.count += 1
         self.last_at = now
+
+    @property
+    def is_regular(self) -> bool:
+        """Whether the latest arrivals have followed a timer."""
+        return self._even_pauses >= _REGULAR_PAUSES
 
     @property
     def usual_pause_s(self) -> float:

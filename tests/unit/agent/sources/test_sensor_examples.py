@@ -139,6 +139,42 @@ def test_a_quiet_quantity_is_named_and_stops_the_answers_unless_it_reports_only_
     assert sensor.state.faults.last.startswith("b on p/b has been quiet for 10")
 
 
+@pytest.mark.parametrize("windows", [RESAMPLED, None])
+@pytest.mark.parametrize("in_one_message", [False, True])
+def test_a_noisy_quantity_on_a_timer_is_not_held_for_ever(windows, in_one_message):
+    rng = random.Random(0)
+    sensor = FakeSensor(signature_of("a", "b", windows=windows))
+    for number in range(200):
+        values = {name: rng.random() for name in ("a" if 100 <= number < 150 else "ab")}
+        sensor.wait(rng.uniform(0.9, 1.1))
+        for message in [("p", values)] if in_one_message else [(f"p/{name}", values[name]) for name in values]:
+            sensor.send(*message)
+        if number == 149:
+            assert sensor.status == "silent" and sensor.problem.startswith("b on p")
+    assert sensor.status == "live"
+
+
+def test_a_device_that_sends_all_values_on_any_change_may_be_steady_for_the_gap():
+    rng = random.Random(0)
+    sensor = FakeSensor(signature_of("a", "b", windows=replace(RESAMPLED, gap=600.0)))
+    for number in range(100):
+        sensor.send("p", {"a": number, "b": 1}, after_s=rng.uniform(0.5, 5))
+    sensor.wait(500)
+    assert sensor.status == "live"
+    sensor.wait(200)
+    assert sensor.status == "silent"
+
+
+@pytest.mark.parametrize(("windows", "outage_s"), [(Windowing(3, 1), 600), (EVEN, 1)])
+def test_no_window_of_even_rows_spans_a_restart_of_the_broker(windows, outage_s):
+    sensor = FakeSensor(signature_of("a", "b", windows=windows))
+    send_rows(sensor, [1, 2])
+    sensor.now += outage_s
+    sensor.state.on_reconnected(sensor.now)
+    send_rows(sensor, [4, 5, 6])
+    assert sensor.inputs == [window(4, 5, 6)]
+
+
 @pytest.mark.parametrize("windows", [EVEN, replace(RESAMPLED, gap=86_400.0)])
 @pytest.mark.parametrize("jump_s", [3600, -3600, 50 * 365 * 86_400])
 @pytest.mark.parametrize("clock", ["sensor", "node"])

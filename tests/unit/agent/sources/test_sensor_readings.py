@@ -10,6 +10,9 @@ import pytest
 from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.sensor_messages import MAX_TOPICS
 from fog_agent.sources.sensor_names import ColumnMatcher
+from fog_agent.worker.events.messages import Topics, event_payload
+from fog_agent.worker.events.status import LOST, status_payload
+from support.events import answer
 from support.sensors import START, FakeSensor
 
 TASMOTA = {"Time": "2026-03-14T01:00:00", "ENERGY": {"Power": [12, 7], "Voltage": 231}, "TempUnit": "C"}
@@ -75,8 +78,6 @@ def test_the_problem_names_a_topic_that_was_ignored():
         ("cmnd/p/POWER", "ON"),
         ("zigbee2mqtt/bridge/devices", [{"a": 1}]),
         ("homeassistant/sensor/p/config", {"name": "p"}),
-        ("p/alarms/pi-1/wear/pump/events", {"score": 1}),
-        ("p/alarms/pi-1/wear/pump/status", {"answers": 1}),
         ("p/flow", ""),
     ],
 )
@@ -106,6 +107,24 @@ def test_a_bad_message_is_counted_and_named_without_its_values(payload, fault):
     assert (sensor.values, sensor.faults) == ([{"flow": 1.0}], {fault: 1})
     assert "p/bad" in sensor.state.faults.last
     assert "4711" not in sensor.state.faults.last
+
+
+def test_the_events_of_any_node_are_readings_only_if_the_filter_names_them():
+    topics = Topics(publish_under="hall/other", discovery_prefix="", fleet="f", node="pi-2", model="m", source="s")
+    for topic_filter, readings in (("#", 0), ("hall/#", 0), ("hall/+/+/+/+/+", 0), ("hall/other/+/+/+/events", 1)):
+        sensor = FakeSensor(topic=topic_filter)
+        sensor.send(topics.events, event_payload(topics, answer(1)))
+        sensor.send(topics.status, status_payload(topics, LOST, None))
+        assert (len(sensor.readings), sensor.faults) == (readings, {})
+    sensor = FakeSensor()
+    sensor.send("p/line/cell/motor/status", {"rpm": 5})
+    assert sensor.values == [{"line.cell.motor.status.rpm": 5}]
+
+
+def test_a_topic_that_is_too_long_is_counted():
+    sensor = FakeSensor()
+    sensor.send("p/" + "x" * 3000, 1)
+    assert (sensor.readings, sensor.faults) == ([], {"too_many_names": 1})
 
 
 def test_damaged_messages_raise_nothing():
