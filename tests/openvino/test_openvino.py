@@ -15,8 +15,8 @@ import pytest
 from bench.attacks.fleet import MEMBER, GuardedFleet
 
 from fog_agent.commands.provider_check import check_providers
-from fog_agent.daemon.worker_processes import child_pids
 from fog_common.errors import ConfigError
+from fog_common.system.child_process import child_pids
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.serving.deployment import ProviderState
 from fog_learning.serving.providers.comparison import TOLERANCE

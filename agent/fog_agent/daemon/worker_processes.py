@@ -15,7 +15,6 @@ If the daemon dies, its workers end too: their sockets close, and on Linux the k
 from __future__ import annotations
 
 import contextlib
-import glob
 import logging
 import queue
 import signal
@@ -52,7 +51,7 @@ from fog_agent.shared.policy import is_private
 from fog_agent.shared.spawner_connection import ForkedProcess
 from fog_common.bus.base import LinkStats
 from fog_common.disclosure import RUN_CHECK_HINT, without_values
-from fog_common.system.child_process import child_environment, resident_bytes
+from fog_common.system.child_process import child_environment, child_pids, resident_bytes
 from fog_common.system.die_with_parent import command_tied_to_parent
 from fog_common.system.logs import without_timestamp
 from fog_common.system.memory import machine_memory
@@ -538,19 +537,3 @@ def oom_kill_count() -> int | None:
             return next((int(line.split()[1]) for line in file if line.startswith("oom_kill ")), None)
     except OSError:
         return None
-
-
-def child_pids(pid: int) -> list[int]:
-    """Return the children of a process, or an empty list on a system without /proc.
-
-    It scans all processes, because not every kernel has /proc/PID/task/TID/children.
-    """
-    pids = []
-    for stat in glob.glob("/proc/[0-9]*/stat"):
-        with contextlib.suppress(OSError, IndexError, ValueError):
-            # The file reads "PID (COMMAND) STATE PARENT_PID ...", and the command may itself contain brackets.
-            fields_after_command = Path(stat).read_bytes().rpartition(b")")[2].split()
-            parent_pid = int(fields_after_command[1])
-            if parent_pid == pid:
-                pids.append(int(Path(stat).parent.name))
-    return pids

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import glob
 import os
 import threading
 import time
+from pathlib import Path
 
 _children_cpu_s = [0.0]
 """Its one item is the CPU time that children have reported to all threads together."""
@@ -55,3 +58,19 @@ def resident_bytes(pid: int) -> int:
             return resident_pages * os.sysconf("SC_PAGE_SIZE")
     except (OSError, IndexError, ValueError):
         return 0
+
+
+def child_pids(pid: int) -> list[int]:
+    """Return the children of a process, or an empty list on a system without /proc.
+
+    It scans all processes, because not every kernel has /proc/PID/task/TID/children.
+    """
+    pids = []
+    for stat in glob.glob("/proc/[0-9]*/stat"):
+        with contextlib.suppress(OSError, IndexError, ValueError):
+            # The file reads "PID (COMMAND) STATE PARENT_PID ...", and the command may itself contain brackets.
+            fields_after_command = Path(stat).read_bytes().rpartition(b")")[2].split()
+            parent_pid = int(fields_after_command[1])
+            if parent_pid == pid:
+                pids.append(int(Path(stat).parent.name))
+    return pids

@@ -19,10 +19,9 @@ from fog_agent.daemon.recording.datasets import RecordedDatasets, find_recorded_
 from fog_agent.daemon.recording.recorder import RecorderSetup, room_for_recordings
 from fog_agent.daemon.recording.report import describe_dataset
 from fog_agent.daemon.recording.store import Recording, RecordingStore
-from fog_agent.daemon.worker_processes import child_pids
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.errors import FogError, Refused
-from fog_common.system.child_process import add_child_cpu_time, child_environment, cpu_seconds
+from fog_common.system.child_process import add_child_cpu_time, child_environment, child_pids, cpu_seconds
 from fog_common.system.die_with_parent import command_tied_to_parent
 from fog_common.system.inbox import Inbox, StopRequested
 from fog_common.system.log_throttle import LogThrottle
