@@ -6,6 +6,7 @@ labels apply to a source as they do to any client.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import queue
 import secrets
@@ -15,6 +16,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Final, Protocol
 
 from msgspec.structs import asdict, replace
@@ -38,6 +40,8 @@ TICK_S: Final = 0.5
 """The longest wait of the thread, after which it looks at the source's health and the served version again."""
 REOPEN_S: Final = 5.0
 """The time until the next attempt if a source or a publisher cannot be made, such as for a missing password file."""
+FAILING_AFTER_S: Final = 2.0
+"""The model counts as failing this long after a request got no answer, unless a later one has got one."""
 MAX_EVENT_VALUES: Final = 1000
 """An output with more values is left out of the event."""
 
@@ -78,8 +82,8 @@ class Feed:
         self._source: Source | None = None
         self._publisher: EventPublisher | None = None
         self._opening_problem: str | None = None
-        self._model_problem: str | None = None
-        """Why the newest request got no answer."""
+        self._failure: tuple[float, str] | None = None
+        """Since when the requests have got no answer, and why the newest did not."""
         self._refusals: Counter[str] = Counter()
         self._last_refusal = ""
         self._throughput = Throughput()
@@ -120,15 +124,15 @@ class Feed:
                 self._step()
             except Exception as error:  # its text may quote a reading or a password
                 error_type = type(error).__name__
-                self._model_problem = f"internal error on the node ({error_type}); the worker's log has the details"
+                self._record_failure(f"internal error on the node ({error_type}); the worker's log has the details")
                 _, should_log = self._log_throttle.add(error_type)
                 if should_log:
                     trace = "".join(traceback.format_tb(error.__traceback__))
                     log.error("a feed failed source=%s error=%s\n%s", self._name, error_type, trace)
                 self._closed.wait(TICK_S)
-        for part in (self._publisher, self._source):
-            if part is not None:
-                part.close()
+        with contextlib.ExitStack() as stack:
+            for part in filter(None, (self._source, self._publisher)):
+                stack.callback(part.close)
 
     def _step(self) -> None:
         source = self._open()
@@ -146,11 +150,13 @@ class Feed:
         try:
             # The publisher comes first, so that its status can say that the source does not open.
             if self._publisher is None and self._make_publisher is not None:
-                self._publisher = self._make_publisher()
-                self._publisher.start()
+                publisher = self._make_publisher()
+                publisher.start()
+                self._publisher = publisher
             if self._source is None:
-                self._source = self._make_source()
-                self._source.start()
+                source = self._make_source()
+                source.start()
+                self._source = source
         except ConfigError as error:
             self._opening_problem = str(error)
             return None
@@ -177,7 +183,7 @@ class Feed:
             if isinstance(reply, InferRefusal):
                 self._record_refusal(reply)
                 continue
-            self._model_problem = None
+            self._failure = None
             signature = signatures[reply.version]
             fields = {**example.details, **flat_answers(signature, reply.outputs, max_values=MAX_EVENT_VALUES)[0]}
             if reply.warnings and (warnings := warning_texts(reply.warnings, signature, True)):
@@ -220,9 +226,20 @@ class Feed:
 
     def _record_refusal(self, refusal: InferRefusal) -> None:
         self._refusals[f"model_{refusal.reason}"] += 1
-        self._model_problem = self._last_refusal = f"the model gave no answer: {refusal.detail}"
+        self._last_refusal = f"the model gave no answer: {refusal.detail}"
+        self._record_failure(self._last_refusal)
+
+    def _record_failure(self, reason: str) -> None:
+        since, _ = self._failure or (time.monotonic(), "")
+        self._failure = (since, reason)
 
     # -- status ----------------------------------------------------------------------------
+
+    @property
+    def _model_problem(self) -> str | None:
+        """Why the model is failing. A single refusal on a busy node must not restart the hold time of an alarm."""
+        since, reason = self._failure or (inf, None)
+        return reason if time.monotonic() >= since + FAILING_AFTER_S else None
 
     def _source_health(self) -> SourceHealth:
         if problem := self._opening_problem:

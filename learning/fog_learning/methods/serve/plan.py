@@ -75,8 +75,8 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     configuration.
     """
     hold_s: Annotated[float, Meta(ge=0, le=86_400)] | None = None
-    """Publish an event only when the class, or whether there is an anomaly, has changed and has stayed so for this many
-    seconds. `null` publishes every answer.
+    """Publish an event only when the class, or whether there is an anomaly, has changed for this many seconds. Short
+    interruptions only delay the event. `null` publishes every answer.
     """
 
     @property

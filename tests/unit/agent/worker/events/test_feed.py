@@ -121,7 +121,8 @@ def test_each_example_becomes_an_event_with_the_id_of_its_request():
     assert source.is_closed and collector.is_closed
 
 
-def test_a_model_that_gives_no_answer_is_named_until_it_answers_again():
+def test_a_model_that_gives_no_answer_is_named_until_it_answers_again(monkeypatch):
+    monkeypatch.setattr("fog_agent.worker.events.feed.FAILING_AFTER_S", 0.0)
     source = ScriptedSource()
     with running_feed(lambda: source) as (feed, collector):
         source.values.put(-1.0)
@@ -188,3 +189,12 @@ def test_a_slow_source_keeps_its_rate_between_answers():
     for number in range(5):
         throughput.add(600.0 * number, 1, lag_s=0.0)
     assert throughput.rate(2900.0) == 0.0017
+
+
+def test_a_single_refusal_is_counted_but_leaves_the_source_live(monkeypatch):
+    monkeypatch.setattr("fog_agent.worker.events.feed.FAILING_AFTER_S", 3600.0)
+    source = ScriptedSource()
+    with running_feed(lambda: source) as (feed, collector):
+        source.values.put(-1.0)
+        _, problem = collector.status_where(lambda health, problem: "model_deadline" in feed.state().faults)
+        assert (problem, feed.state().state) == (None, "live")
