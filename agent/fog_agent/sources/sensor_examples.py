@@ -329,7 +329,7 @@ class ExampleMaker:
                     quantity.is_quiet = True
                     self._faults.add("quiet_quantity", f"{text}, which is far longer than usual")
                 if self._is_dead(quantity, quiet_s):
-                    reason = f"{text}, although it used to report regularly; check the sensor"
+                    reason = reason or f"{text}, although it used to report regularly; check the sensor"
             if (device := self._reader.offline_device(quantity.topic)) is not None:
                 reason = f"the device {device} is reported as offline; check its power and its network"
         if group.dead_reason and not reason and not isinstance(group.series, EvenSeries):

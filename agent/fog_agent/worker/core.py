@@ -145,12 +145,12 @@ class WorkerCore:
         now: float,
         joules: Callable[[], EnergyBreakdown] = EnergyBreakdown,
         read_keys: ReadKeys | None = None,
-        wall_clock: Callable[[], float] = float,
+        wall_clock: Callable[[], str] = str,
     ) -> None:
         """Create a core in the phase `starting`.
 
         `joules` returns the modelled energy that this process has used so far. `read_keys` reads the node's private
-        keys and certificate, and is None on a node that has none. `wall_clock` returns the seconds since 1970, which
+        keys and certificate, and is None on a node that has none. `wall_clock` returns the time in ISO 8601, which
         are only written into flat answers. In the simulator it stays at 0.
         """
         self.setup = setup

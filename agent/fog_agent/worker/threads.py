@@ -71,6 +71,7 @@ from fog_agent.worker.op_threads import MAX_BUS_INLINE_S, CallSoon, InlineRunner
 from fog_agent.worker.pending_requests import NOT_SERVING_REFUSAL, PendingRequests
 from fog_agent.worker.personalised_model import store_personalised_model, write_model
 from fog_agent.worker.request_errors import HttpError
+from fog_agent.worker.timestamps import iso_now
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, LinkStats, OnEvent, Received, SubscriptionDenied
 from fog_common.bus.mqtt import MqttBus
 from fog_common.compat.deprecation import alias_deprecated_names
@@ -170,7 +171,7 @@ class Worker:
     def __init__(self, sock: socket.socket, setup: WorkerSetup) -> None:
         self._progress_log = ProgressLog()
         read_keys = None if setup.identity is None else partial(_read_keys, setup.identity)
-        self.core = WorkerCore(setup, time.monotonic(), self._joules, read_keys, time.time)
+        self.core = WorkerCore(setup, time.monotonic(), self._joules, read_keys, iso_now)
         self._sock = sock
         self._setup = setup
         self._inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()

@@ -12,6 +12,7 @@ from fog_common.wire.data.recordings import RecordedDataset
 from fog_common.wire.text import format_list, group_nodes_by_text, printable
 from fogctl.show.output import format_bytes, format_duration, format_table
 
+MIN_PHOTOS: Final = 100
 WINDOW_ROWS: Final = 30
 _COLUMNS: Final = ("DATA SET", "NODE", "NUMBER", "SOURCE", "CLASS", "STATE", "COUNT", "SIZE", "LEFT")
 _YAML_WORDS: Final = ("true", "false", "yes", "no", "on", "off", "null")
@@ -77,7 +78,12 @@ def next_step_lines(report: RecordingReport) -> list[str]:
             "on photos of two or more classes, but not on a sensor's windows; see `fogctl docs record`",
         ]
     lines = ["", f"next: save this as {name}.yaml", "", *job_file_lines(usable), ""]
-    lines += [f"then: fogctl submit {name}.yaml --wait", f"      fogctl serve {name} --source {first.source}"]
+    lines += [
+        f"then: fogctl submit {name}.yaml --wait",
+        f"      fogctl serve {name} --source {first.source} --events BROKER    # one of `brokers` in agent.yaml",
+    ]
+    if short_nodes := [node for node, dataset in usable.items() if _has_few_photos(dataset)]:
+        lines.append(f"fewer than {MIN_PHOTOS} photos on {format_list(short_nodes)} may not do; record for longer")
     if len(_classes_of(usable.values())) == 1:
         lines.append(f"or, for a classifier: fogctl data record {first.source} --as {name} --class OTHER --for 10m")
     return lines
@@ -124,6 +130,11 @@ def _feature_lines(datasets: Sequence[RecordedDataset]) -> tuple[list[str], list
     if left_out := [printable(name) for name in all_names if name not in features]:
         lines.append(f"  # left out as constant, words, incomplete or about the sensor: {format_list(left_out, 10)}")
     return features, lines
+
+
+def _has_few_photos(dataset: RecordedDataset) -> bool:
+    counts = [recording.count for recording in dataset.recordings]
+    return dataset.kind == "camera" and None not in counts and sum(filter(None, counts)) < MIN_PHOTOS
 
 
 def _classes_of(datasets: Iterable[RecordedDataset]) -> set[str]:

@@ -140,10 +140,11 @@ def event_lines(serving: ServingInfo) -> list[str]:
         return []
     if serving.events is None:
         return ["no events are published; to get the answers on a topic, stop the job and serve with --events BROKER"]
-    commands = [f"  mosquitto_sub -v -t {shlex.quote(topic)}" for topic in _topic_filters(serving)]
+    with_status = [f"{topic.removesuffix('/events')}/+" for topic in _topic_filters(serving)]
+    commands = [f"  mosquitto_sub -v -t {shlex.quote(topic)}" for topic in with_status]
     heading = f"events: {describe_events(serving)}"
     return (
-        [heading, "to watch them on the broker's machine (elsewhere, add -h HOST):", *commands]
+        [heading, "to watch them and the status, on the broker's machine (elsewhere, add -h HOST):", *commands]
         if commands
         else [heading]
     )
@@ -154,8 +155,8 @@ def describe_events(serving: ServingInfo) -> str:
     if serving.events is None:
         return "none are published"
     which = "each answer" if serving.hold_s is None else f"each change that lasts {serving.hold_s:g} s"
-    topics = format_list(_topic_filters(serving), 3) or f"PUBLISH_UNDER/NODE/{serving.model}/SOURCE/events"
-    return f"{which}, on the broker {serving.events}, as {topics}"
+    topics = format_list(_topic_filters(serving), 3)
+    return f"{which}, on the broker {serving.events}" + (f", as {topics}" if topics else "")
 
 
 def _topic_filters(serving: ServingInfo) -> list[str]:

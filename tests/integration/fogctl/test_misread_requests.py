@@ -63,9 +63,7 @@ def by_json(model: SimpleNamespace, datatype: str = "FP64", **inputs: list[Any])
     payload = json.dumps({"inputs": tensors}).encode()
     form, request = detect_format(payload).parse(payload, model.served.signature, 1 << 20)
     return json.loads(
-        form.encode_answer(
-            AnswerOrigin("pi-1", "m", 0.0), model.served.signature, model.served.infer(request.inputs)[1]
-        )
+        form.encode_answer(AnswerOrigin("pi-1", "m", ""), model.served.signature, model.served.infer(request.inputs)[1])
     )
 
 

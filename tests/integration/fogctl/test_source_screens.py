@@ -60,14 +60,14 @@ def test_serve_says_where_the_events_appear(fogctl):
     out, _ = fogctl("serve m --source belt --events plant --hold 2")
     assert has_row(out, "node-1 belt live 5 0.08 s 0 0 40 sent") and "node-3" not in out
     assert "events: each change that lasts 2 s, on the broker plant, as hall/alarms/+/m/belt/events\n" in out
-    assert out.endswith("  mosquitto_sub -v -t hall/alarms/+/m/belt/events\n")
+    assert out.endswith("  mosquitto_sub -v -t hall/alarms/+/m/belt/+\n")
 
 
 def test_serve_quotes_the_topic_for_the_shell(world, fogctl):
     world.reports["node-1"] = (live_source("node-1", events=replace(EVENTS, topic="it's $(x)/node-1/m/belt/events")),)
     out, _ = fogctl("serve m --source belt --events plant")
     topics = [shlex.split(line)[3:] for line in out.splitlines() if "mosquitto_sub" in line]
-    assert topics == [["it's $(x)/node-1/m/belt/events"], ["hall/alarms/node-2/m/belt/events"]]
+    assert topics == [["it's $(x)/node-1/m/belt/+"], ["hall/alarms/node-2/m/belt/+"]]
 
 
 def test_serve_names_a_dead_source_a_misspelt_one_and_the_lack_of_events(world, fogctl):

@@ -72,3 +72,8 @@ def test_notes_that_differ_in_files_and_numbers_have_one_gist(one: str, other: s
 )
 def test_notes_on_other_columns_or_with_other_remedies_differ(one: str, other: str) -> None:
     assert gist_of(one) != gist_of(other)
+
+
+def test_the_period_and_the_number_of_series_may_travel_unsealed():
+    note = "day.csv: the readings are resampled to a row every 0.02 s; 145 windows in 2 series, at a period of 0.02 s"
+    assert with_unsealed_form(note).unsealed == note

@@ -102,3 +102,10 @@ def test_without_a_terminal_deleting_needs_yes(coordinator):
     coordinator.replies.append(report(dataset()))
     assert app.run(["data", "delete", "day"]) == 4
     assert [request.command for request in coordinator.requests] == ["data.recordings"]
+
+
+@pytest.mark.parametrize(("count", "is_short"), [(17, True), (400, False), (None, False)])
+def test_a_short_recording_of_photos_is_named(count, is_short):
+    recording = RecordingState(number=1, state="complete", count=count)
+    photos = RecordedDataset(name="day", source="belt", kind="camera", usable=True, recordings=(recording,))
+    assert any("record for longer" in line for line in next_step_lines(report(photos))) == is_short

@@ -215,8 +215,12 @@ ALLOWED = {
         "time.time",
         "time.localtime",
     },  # reported in heartbeats, for `fogctl doctor`; the hours of training
-    # the time of a frame or photo, for its event
-    **{f"agent/fog_agent/sources/{name}.py": {"time.time"} for name in ("frame_reader", "photo_folder")},
+    # the time of a frame, a photo or a reading, for its event
+    **{f"agent/fog_agent/sources/{name}.py": {"time.time"} for name in ("frame_reader", "photo_folder", "sensor")},
+    "agent/fog_agent/worker/timestamps.py": {"datetime", "time.time"},  # the time of an event or a flat answer
+    "agent/fog_agent/worker/events/publisher.py": {"time.time"},  # the time of a status
+    "agent/fog_agent/daemon/recording/writers.py": {"datetime"},  # formats the time of a reading
+    "api/foglearn/demo/plant.py": {"time.time"},  # the made-up pump stamps its readings
     "agent/fog_agent/sources/folder_index.py": {"time.time_ns"},  # compared with the times of files
     "agent/fog_agent/shared/capture_store.py": {"time.time"},  # the age of captured rows, as in the next line
     **{f"agent/fog_agent/worker/monitor/{name}.py": {"time.time"} for name in ("sampling", "training_snapshot")},

@@ -54,11 +54,11 @@ class DeviceGateway:
         model: str,
         host: Host,
         emit: Callable[[PublishReply | LogMessage | LogException | SubmitLabels], None],
-        wall_clock: Callable[[], float],
+        wall_clock: Callable[[], str],
     ) -> None:
         """`host` is the runtime that runs the serving task. `emit` asks the surrounding process to perform I/O.
 
-        `wall_clock` gives the time of a flat answer, in seconds since 1970.
+        `wall_clock` gives the time of a flat answer, in ISO 8601.
         """
         self.kind = topics.infer_kind(model)
         """The last level of the topic of a request."""

@@ -131,8 +131,9 @@ class Feed:
                     log.error("a feed failed source=%s error=%s\n%s", self._name, error_type, trace)
                 self._closed.wait(TICK_S)
         with contextlib.ExitStack() as stack:
-            for part in filter(None, (self._source, self._publisher)):
-                stack.callback(part.close)
+            for part in (self._source, self._publisher):
+                if part is not None:
+                    stack.callback(part.close)
 
     def _step(self) -> None:
         source = self._open()

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from fog_agent.worker.timestamps import iso_time
 from fog_common.errors import ConfigError
 from fog_common.ids import validate_id
 
 MAX_MESSAGE_BYTES: Final = 8192
 """The largest event or status."""
 _MAX_WARNING_CHARS: Final = 300
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Answer(NamedTuple):
@@ -75,15 +73,6 @@ class Topics:
     def discovery(self, platform: str, object_id: str) -> str:
         assert self.discovery_prefix and f"{platform}_{object_id}".isidentifier()
         return f"{self.discovery_prefix}/{platform}/{self.device_id}/{object_id}/config"
-
-
-def iso_time(seconds: float) -> str:
-    """Return a Unix time as ISO 8601 in UTC, with milliseconds. One that is no date gives the present time."""
-    try:
-        moment = _EPOCH + timedelta(milliseconds=round(seconds * 1000))
-    except (OverflowError, ValueError):
-        return iso_time(time.time())
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def event_payload(topics: Topics, answer: Answer) -> bytes:

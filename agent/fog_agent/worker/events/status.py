@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from typing import Any, Final, Literal, NamedTuple
 
 from fog_agent.worker.events.changes import model_outputs, verdict
-from fog_agent.worker.events.messages import Answer, Topics, bounded_json, iso_time
+from fog_agent.worker.events.messages import Answer, Topics, bounded_json
+from fog_agent.worker.timestamps import iso_time
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceStatus
 
 MAX_LISTED_SERIES: Final = 50

@@ -24,9 +24,6 @@ VALUE_BYTES: Final = 40
 LIST_BYTES: Final = 72
 FIELD_BYTES: Final = 200
 """These three are the memory of the Python objects for one value, one nested list, and one field of a row."""
-_DAYS_IN_400_YEARS: Final = 146_097
-_DAYS_FROM_YEAR_0_TO_1970: Final = 719_468
-"""Counted from 1 March."""
 
 
 class AnswerOrigin(NamedTuple):
@@ -34,8 +31,8 @@ class AnswerOrigin(NamedTuple):
 
     node: str
     model: str
-    time: float
-    """In seconds since 1970."""
+    time: str
+    """In ISO 8601."""
 
 
 def ask_for_flat_answer(request: ParsedRequest) -> ParsedRequest:
@@ -64,7 +61,7 @@ def encode_flat_answer(
     answers = flat_answers(signature, answer.outputs, rows=rows)
     response: dict[str, Any] = {
         "id": request.id,
-        "time": _iso_time(origin.time),
+        "time": origin.time,
         "node": origin.node,
         "model": origin.model,
         "version": answer.version,
@@ -87,19 +84,3 @@ def _needed_bytes(signature: Signature, outputs: InferTensors, rows: int) -> int
         needed_bytes += prod(tensor.shape) * VALUE_BYTES + lists * LIST_BYTES + rows * FIELD_BYTES
         needed_bytes += RESPONSE_COPIES * (json_bytes(tensor) + rows * len(tensor.name.encode()))
     return needed_bytes
-
-
-def _iso_time(unix_s: float) -> str:
-    """Format a time as in 2026-03-01T08:00:00.000Z. The worker's pure core may not import `datetime`."""
-    seconds, milliseconds = divmod(int(unix_s * 1000), 1000)
-    minutes, second = divmod(seconds, 60)
-    hours, minute = divmod(minutes, 60)
-    days, hour = divmod(hours, 24)
-    # In a year that begins in March, the leap day comes last, and five months in a row have 153 days.
-    era, day_of_era = divmod(days + _DAYS_FROM_YEAR_0_TO_1970, _DAYS_IN_400_YEARS)
-    year_of_era = (day_of_era - day_of_era // 1460 + day_of_era // 36_524 - day_of_era // 146_096) // 365
-    day_of_year = day_of_era - (365 * year_of_era + year_of_era // 4 - year_of_era // 100)
-    months_since_march = (5 * day_of_year + 2) // 153
-    day = day_of_year - (153 * months_since_march + 2) // 5 + 1
-    year, month_index = divmod((era * 400 + year_of_era) * 12 + months_since_march + 2, 12)
-    return f"{year:04}-{month_index + 1:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milliseconds:03}Z"

@@ -35,6 +35,7 @@ from fog_agent.worker.http.request import JSON_LENGTH_HEADER, parse_request
 from fog_agent.worker.http.response import encode_answer, model_metadata, needed_outputs
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_agent.worker.request_errors import HttpError
+from fog_agent.worker.timestamps import iso_now
 from fog_common.compat.version import version
 from fog_common.runtime.serving_events import ServedVersions
 from fog_common.system.log_throttle import LogThrottle
@@ -249,7 +250,7 @@ class InferenceApp:
             signature = self._worker.served_versions.signatures.get(reply.version, signature)
         binary_parts: list[bytes] = []
         if parsed.flat:
-            origin = AnswerOrigin(self._node, served_versions.model, time.time())
+            origin = AnswerOrigin(self._node, served_versions.model, iso_now())
             text = encode_flat_answer(origin, signature, parsed, row_count(parsed.inputs), reply, require_memory)
         else:
             text, binary_parts = encode_answer(

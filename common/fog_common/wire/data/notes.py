@@ -23,10 +23,11 @@ NOTE_PREFIX: Final = "note: "
 _WORD: Final = re.compile(r"[\w/.+-]+(?:[,:]\d[\w/.+-]*)*")
 _VALUE: Final = re.compile(r"[+-]?\.?\d(?!.*/|.*\.[A-Za-z]{2})")
 """Matches the start of a word that is a number or a time, and not a file's name."""
-_BEFORE_POSITION: Final = re.compile(r"\b(?:lines?|rows?|column|x) \Z")
+_BEFORE_POSITION: Final = re.compile(r"\b(?:lines?|rows?|column|x|a row every|a period of) \Z")
+"""The period of a series is no secret, since the node reports it with the model's inputs."""
 _AFTER_COUNT: Final = re.compile(
     r" ?%| x \d| of (?:the |its )?\d| (?:training |test |other |empty |blank )?"
-    r"(?:(?:row|line|file|column|field|image|text|token|window|reading|gap|group|size|bit|note)s?|classes|more)\b"
+    r"(?:(?:row|line|file|column|field|image|text|token|window|reading|gap|group|size|bit|note)s?|classes|series|more)\b"
 )
 _LOCATION: Final = re.compile(r"\A(?:…|[^\s:]*[/.])[^;]*?: ")
 """Matches the file or folder with which a note begins. Its name may contain spaces."""

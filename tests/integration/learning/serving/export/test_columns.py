@@ -232,7 +232,7 @@ def test_a_device_sends_columns_as_json_and_gets_the_order_of_unnamed_values():
     ):
         form, request = detect_format(payload).parse(payload, signature, 1 << 20)
         reply = json.loads(
-            form.encode_answer(AnswerOrigin("pi-1", "m", 0.0), signature, InferAnswer(served(request.inputs)[0], 1))
+            form.encode_answer(AnswerOrigin("pi-1", "m", ""), signature, InferAnswer(served(request.inputs)[0], 1))
         )
         np.testing.assert_allclose(reply["outputs"][0]["data"][:3], expected()[0], atol=1e-5)
         assert reply.get("parameters") == order

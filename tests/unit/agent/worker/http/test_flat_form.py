@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-import random
 import struct
-from datetime import UTC, datetime
+from datetime import datetime
 
 import pytest
 from msgspec.structs import replace
@@ -34,7 +33,7 @@ PUMP = Signature(
     features=("mode", "on", "temperature"),
     columns=(ServedColumn("mode", "word", True), ServedColumn("on", "boolean"), ServedColumn("temperature")),
 )
-ORIGIN = AnswerOrigin("pi-1", "m", 1772352000.25)
+ORIGIN = AnswerOrigin("pi-1", "m", "2026-03-01T08:00:00.250Z")
 HEAD = {"id": "", "time": "2026-03-01T08:00:00.250Z", "node": "pi-1", "model": "m", "version": 2}
 ANSWER = InferAnswer((InferTensor("y", "FP32", (1, 1), struct.pack("<f", 1.5)),), 2)
 READING = b'{"temperature": 61.5, "mode": "eco", "on": true}'
@@ -131,14 +130,6 @@ def test_warnings_are_kept():
         "value": 1.5,
         "warning": "column 'mode', row 1: the model does not know this word, and answers without it",
     }
-
-
-def test_the_time_is_that_of_the_calendar():
-    request_format, _ = detect_format(READING).parse(READING, PUMP, 1000)
-    rng = random.Random(0)
-    for seconds in [0, 951782400, 4107542399, 4107542400, *(rng.randrange(1 << 33) for _ in range(500))]:
-        answer = json.loads(request_format.encode_answer(ORIGIN._replace(time=seconds), PUMP, ANSWER))
-        assert datetime.fromisoformat(answer["time"]) == datetime.fromtimestamp(seconds, UTC)
 
 
 def test_a_bare_photo_gets_a_flat_answer_even_of_fp16():
