@@ -26,7 +26,7 @@ def main() -> None:
     session = runtime_session(Path(model).read_bytes())
     converter = FrameConverter()
     image_input = ImageInput((height, width), fit="stretch")
-    with av.open(address, options={"rtsp_transport": "tcp"}) as stream:
+    with av.open(address, options={"rtsp_transport": "tcp", "probesize": "32"}) as stream:
         for frame in islice(stream.decode(video=0), 0, None, step):
             pixels = converter.pixels(frame, image_input)
             _, predicted = session.run(None, {"image": pixels[None].astype(np.float32) / 255})

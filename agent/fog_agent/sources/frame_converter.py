@@ -1,7 +1,7 @@
 """Converts decoded video frames to the pixels that training would make of the same picture in a file.
 
-Pillow alone needs over ten times as long as FFmpeg for a large frame, and FFmpeg alone resizes differently. So FFmpeg
-reduces the frame to twice the model's size, as the JPEG decoder does in training, and `fit_image` takes the last step.
+Pillow alone is several times slower than FFmpeg on a large frame, and FFmpeg alone resizes differently. So FFmpeg
+reduces the frame to at least twice the model's size, and `fit_image` takes the last step.
 """
 
 from __future__ import annotations
@@ -20,9 +20,12 @@ from fog_agent.sources.image_rows import WHOLE_IMAGE, Region, region_box
 from fog_common.wire.data.media import ImageInput
 from fog_learning.data.images.pixels import OVERSAMPLING, fit_image
 
+# Bilinear and area filters blur enough to cost accuracy.
 # Without the last two flags, FFmpeg's colours are one or two levels too dark.
-_INTERPOLATION: Final = Interpolation.AREA | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
+_INTERPOLATION: Final = Interpolation.BICUBIC | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
 _FULL_SCALE: Final = Fraction(1)
+_CHEAP_SIDE: Final = 448
+"""Pillow is fast up to this size, so for a small model FFmpeg stops there, which comes closer to training's pixels."""
 
 
 class FrameConverter:
@@ -39,7 +42,8 @@ class FrameConverter:
         left, top, right, bottom = region_box(self._region, *_upright_size(frame))
         target_height, target_width = image_input.resize or image_input.size
         scales = (Fraction(target_width, right - left), Fraction(target_height, bottom - top))
-        scale = OVERSAMPLING * (min(scales) if image_input.fit == "pad" else max(scales))
+        oversampling = max(OVERSAMPLING, _CHEAP_SIDE // max(target_height, target_width))
+        scale = oversampling * (min(scales) if image_input.fit == "pad" else max(scales))
         return fit_image(self.image(frame, min(scale, _FULL_SCALE)), image_input)
 
     def image(self, frame: VideoFrame, scale: Fraction = _FULL_SCALE) -> Image.Image:

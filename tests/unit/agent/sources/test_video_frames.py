@@ -85,6 +85,14 @@ def test_the_region_is_a_part_of_the_upright_picture(tmp_path, turns):
     assert np.abs(converter.pixels(frame, ImageInput((16, 16))) - expected.astype(int)).mean() < 2
 
 
+@pytest.mark.parametrize(("side", "max_error"), [(32, 0.3), (224, 0.7)])
+def test_the_fast_reduction_keeps_the_fine_detail_and_the_crop_of_training(side, max_error):
+    spots = np.random.default_rng(0).integers(96, 160, (side, 2 * side, 3), np.uint8)
+    image = Image.fromarray(spots).resize((1280, 720))
+    pixels = FrameConverter().pixels(av.VideoFrame.from_image(image), ImageInput((side, side)))
+    assert np.abs(pixels - fit_image(image, ImageInput((side, side))).astype(int)).mean() < max_error
+
+
 def test_a_region_smaller_than_a_pixel_has_one():
     frame = av.VideoFrame.from_ndarray(plain_image(GREEN), format="rgb24")
     assert has_colour(FrameConverter((0.999, 0.999, 1, 1)).pixels(frame, ImageInput((8, 8))), GREEN)
