@@ -35,7 +35,7 @@ from fog_agent.sources.decoder_messages import (
 )
 from fog_agent.sources.image_rows import WHOLE_IMAGE, model_inputs
 from fog_common.errors import ConfigError
-from fog_common.system.child_process import child_environment
+from fog_common.system.child_process import add_child_cpu_time, child_environment, cpu_seconds
 from fog_common.system.credentials import read_credential
 from fog_common.system.die_with_parent import command_tied_to_parent
 from fog_common.wire.serving.deployment import Signature
@@ -183,7 +183,7 @@ class Camera:
             try:
                 with self._changed:
                     self._process = process
-                self._listen(ours)
+                self._listen(ours, process.pid)
             except TimeoutError:
                 has_hung = True
             except (EOFError, OSError):
@@ -198,13 +198,18 @@ class Camera:
             return "decoder_hung", "the decoder hung and was stopped"
         return "decoder_crashed", f"the decoder crashed with exit code {process.returncode}"
 
-    def _listen(self, connection: socket.socket) -> None:
+    def _listen(self, connection: socket.socket, pid: int) -> None:
         """Take in the decoder's messages. Raises TimeoutError if either of its threads hangs."""
         connection.settimeout(START_TIMEOUT_S)
         send_message(connection, self._settings)
+        counted_cpu_s = 0.0
         with connection.makefile("rb") as stream:
             while not self._closed.is_set():
                 message = receive_message(stream)
+                if isinstance(message, Report):
+                    cpu_s = max(cpu_seconds(pid), counted_cpu_s)
+                    add_child_cpu_time(cpu_s - counted_cpu_s)
+                    counted_cpu_s = cpu_s
                 with self._changed:
                     if self._connection is None:
                         connection.settimeout(MAX_REPORT_GAP_S)

@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -18,6 +19,7 @@ from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources import camera as camera_module
 from fog_agent.sources.camera import Camera, rtsp_address
 from fog_common.errors import ConfigError
+from fog_common.system import child_process
 from fog_learning.serving.inference.media import file_rows
 from support.cameras import (
     BLUE,
@@ -67,6 +69,16 @@ def test_a_decoder_that_crashes_or_hangs_is_counted_and_replaced(tmp_path, monke
         assert not hung.is_running()
         assert camera.health().state == "live"
         assert camera.health().faults["decoder_crashed"] == 1
+
+
+def test_the_cpu_time_of_the_decoder_counts_as_that_of_its_parent(tmp_path):
+    def children_s() -> float:
+        return child_process.process_time() - time.process_time()
+
+    before_s = children_s()
+    with started_camera(video=str(write_clip(tmp_path / "clip.mp4", [plain_image(RED)] * 5))) as camera:
+        wait_for_health(camera, lambda health: health.received)
+        assert children_s() - before_s >= 0.02  # its imports alone take longer
 
 
 def test_a_refused_connection_shows_no_password_and_closing_wakes_the_reader():
