@@ -64,8 +64,8 @@ def next_step_lines(report: RecordingReport) -> list[str]:
     if states & {"recording", "waiting"}:
         return [
             "",
-            f"next: fogctl data recordings {name} --wait    # prints a job file when the recording has ended",
-            f"or:   fogctl data stop {name}                 # ends it early, and keeps what it has",
+            f"next: fogctl data recordings {name} --wait    # prints a job file at the end",
+            f"or:   fogctl data stop {name}                 # ends it, and keeps what it has",
         ]
     usable = {node: dataset for node, dataset in datasets.items() if dataset.usable}
     if not usable:
@@ -80,7 +80,7 @@ def next_step_lines(report: RecordingReport) -> list[str]:
     lines = ["", f"next: save this as {name}.yaml", "", *job_file_lines(usable), ""]
     lines += [
         f"then: fogctl submit {name}.yaml --wait",
-        f"      fogctl serve {name} --source {first.source} --events BROKER    # one of `brokers` in agent.yaml",
+        f"      fogctl serve {name} --source {first.source} --events BROKER    # as in agent.yaml",
     ]
     if short_nodes := [node for node, dataset in usable.items() if _has_few_photos(dataset)]:
         lines.append(f"fewer than {MIN_PHOTOS} photos on {format_list(short_nodes)} may not do; record for longer")

@@ -18,7 +18,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
 from fog_common.wire.api.logs import WorkerLog
+from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.api.requests import ReadJob
+from fog_common.wire.data.recordings import RecordedDataset, RecordingState
 from fog_common.wire.serving.monitoring import DriftState
 from fog_coordinator.api import serving_status
 from fog_coordinator.planning.planner import model_spec_of
@@ -217,6 +219,28 @@ def statistics(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
+def recordings(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A recording from its start to its deletion. Simulated nodes have no sources, so their answers are given."""
+
+    def answer_with(*states: RecordingState, usable: bool = False) -> None:
+        dataset = RecordedDataset(
+            name="day", source="pump", kind="sensor", usable=usable, quantities=("flow", "heat"), recordings=states
+        )
+        report = RecordingReport(nodes=(NodeRecordings(node="pi-1", datasets=(dataset,) if states else ()),))
+        monkeypatch.setattr("fogctl.commands.recordings._ask", lambda *_: report)
+
+    running = RecordingState(number=1, state="recording", duration_s=86_400, left_s=86_400, count=0, size_bytes=0)
+    answer_with(running)
+    terminal.run_commands("data record pump --as day --for 24h")
+    running = replace(running, left_s=3600, count=165_600, size_bytes=8_280_000)
+    answer_with(running)
+    terminal.run_commands("data recordings")
+    answer_with(replace(running, state="stopped", left_s=0, reason="ada has stopped it"), usable=True)
+    terminal.run_commands("data stop day")
+    answer_with()
+    terminal.run_commands("data delete day --yes")
+
+
 def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A serving job from its plan to its end. Simulated nodes have no HTTP, so they are given a URL."""
     terminal.client = SimClient(world := ServingWorld())
@@ -370,6 +394,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         modules,
         asking,
         statistics,
+        recordings,
         rollouts,
         loops,
         catalogue,
