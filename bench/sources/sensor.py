@@ -199,7 +199,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=30.0)
     parser.add_argument("--rate", type=float, default=2000.0, help="messages a second")
-    parser.add_argument("--persons", type=int, default=9, help="how many of HAR's test persons are replayed")
+    parser.add_argument("--persons", type=int, default=3, help="how many of HAR's test persons are replayed")
     parser.add_argument("--only", choices=["windows", "rows", "har"])
     arguments = parser.parse_args()
     for case in [arguments.only] if arguments.only else ["windows", "rows", "har"]:

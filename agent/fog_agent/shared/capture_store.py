@@ -28,7 +28,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from fog_agent.shared.capture_config import CapturePolicy, store_file, stored_models
-from fog_agent.shared.captured_rows import CapturedRow, Feedback, LabelOutcome, short_id
+from fog_agent.shared.captured_rows import CapturedRow, Feedback, LabelOutcome, request_and_row, short_id
 from fog_common.compat.formats import check_format
 from fog_common.errors import FogError
 from fog_common.wire.serving.deployment import Signature
@@ -328,9 +328,12 @@ def _apply_label(
             "unknown_class",
             f"the model has no class {str(feedback.label)[:80]!r}, only {format_names(classes)}",
         )
+    request_id, row = request_and_row(str(feedback.id))
+    if row is None:
+        row = feedback.row
     query_params = {
-        "id": short_id(str(feedback.id)),  # a long id is stored as its hash
-        "row": feedback.row,
+        "id": short_id(request_id),  # a long id is stored as its hash
+        "row": row,
         "device": sender if feedback.device is None else feedback.device,
     }
     matched_row = database.execute(f"SELECT seq, label FROM rows WHERE {_MATCHES_ID}", query_params).fetchone()
@@ -342,7 +345,7 @@ def _apply_label(
                 "this example has left the store; label sooner, or raise max_days or max_mb of policy.capture",
             )
         if (
-            feedback.row is None
+            row is None
             and database.execute("SELECT 1 FROM rows WHERE id = :id AND device = :device", query_params).fetchone()
         ):
             return LabelOutcome.of(

@@ -6,6 +6,7 @@ Clients send the true labels later, so that the model can be evaluated and retra
 
 from __future__ import annotations
 
+import re
 from hashlib import sha256
 from typing import Final, Literal
 
@@ -15,6 +16,7 @@ from fog_common.wire.types import NonNegativeInt
 
 MAX_ID_CHARS: Final = 128
 """The longest request id that is kept as it is. The protocol allows any string, so longer ids are hashed."""
+_ROW_ID: Final = re.compile(r"([0-9a-f]{12}-[0-9]+)~([0-9]{1,6})")
 LabelResult = Literal["accepted", "repeated", "unknown_class", "unknown_id", "conflict", "expired"]
 """With "repeated" the example has this label already, with "conflict" it has another, and with "expired" it has been
 erased from the store.
@@ -32,6 +34,17 @@ HTTP_STATUS_BY_RESULT: Final[dict[LabelResult, int]] = {
 def short_id(id: str) -> str:
     """Return the bounded form of a request id, by which a retry is recognised and a label finds its row."""
     return id if len(id) <= MAX_ID_CHARS else sha256(id.encode()).hexdigest()
+
+
+def row_id(request_id: str, row: int) -> str:
+    """Return the id of the event for one row of a source's request."""
+    return f"{request_id}~{row}"
+
+
+def request_and_row(id: str) -> tuple[str, int | None]:
+    """Reverse `row_id`. Any other id is that of a request, and names no row."""
+    match = _ROW_ID.fullmatch(id)
+    return (match[1], int(match[2])) if match else (id, None)
 
 
 class CapturedRow(Struct, frozen=True):

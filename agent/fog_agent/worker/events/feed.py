@@ -1,6 +1,6 @@
 """Feeds a served model from one source, and hands its answers to the publisher of events (ADR 85).
 
-Each frame or window becomes an ordinary request, whose id is also the id of its event. So rollouts, drift, capture and
+Frames and windows become ordinary requests, and an event has the id of its request. So rollouts, drift, capture and
 labels apply to a source as they do to any client.
 """
 
@@ -21,6 +21,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import asdict, replace
 
+from fog_agent.shared.captured_rows import row_id
 from fog_agent.sources.base import Example, Source
 from fog_agent.worker.events.publisher import Answer, EventPublisher
 from fog_agent.worker.events.throughput import Throughput
@@ -32,7 +33,14 @@ from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, Sou
 from fog_common.wire.text import printable
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.input_warnings import warning_texts
-from fog_learning.serving.inference.messages import InferRefusal, InferReply, InferRequest, tensor_bytes
+from fog_learning.serving.inference.messages import (
+    InferAnswer,
+    InferRefusal,
+    InferReply,
+    InferRequest,
+    InferTensors,
+    tensor_bytes,
+)
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +50,9 @@ REOPEN_S: Final = 5.0
 """The time until the next attempt if a source or a publisher cannot be made, such as for a missing password file."""
 FAILING_AFTER_S: Final = 2.0
 """The model counts as failing this long after a request got no answer, unless a later one has got one."""
+MIN_BATCH_INTERVAL_S: Final = 0.02
+"""A sensor's examples are gathered for this long after a request, so that a fast one fills its requests."""
+MAX_REQUEST_ROWS: Final = 1024
 MAX_EVENT_VALUES: Final = 1000
 """An output with more values is left out of the event."""
 
@@ -108,12 +119,13 @@ class Feed:
         self._thread.join(timeout_s)
 
     def state(self) -> SourceState:
+        health = self._health()
         return SourceState(
-            **asdict(self._health()),
+            **asdict(health),
             name=self._name,
             kind=self._kind,
             answers=self._throughput.answers,
-            rate=self._throughput.rate(time.monotonic()),
+            rate=self._throughput.rate(time.monotonic()) if health.state == "live" else 0.0,
             lag_s=self._throughput.lag_s,
             events=self._publisher.delivery() if self._publisher is not None else None,
         )
@@ -144,7 +156,7 @@ class Feed:
         elif signature is None or self._mismatch(signature):
             self._closed.wait(TICK_S / 5)
         elif examples := source.examples(signature, TICK_S, self._max_examples):
-            self._answer(examples)
+            self._answer(examples, signature)
 
     def _open(self) -> Source | None:
         """Make the parts that are still missing. Return the source once all are there."""
@@ -170,44 +182,56 @@ class Feed:
 
     # -- requests --------------------------------------------------------------------------
 
-    def _answer(self, examples: Sequence[Example]) -> None:
-        """Submit a request for each example, wait for all replies, and publish the answers in order."""
+    def _answer(self, examples: Sequence[Example], signature: Signature) -> None:
+        """Ask the model about the examples, and publish its answers in order."""
         started_at = time.monotonic()
-        # During a rollout, the version that answers may be dropped before its answer is read.
-        signatures = dict(self._worker.served_versions.signatures)
-        request_ids = [f"{self._id_prefix}-{self._request_count + number}" for number in range(1, len(examples) + 1)]
-        self._request_count += len(examples)
-        replies = self._ask(request_ids, examples)
-        signatures |= self._worker.served_versions.signatures
-        answers = []
-        for request_id, example, reply in zip(request_ids, examples, replies, strict=False):
-            if isinstance(reply, InferRefusal):
-                self._record_refusal(reply)
-                continue
-            self._failure = None
-            signature = signatures[reply.version]
-            fields = {**example.details, **flat_answers(signature, reply.outputs, max_values=MAX_EVENT_VALUES)[0]}
-            if reply.warnings and (warnings := warning_texts(reply.warnings, signature, True)):
-                fields["warning"] = "\n".join(warnings)
-            answers.append(Answer(request_id, example.time, example.arrived_at, reply.version, fields))
+        # A sensor may give thousands of small examples a second, and a request for each would cost more than the model.
+        shares_requests = self._kind == "mqtt" and signature.batches
+        answers = self._ask([examples] if shares_requests else [[example] for example in examples])
         now = time.monotonic()
         if answers:
             self._throughput.add(now, len(answers), lag_s=now - answers[0].arrived_at)
             if self._publisher is not None:
                 self._publisher.add(answers)
-        self._max_examples = self._batch_limit((now - started_at) / len(examples), tensor_bytes(examples[0].inputs))
+        example_s = (now - started_at) / len(examples)
+        self._max_examples = self._batch_limit(example_s, tensor_bytes(examples[0].inputs), shares_requests)
+        if shares_requests and len(examples) < self._max_examples:
+            self._closed.wait(max(0.0, started_at + MIN_BATCH_INTERVAL_S - time.monotonic()))
 
-    def _ask(self, request_ids: Sequence[str], examples: Sequence[Example]) -> list[InferReply]:
-        """Return the reply for each example, or an empty list if the feed is closed first."""
+    def _ask(self, groups: Sequence[Sequence[Example]]) -> list[Answer]:
+        """Submit a request for each group of examples, and return an answer for each example that got one."""
+        # During a rollout, the version that answers may be dropped before its answer is read.
+        signatures = dict(self._worker.served_versions.signatures)
+        requests = [InferRequest(_stacked_inputs(group), self._next_request_id()) for group in groups]
+        replies = self._submit(requests)
+        signatures |= self._worker.served_versions.signatures
+        answers = []
+        for group, request, reply in zip(groups, requests, replies, strict=False):
+            concerns_some_rows = reply.reason == "bad_input" if isinstance(reply, InferRefusal) else reply.warnings
+            if concerns_some_rows and len(group) > 1:
+                answers += [answer for example in group for answer in self._ask([[example]])]
+            elif isinstance(reply, InferRefusal):
+                self._record_refusal(reply, len(group))
+            else:
+                self._failure = None
+                answers += _answers_of(request.id, group, reply, signatures[reply.version])
+        return answers
+
+    def _next_request_id(self) -> str:
+        self._request_count += 1
+        return f"{self._id_prefix}-{self._request_count}"
+
+    def _submit(self, requests: Sequence[InferRequest]) -> list[InferReply]:
+        """Return the reply to each request, or an empty list if the feed is closed first."""
         inbox: queue.SimpleQueue[tuple[str, InferReply]] = queue.SimpleQueue()
 
         def deliver(request_id: str, reply: InferReply) -> None:
             inbox.put((request_id, reply))
 
-        for request_id, example in zip(request_ids, examples, strict=True):
-            self._worker.submit_request(InferRequest(example.inputs, request_id), partial(deliver, request_id))
+        for request in requests:
+            self._worker.submit_request(request, partial(deliver, request.id))
         replies: dict[str, InferReply] = {}
-        while len(replies) < len(examples):
+        while len(replies) < len(requests):
             try:
                 request_id, reply = inbox.get(timeout=TICK_S)
             except queue.Empty:
@@ -216,17 +240,18 @@ class Feed:
                 self._update_status()
             else:
                 replies[request_id] = reply
-        return [replies[request_id] for request_id in request_ids]
+        return [replies[request.id] for request in requests]
 
-    def _batch_limit(self, example_s: float, example_bytes: int) -> int:
+    def _batch_limit(self, example_s: float, example_bytes: int, shares_requests: bool) -> int:
         """Return how many examples to submit together, so that they meet the deadline and leave room for clients."""
         plan = self._plan
         within_time = min(TICK_S, plan.deadline_s / 4) / max(example_s, 1e-6)
-        within_queue = min(plan.queue_requests, plan.queue_bytes / max(example_bytes, 1)) / 4
-        return max(1, int(min(within_time, within_queue)))
+        within_memory = plan.queue_bytes / max(example_bytes, 1) / 4
+        within_queue = MAX_REQUEST_ROWS if shares_requests else plan.queue_requests / 4
+        return max(1, int(min(within_time, within_memory, within_queue)))
 
-    def _record_refusal(self, refusal: InferRefusal) -> None:
-        self._refusals[f"model_{refusal.reason}"] += 1
+    def _record_refusal(self, refusal: InferRefusal, rows: int) -> None:
+        self._refusals[f"model_{refusal.reason}"] += rows
         self._last_refusal = f"the model gave no answer: {refusal.detail}"
         self._record_failure(self._last_refusal)
 
@@ -283,6 +308,32 @@ class Feed:
         if should_log:
             level = logging.WARNING if health.state in ("silent", "failed") else logging.INFO
             log.log(level, "source is %s source=%s count=%d %s", health.state, self._name, count, health.problem)
+
+
+def _stacked_inputs(examples: Sequence[Example]) -> InferTensors:
+    """Return the inputs of one request with a row for each example."""
+    if len(examples) == 1:
+        return examples[0].inputs
+    return tuple(
+        replace(rows[0], shape=(len(rows), *rows[0].shape[1:]), data=b"".join(row.data for row in rows))
+        for rows in zip(*(example.inputs for example in examples), strict=True)
+    )
+
+
+def _answers_of(request_id: str, examples: Sequence[Example], reply: InferAnswer, signature: Signature) -> list[Answer]:
+    warnings = warning_texts(reply.warnings, signature, True) if reply.warnings else ()
+    warning_field = {"warning": "\n".join(warnings)} if warnings else {}
+    rows = flat_answers(signature, reply.outputs, max_values=MAX_EVENT_VALUES)
+    return [
+        Answer(
+            request_id if len(examples) == 1 else row_id(request_id, row),
+            example.time,
+            example.arrived_at,
+            reply.version,
+            {**example.details, **fields, **warning_field},
+        )
+        for row, (example, fields) in enumerate(zip(examples, rows, strict=True))
+    ]
 
 
 def _short(text: str) -> str:

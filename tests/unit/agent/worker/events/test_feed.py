@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
+from fog_agent.shared.captured_rows import request_and_row
 from fog_agent.sources.base import Example
 from fog_agent.worker.events.feed import Feed
 from fog_agent.worker.events.throughput import Throughput
@@ -39,7 +40,10 @@ class ScriptedSource:
             return []
         if isinstance(value, Exception):
             raise value
-        return [Example(100.0 + value, 0.0, (array_tensor(INPUT, np.array([[value]], np.float32)),), {"series": "a"})]
+        return [
+            Example(100.0 + heat, 0.0, (array_tensor(INPUT, np.array([[heat]], np.float32)),), {"series": "a"})
+            for heat in np.atleast_1d(value).tolist()
+        ]
 
     def health(self):
         return SourceHealth(state="live", faults={"broken_json": 2})
@@ -49,7 +53,7 @@ class ScriptedSource:
 
 
 class HeatModel:
-    """Gives its input as the probability of `hot`, and refuses a negative one."""
+    """Gives its input as the probability of `hot`, is too slow for a negative one, and refuses one above 1."""
 
     def __init__(self):
         self.served_versions = ServedVersions("oven", 3, {3: SIGNATURE})
@@ -57,11 +61,13 @@ class HeatModel:
 
     def submit_request(self, request, on_reply):
         self.request_ids.append(request.id)
-        heat = tensor_array(request.inputs[0]).item()
-        if heat < 0:
+        heat = tensor_array(request.inputs[0])
+        if heat.min() < 0:
             on_reply(InferRefusal("deadline", "too slow"))
+        elif heat.max() > 1:
+            on_reply(InferRefusal("bad_input", "too hot"))
         else:
-            on_reply(InferAnswer((array_tensor(OUTPUT, np.array([[1 - heat, heat]], np.float32)),), 3))
+            on_reply(InferAnswer((array_tensor(OUTPUT, np.hstack([1 - heat, heat])),), 3))
 
 
 class Collector:
@@ -119,6 +125,28 @@ def test_each_example_becomes_an_event_with_the_id_of_its_request():
     assert len(set(model.request_ids)) == 2
     assert feed.state().answers == 2
     assert source.is_closed and collector.is_closed
+
+
+def test_the_examples_of_a_fast_sensor_share_a_request_and_their_ids_name_the_row():
+    source, model = ScriptedSource(), HeatModel()
+    with running_feed(lambda: source, model) as (_, collector):
+        source.values.put([0.25, 1.0, 0.0])
+        answers = [collector.answers.get(timeout=WAIT_S) for _ in range(3)]
+    (request_id,) = model.request_ids
+    assert [request_and_row(answer.id) for answer in answers] == [(request_id, row) for row in range(3)]
+    assert [(answer.time, answer.fields["class"]) for answer in answers] == [
+        (100.25, "cold"),
+        (101, "hot"),
+        (100, "cold"),
+    ]
+
+
+def test_a_bad_reading_does_not_cost_the_others_of_its_request_their_answers():
+    source = ScriptedSource()
+    with running_feed(lambda: source) as (feed, collector):
+        source.values.put([0.25, 7.0, 1.0])
+        assert [collector.answers.get(timeout=WAIT_S).time for _ in range(2)] == [100.25, 101.0]
+        assert feed.state().faults["model_bad_input"] == 1
 
 
 def test_a_model_that_gives_no_answer_is_named_until_it_answers_again(monkeypatch):

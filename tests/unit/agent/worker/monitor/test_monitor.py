@@ -122,6 +122,12 @@ def test_a_label_reaches_no_other_row_with_the_same_id(tmp_path):
     assert [row.label for row in node.store.rows()] == ["c", None, None, "b"]
 
 
+def test_the_id_of_an_event_labels_its_row_of_a_shared_request(node):
+    node.answer(ROWS[:3], "5f3a9c1e07b4-812")
+    assert results(node, Feedback("5f3a9c1e07b4-812~1", "b")) == ["accepted"]
+    assert {row.row: row.label for row in node.store.rows()} == {0: None, 1: "b", 2: None}
+
+
 def test_the_newer_of_two_requests_with_the_same_id_keeps_the_id(node):
     node.answer([[1, 0, 0, 0]], "1", tick=False)
     node.answer([[0, 1, 0, 0]], "1")
