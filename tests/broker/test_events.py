@@ -101,6 +101,21 @@ def test_the_status_names_a_dead_source_or_model_and_the_state_is_an_event_again
         assert ids(listener) == ["a-2", "a-102"]
 
 
+def test_a_reason_that_counts_seconds_is_no_change_of_the_status(broker: Broker, publishers: Opener) -> None:
+    publisher = publishers(broker.port, clock=Clock())
+    with Listener(broker.port) as listener:
+        publisher.set_status(SourceHealth(state="silent", problem="quiet for 9.6 s"), None, 3, DETECTOR)
+        publisher.start()
+        listener.next(STATUS, state="silent")
+        for seconds in range(10, 20):
+            publisher.set_status(SourceHealth(state="silent", problem=f"quiet for {seconds}.1 s"), None, 3, DETECTOR)
+            listener.bus.publish(EVENTS, b"{}", qos=1)  # a round trip, in which a status would have been sent
+            listener.next(EVENTS)
+        publisher.set_status(LIVE, None, 3, DETECTOR)
+        listener.next(STATUS, alive=True)
+        assert [status["state"] for status in listener.seen(STATUS)].count("silent") == 1
+
+
 def test_the_repeated_status_replaces_a_late_last_will(broker: Broker, publishers: Opener) -> None:
     clock = Clock()
     publisher = publishers(broker.port, clock=clock)

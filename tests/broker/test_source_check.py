@@ -93,7 +93,7 @@ def test_a_sensor_shows_the_values_of_all_its_topics_and_nothing_is_published(ru
         bus.close()
     assert code == 0
     assert "pump: hall/pump/# on plant, current = 4.25, temperature = 61.5\n" in output
-    assert "events would go to hall/alarms/pi-1/MODEL/SOURCE/events, and discovery to homeassistant/\n" in output
+    assert "events would go to hall/alarms/pi-1/MODEL/SOURCE/events, and discovery to homeassistant/ (" in output
 
 
 def test_a_quiet_sensor_and_a_password_without_tls_are_warnings(run_check, plant_port, monkeypatch):

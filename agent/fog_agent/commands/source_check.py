@@ -102,7 +102,8 @@ class SiteCheck:
         if not broker.publish_under:
             return "it takes no events, because it has no `publish_under`"
         text = f"events would go to {broker.publish_under}/{self._config.node}/MODEL/SOURCE/events"
-        return text + (f", and discovery to {broker.discovery_prefix}/" if broker.discovery else "")
+        discovery_text = f", and discovery to {broker.discovery_prefix}/" if broker.discovery else ""
+        return f"{text}{discovery_text} (the right to write there is not tested)"
 
     def _check_source(self, name: str) -> Finding:
         config = self._config.sources[name]

@@ -347,6 +347,8 @@ class ExampleMaker:
         repeats_values = quantity.repeats >= QUIET_PAUSES
         if has_timer and repeats_values:
             return True
+        if quantity.value == 0 and not repeats_values:
+            return False  # a machine that has stopped has no change to report, and the model must see that
         allowed_s = self._windowing.longest_silence if self._windowing and self._windowing.resampled else 0.0
         return (has_timer or repeats_values) and quiet_s > allowed_s
 

@@ -128,7 +128,7 @@ class MessageReader:
             readings.sort(key=lambda reading: reading.time)
         if readings and message.retained:
             self._faults.add(
-                "stale_retained", f"the reading on {topic} was retained and may be old, so it waits for a new reading"
+                "stale_retained", f"the reading on {topic} was retained and may be old, so it gives no answer alone"
             )
         elif readings and self.offline_devices and (device := self.offline_device(topic)) is not None:
             self.offline_devices.discard(device)

@@ -106,7 +106,7 @@ class SensorState:
     def _problem(self, now: float) -> str:
         names = self._reader.names
         if not names:
-            advice = self.faults.last or "check the topic, and that the sensor is on"
+            advice = self.faults.last or "check the topic, the broker's access list, and that the sensor is on"
             if self._reader.ignored_topic:
                 advice += f"; {self._reader.ignored_topic} is ignored unless `topic` spells it out"
             return f"no reading has come on {format_names(self._topics.filters)}; {advice}"

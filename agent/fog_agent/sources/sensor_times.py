@@ -18,7 +18,8 @@ _FORGET_PAUSES_S: Final = 60.0
 _UNKNOWN_PAUSE_S: Final = 30.0
 _MIN_PATIENCE_S: Final = 10.0
 _REGULAR_PAUSES: Final = 60
-_JITTER_S: Final = 0.5
+_MIN_JITTER_S: Final = 0.05
+_MAX_JITTER_S: Final = 0.5
 _JITTER_SHARE: Final = 0.2
 
 
@@ -92,7 +93,9 @@ class Rhythm:
 
     def record(self, now: float) -> None:
         pause_s = now - self.last_at
-        is_even = abs(pause_s - self._last_pause_s) <= _JITTER_S + _JITTER_SHARE * min(pause_s, self._last_pause_s)
+        shorter_s = min(pause_s, self._last_pause_s)
+        jitter_s = min(max(shorter_s / 2, _MIN_JITTER_S), _MAX_JITTER_S) + _JITTER_SHARE * shorter_s
+        is_even = abs(pause_s - self._last_pause_s) <= jitter_s
         self._even_pauses = self._even_pauses + 1 if is_even else 0
         self._last_pause_s = pause_s
         if pause_s >= _MIN_PAUSE_S:

@@ -139,4 +139,6 @@ def explain(kind: VideoKind, error: Exception) -> str:
     if kind == "rtsp" and isinstance(error, EOFError):
         return _CLOSED
     reason = getattr(error, "strerror", None) or type(error).__name__
+    if kind == "rtsp":  # FFmpeg also reports a camera that hangs as invalid data
+        return f"the camera gives no proper answer ({reason}); restart it, and check that a player such as VLC shows it"
     return f"the camera cannot be read ({reason}); check that a player such as VLC shows it"

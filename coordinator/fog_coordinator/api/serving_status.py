@@ -122,9 +122,12 @@ def _source_remarks(info: ServingInfo) -> list[str]:
     """Name the sources that are not live, and the nodes whose events cannot leave."""
     sources = [(node_info.node, source) for node_info in info.nodes for source in node_info.sources]
     not_live = [f"{source.name} on {node}" for node, source in sources if source.state != "live"]
-    cut_off = sorted({node for node, source in sources if source.events is not None and not source.events.connected})
+    deliveries = [(node, source.events) for node, source in sources if source.events is not None]
+    cut_off = sorted(
+        {node for node, events in deliveries if not events.connected or (events.problem and events.queued)}
+    )
     remarks = [f"not live: {format_list(not_live, 3)}"] if not_live else []
-    return [*remarks, f"events wait on {format_list(cut_off, 3)}"] if cut_off else remarks
+    return [*remarks, f"events cannot leave {format_list(cut_off, 3)}"] if cut_off else remarks
 
 
 def provider_info(report: ServingState | None) -> tuple[str, str]:

@@ -272,7 +272,7 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
     if reply.datasets:
         dataset_descriptions = {dataset.name: dataset.text for dataset in reply.profile.contents}
         lines += [
-            "  data sets, as they were when the agent started:",
+            "  data sets, as they were when the agent last read them:",
             *(f"    {dataset_descriptions.get(name, name)}" for name in reply.datasets),
         ]
     if sources := reply.profile.sources:

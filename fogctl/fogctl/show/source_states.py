@@ -118,7 +118,7 @@ def _problems(source: SourceState) -> Iterator[tuple[str, str]]:
     if (events := source.events) is None:
         return
     reason = f": {events.problem}" if events.problem else ""
-    check_broker = f"check that the broker runs, and `brokers.{events.broker}` in the node's agent.yaml"
+    check_broker = f"check the broker, its access list, and `brokers.{events.broker}` in the node's agent.yaml"
     if not events.connected:
         yield (
             f"is not connected to the broker {events.broker} ({events.queued} events wait on disk){reason}",
@@ -144,7 +144,7 @@ def event_lines(serving: ServingInfo) -> list[str]:
     commands = [f"  mosquitto_sub -v -t {shlex.quote(topic)}" for topic in with_status]
     heading = f"events: {describe_events(serving)}"
     return (
-        [heading, "to watch them and the status, on the broker's machine (elsewhere, add -h HOST):", *commands]
+        [heading, "to watch them and the status, on the broker's machine (add -h, -p, -u and -P as needed):", *commands]
         if commands
         else [heading]
     )

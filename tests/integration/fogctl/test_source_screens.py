@@ -111,7 +111,7 @@ def test_status_and_node_show_give_figures_faults_and_delivery(world, fogctl):
     out, _ = fogctl("job status s")
     assert has_row(out, "node-1 belt live 5 0.08 s 3 2 40 sent")
     assert has_row(out, "node-2 belt failed 0 - 0 0 40 sent")
-    assert "not live: belt on node-2; events wait on node-1" in out
+    assert "not live: belt on node-2; events cannot leave node-1" in out
     assert "node-1: belt had faults (2 × size changed); the last: it is 640 wide" in out
     assert "node-1: the events of belt: 12 queued, 1 dropped, not connected to plant, connection refused" in out
     serving = json.loads(fogctl("job status s --json")[0])["data"]["serving"]

@@ -212,7 +212,9 @@ class EventPublisher:
     @property
     def _status_essentials(self) -> object:
         """What is published at once when it changes. A score changes with each answer, so it waits for a repetition."""
-        return self._condition, self._filter.changes, self._is_unsettled, self._is_catching_up
+        reason_without_numbers = re.sub(r"[\d.]+", "", self._condition.reason)  # it may count the seconds of a silence
+        condition = self._condition._replace(reason=reason_without_numbers)
+        return condition, self._filter.changes, self._is_unsettled, self._is_catching_up
 
     @property
     def _may_send(self) -> bool:

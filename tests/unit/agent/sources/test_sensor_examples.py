@@ -154,6 +154,18 @@ def test_a_noisy_quantity_on_a_timer_is_not_held_for_ever(windows, in_one_messag
     assert sensor.status == "live"
 
 
+@pytest.mark.parametrize(("pauses_s", "last_value"), [((1.0, 1.0), 0), ((0.05, 0.3), 0), ((0.05, 0.3), 7)])
+def test_a_machine_that_stops_and_reports_only_changes_is_not_taken_for_a_dead_sensor(pauses_s, last_value):
+    rng = random.Random(0)
+    sensor = FakeSensor(signature_of("flow", "heat", windows=RESAMPLED))
+    for number in range(400):
+        sensor.wait(rng.uniform(*pauses_s))
+        sensor.send("p/heat", rng.random())
+        if number <= 100:
+            sensor.send("p/flow", last_value if number == 100 else 10 + rng.random())
+    assert (sensor.status, sensor.faults) == ("live", {"quiet_quantity": 1})
+
+
 def test_a_device_that_sends_all_values_on_any_change_may_be_steady_for_the_gap():
     rng = random.Random(0)
     sensor = FakeSensor(signature_of("a", "b", windows=replace(RESAMPLED, gap=600.0)))

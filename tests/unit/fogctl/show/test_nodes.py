@@ -31,7 +31,7 @@ def test_a_nodes_data_sets_are_shown_with_contents_or_first_error():
     world = CoordinatorWorld(Owner("pi-1"))
     world.run(1.0)
     lines = [line.strip() for line in node_detail_lines(world.query(ReadNode("pi-1")))]
-    at = lines.index("data sets, as they were when the agent started:")
+    at = lines.index("data sets, as they were when the agent last read them:")
     assert lines[at + 1 : at + 4] == [
         "maps: it is a folder of PDFs",
         "new",
