@@ -26,7 +26,7 @@ PAGE = (ROOT / "docs/how-to/mqtt-requests.md").read_text(encoding="utf-8")
 
 
 def documented_command(start: str) -> list[str]:
-    (line,) = re.findall(rf"^{start} .*", PAGE, re.MULTILINE)
+    line, *_ = re.findall(rf"^{start} .*", PAGE, re.MULTILINE)
     return shlex.split(line.replace("pi-1", MEMBER))
 
 

@@ -44,7 +44,7 @@ def test_only_what_is_missing_is_added_and_never_torch(tmp_path, has_torch):
             for file, text in metadata(name, version, *(f"Requires-Dist: {each}" for each in requirements)).items():
                 wheel.writestr(file, text)
 
-    (script,) = (block.text for block in blocks(DOCS / "how-to/install.md") if "/usr/local/lib/foglearn" in block.text)
+    (script,) = (block.text for block in blocks(DOCS / "how-to/install.md") if "foglearn[models]" in block.text)
     for old, new in {
         "/usr/lib/foglearn": packaged,
         "/usr/local/lib/foglearn": local,

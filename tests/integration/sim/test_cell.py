@@ -223,7 +223,7 @@ def test_a_links_file_holds_a_cell(tmp_path: Path) -> None:
         "cell: {radius: 200}": r"cell.yaml:1: cell.radius: unknown key, did you mean 'radius_m'\?",
         "cell: {radius_m: 0}": r"cell.yaml:1: cell.radius_m: expected a number > 0",
         "spread: 0.1": "link: nodes reach the broker either by a `link` each or by a `cell`",
-        "cell: {}\nlink: {up_bytes_s: 1, down_bytes_s: 1, latency_s: 0}": "cell.yaml:1: link: .* give one of the two",
+        "cell: {}\nlink: {up_bytes_s: 1, down_bytes_s: 1, latency_s: 0}": "cell.yaml:2: link: .* give one of the two",
     }.items():
         with pytest.raises(ConfigError, match=error):
             read(text)

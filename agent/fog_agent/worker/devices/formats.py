@@ -61,7 +61,7 @@ class JsonFormat(Struct, frozen=True, gc=False):
 
         Raise HttpError if the request is invalid, or if its tensors need more than `limit_bytes`.
         """
-        if payload[0] == BINARY_MARKER:
+        if payload and payload[0] == BINARY_MARKER:
             _, request = BinaryFormat().parse(payload, signature, limit_bytes)
             parsed = ParsedRequest(request.inputs, self.id, {}, {}, binary=False, deadline_s=request.deadline_s)
         else:
