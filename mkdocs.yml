@@ -145,6 +145,7 @@ nav:
           - results/fault-tolerance.md
           - results/links.md
           - results/serving.md
+          - results/sources.md
           - results/photo-costs.md
           - results/large-models.md
           - results/privacy.md
