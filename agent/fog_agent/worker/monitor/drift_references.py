@@ -21,7 +21,7 @@ from msgspec import Struct
 from fog_agent.worker.monitor.sampling import AnsweredRows, TokenBucket
 from fog_common.compat.formats import check_format
 from fog_common.system.durable_files import write_durably
-from fog_common.wire.serving.monitoring import DriftState
+from fog_common.wire.serving.monitoring import DriftAcceptance, DriftState
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.drift_statistics import DriftDetector, DriftRecord, features_of
 from fog_learning.serving.inference.arrays import tensor_array
@@ -69,6 +69,11 @@ class DriftMonitor:
     def state(self, version: int) -> DriftState:
         detector = self._detectors.get(version)
         return detector.record.drift_state if detector else DriftState()
+
+    def accept(self, version: int, acceptance: DriftAcceptance) -> None:
+        """End the version's alarm, and take what it sees now as normal. A repeated acceptance changes nothing."""
+        detector = self._detectors.setdefault(version, self._new_detector())
+        detector.record.drift_state = DriftState(accepted=acceptance.number)
 
     def add(self, now: float, version: int, rows: AnsweredRows) -> None:
         """Feed a random sample of the rows to the version's detector, and save all detectors if a window is full.

@@ -211,6 +211,8 @@ class Monitor:
             self._sampler.requests_needed(now + TICK_S) if self.store else 0,
         )
         sample, served_versions, deployment = self._fetch_sample(min(MAX_SAMPLED_REQUESTS, sample_size))
+        if self._drift is not None and deployment is not None and deployment.drift_acceptance:
+            self._drift.accept(served_versions.default_version, deployment.drift_acceptance)
         if sample is None:
             return served_versions, deployment
         requests = sample.requests(served_versions.default_version)

@@ -22,7 +22,7 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, Scale
 from fog_common.wire.data.media import DeclaredImage, ImageInput, SoundInput, TextInput
 from fog_common.wire.data.windows import Windowing
-from fog_common.wire.serving.monitoring import MonitorState
+from fog_common.wire.serving.monitoring import DriftAcceptance, MonitorState
 from fog_common.wire.serving.split import NodeSplit, SplitState
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
@@ -414,6 +414,8 @@ class Deployment(Struct, frozen=True):
     """A lower limit than `method.max_batch`, if the node lacks the memory for that many rows."""
     compare_on_labels: bool | UnsetType = field(default=UNSET, name="compares")
     """The node evaluates `active` and `standby` on its labelled, held-out rows."""
+    drift_acceptance: DriftAcceptance | UnsetType = UNSET
+    """Set when an operator has said that what the node sees now is normal."""
 
     @property
     def releases(self) -> tuple[Release, ...]:

@@ -17,22 +17,48 @@ MAX_COMPARED_ROWS: Final = 500
 """The most held-out rows that one node contributes to a rollout's comparison, which limits its influence."""
 MAX_ACCURACY_ROWS: Final = 200
 """A node measures its accuracy on this many of its newest labelled rows."""
+MAX_DRIFT_SCORE: Final = 100.0
+
+
+DriftCause = Literal["changed", "black", "frozen", "stuck"]
 
 
 class DriftState(Struct, frozen=True):
     """The result of drift detection for the served version.
 
-    Windows of requests are compared with a reference, which is learned from the first requests.
+    Windows of requests are compared with a reference, which is what the node has learned to be normal.
     """
 
     state: Literal["learning", "steady", "drifting"] = "learning"
-    """The state is `learning` until a window has been compared with the reference."""
+    """The state is `learning` until the node has seen the daily and weekly cycles. An alarm can begin before that."""
     windows: NonNegativeInt = 0
     """The number of windows completed so far, including those of the reference."""
     distance: Ratio = 0.0
-    """Total variation between the last window and the reference, in `feature`."""
+    """Total variation between the last window and the reference, in `feature`. It does not decide the alarm."""
     feature: ShortStr = ""
-    """The feature that differs most."""
+    """The feature that differs most. It is empty until a window has been compared with the reference."""
+    score: Annotated[float, Meta(ge=0, le=MAX_DRIFT_SCORE)] | None = None
+    """How far `feature` lies outside the normal range. It is 0 inside, and an alarm begins above 1. It is null until a
+    window has been compared, and for a node before 0.3.0.
+    """
+    cause: DriftCause | None = None
+    """During an alarm: the inputs have `changed`, some or all frames are `black`, the picture is `frozen`, or the
+    reading `feature` is `stuck` at one value.
+    """
+    since: Annotated[float, Meta(ge=0, le=1e11)] | None = None
+    """During an alarm: when it began, in Unix time by the node's clock."""
+    learning_left_s: Annotated[float, Meta(ge=0, le=1e9)] | None = None
+    """How much longer the node learns. It is 0 afterwards."""
+    accepted: NonNegativeInt = 0
+    """The number of the last `DriftAcceptance` that the node has carried out."""
+
+
+class DriftAcceptance(Struct, frozen=True):
+    """An operator's word that what a node sees now is normal. The node carries out each `number` once."""
+
+    number: NonNegativeInt
+    forget: bool = False
+    """The node drops its reference and learns a new one, instead of adding the present state to it."""
 
 
 class CaptureState(Struct, frozen=True):
