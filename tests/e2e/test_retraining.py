@@ -266,7 +266,7 @@ def test_labels_sent_by_mqtt_and_on_the_page_feed_a_manual_retraining(fleet, cap
         fleet.api.submit(NUMBERS | {"name": "page", "retrain": {"model": "page:1"}}).wait(timeout=TIMEOUT_S)
         assert run_fogctl("rollout", "page:2", "--gate", "labels")["labels"]["only_new"] > 50
         assert (
-            "not clearly better"
+            "not clearly better, but worse"
             in run(capsys, "rollout", "page:1", "--gate", "labels", "--json", "--config", str(fleet.config))[1]
         )
 

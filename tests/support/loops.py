@@ -28,6 +28,7 @@ from support.serving import SIGNATURE, ServingWorld, standin_version
 LOOP = {"model": "m", "job": spec("m", rounds=4), "trigger": {"labels": 300, "rest_s": 0}, "gate": {"promote": "auto"}}
 # Comparisons of two versions: the labelled rows, and how many both, only the old, and only the new one got right.
 BETTER, SAME = LabelCounts(20, 10, 1, 8), LabelCounts(20, 10, 3, 3)
+WORSE = LabelCounts(20, 10, 8, 1)
 
 
 class MonitoredNode:

@@ -223,7 +223,7 @@ def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -
     is_halted = job.state != RUNNING and not rollout.settled
     label_gate = rollout.policy.labels
     if label_gate:
-        gates = label_gate_results(label_gate, rollout.label_counts)
+        gates = label_gate_results(label_gate, rollout.label_counts, rollout.label_test_level)
     else:
         gates = gate_results(rollout.policy, rollout.shadow_counts)
     return replace(
@@ -239,6 +239,9 @@ def _rollout_status(core: Core, now: float, job: Job, unchanged: bool = False) -
         counts=rollout.shadow_counts,
         gates=gates,
         labels=rollout.label_counts if label_gate else UNSET,
+        verdict=rollout.label_verdict if label_gate else UNSET,
+        labels_needed=rollout.labels_needed if rollout.awaits_labels else UNSET,
+        worse_nodes=rollout.worse_nodes if label_gate else UNSET,
         stalled=is_halted or rollout.stalled,
         not_rolled_back=tuple(rollout.not_rolled_back),
     )

@@ -107,8 +107,9 @@ def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
     else:
         state = loop.current_cycle.phase if loop.current_cycle else "watching"
         activity_text = core.loops.wait_reasons.get(model, "the coordinator has just started")
-    version = None
+    version = rollout = None
     if serving_job and serving_job.serving:
+        rollout = serving_job.serving.rollout if state == "gating" else None
         version = core.models.get(model, serving_job.serving.active.version)
     return LoopStatus(
         now=now,
@@ -124,4 +125,5 @@ def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
         gate=loop.file.gate,
         cycles=tuple(loop.cycles),
         privacy=version_privacy(version, core.models) if version else UNSET,  # the privacy budget spent
+        labels_needed=rollout.labels_needed if rollout and rollout.awaits_labels else UNSET,
     )

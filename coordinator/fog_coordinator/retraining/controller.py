@@ -11,7 +11,8 @@ Between cycles the loop waits until its triggers fire, for example when enough n
 - "exporting": the new version is converted to ONNX in the precision that is being served, by a job if necessary. The
   phase ends when that export exists and no other rollout (switch of the served version) is in progress.
 - "gating": a rollout compares the new version with the served one on held-out labels. The phase ends when the rollout
-  has settled, by finishing or rolling back. Only this phase is exempt from the loop's `timeout_s`.
+  has settled, by finishing or rolling back. Only this phase is exempt from the loop's `timeout_s`, because the
+  gate may wait for labels. A version of little promise is rolled back when the triggers fire again.
 
 A cycle ends as "promoted", "rejected" (the rollout was rejected or the training job cancelled), "failed", or "stopped"
 (an operator stopped the loop or chose another version).
@@ -30,6 +31,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import FogError, JobFailed
@@ -52,6 +54,8 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.problem_texts import truncate_text
 from fog_coordinator.state.retraining import Loop
 from fog_coordinator.state.serving.rollout import Rollout
+from fog_coordinator.state.serving.rollout_gates import format_accuracies
+from fog_coordinator.state.serving.rollout_labels import LARGE_GAIN, is_gain_ruled_out
 from fog_learning.job.export_job import export_job_spec
 from fog_learning.job.sections import Nodes
 
@@ -105,6 +109,7 @@ def end_cycle(core: Core, now: float, loop: Loop, phase: CyclePhase, outcome: st
     if phase in ("promoted", "rejected"):
         loop.used_label_counts = loop.used_label_counts | loop.pending_label_counts
     loop.pending_label_counts = {}
+    loop.gating_label_counts = {}
     loop.cycle_file = None
     _update_cycle(core, loop, phase=phase, ended_at=now, outcome=truncate_text(outcome))
     return outcome
@@ -180,8 +185,15 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
         return f"{file.model}:{cycle.version} waits for a running job that serves {file.model}"
     if (rollout := _find_rollout(serving_job, loop)) is not None:
         status_line = rollout_line(file.model, rollout)
+        if (worse_nodes := tuple(rollout.worse_nodes) or UNSET) != cycle.worse_nodes:
+            _update_cycle(core, loop, worse_nodes=worse_nodes)
+        if reason := _reason_to_make_way(core, now, loop, serving_job, rollout):
+            with core.rollout_controller.edit_rollout(now, serving_job):
+                rollout.rejected = True
+                rollout.roll_back(reason)
+            return rollout_line(file.model, rollout)
         if not rollout.settled:
-            advice = rollout_advice(file.model, rollout) if rollout.stalled else ""
+            advice = rollout_advice(file.model, rollout) if rollout.stalled or rollout.awaits_labels else ""
             return "; ".join(filter(None, (status_line, advice)))
         if rollout.phase == "done":
             return end_cycle(core, now, loop, "promoted", status_line)
@@ -195,12 +207,35 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
     if serving.rollout is not None and not serving.rollout.settled:
         return f"{version.ref} waits for the rollout of {file.model}:{serving.rollout.new_version}"
     check_owner(core, loop.user, serving_job.id, serving_job.user)
+    captures = FleetLabels.from_reports(serving_job, core.node_table).captures
+    loop.gating_label_counts = {name: capture.labels_total for name, capture in captures.items()}
     _update_cycle(core, loop, phase="gating")
     # Every node is a canary: it compares both versions on its own labels before the switch.
     # `file.gate` says what the new version must achieve in that comparison.
     policy = {"canary": 1.0, "labels": msgspec.to_builtins(file.gate)}
     reply = start_rollout(core, now, loop.user, loop.token("gate"), StartRollout(serving_job.id, version.ref, policy))
     return reply.line
+
+
+def _reason_to_make_way(core: Core, now: float, loop: Loop, serving_job: Job, rollout: Rollout) -> str | None:
+    """Return why the cycle's version should be dropped in favour of a new cycle, or None if it is kept.
+
+    That takes a trigger that fires again, on labels that came after the gate began. A version is kept all the same
+    while it may be much better, or while it waits for the promotion that the loop file leaves to a person.
+    """
+    gate = rollout.policy.labels
+    if rollout.awaits_labels and rollout.tested_nodes and is_gain_ruled_out(rollout.label_counts, LARGE_GAIN):
+        problem = "it is not clearly better"
+    elif rollout.awaits_promotion and gate and gate.promote == "auto":
+        problem = "nobody has promoted it"
+    else:
+        return None
+    seen_label_counts = loop.used_label_counts | loop.pending_label_counts | loop.gating_label_counts
+    after_cycle = replace(loop, used_label_counts=seen_label_counts)
+    is_due, _ = check_triggers(now, after_cycle, FleetLabels.from_reports(serving_job, core.node_table))
+    if not is_due:
+        return None
+    return f"{problem}, and there are enough labels for a new cycle: {format_accuracies(rollout.label_counts)}"
 
 
 def _advance_training(core: Core, now: float, loop: Loop, cycle: Cycle, file: LoopFile) -> str:

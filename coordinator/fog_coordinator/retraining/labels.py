@@ -18,10 +18,12 @@ from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, CaptureState
 from fog_common.wire.text import format_list
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.placement.eligible import is_available
+from fog_coordinator.serving.rollout_text import format_more_labels
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.retraining import Loop
+from fog_coordinator.state.serving.rollout_labels import held_out_share, labels_for
 
 RETRY_S: Final = 60.0
 """The delay after a failed cycle. It doubles with each further failure, up to MAX_RETRY_S."""
@@ -94,11 +96,21 @@ def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, s
     drift_suffix = f"; drift on {format_list(labels.drifting)}" if labels.drifting else ""
     if not labels.captures:
         return False, f"no node reports that it captures {settings.model}; check policy.capture.models of their agents"
+    held_out = sum(min(MAX_COMPARED_ROWS, capture.held_out) for capture in labels.captures.values())
+    if (capacity := MAX_COMPARED_ROWS * len(labels.captures)) < settings.gate.min_labels:
+        return False, (
+            f"gate.min_labels is {settings.gate.min_labels}, but the nodes that capture now compare at most "
+            f"{capacity} examples ({MAX_COMPARED_ROWS} each)"
+        )
+    if (missing := settings.gate.min_labels - held_out) > 0:
+        labels_needed = labels_for(missing, held_out_share(labels.captures.values()))
+        if labels_needed > trigger.labels - new_labels:
+            return False, (
+                f"waits for {format_more_labels(labels_needed)}: the gate needs {settings.gate.min_labels} examples "
+                f"that are held out from training, and has {held_out}{drift_suffix}"
+            )
     if new_labels < trigger.labels:
         return False, f"waits for labels: {new_labels} of {trigger.labels} new ones{drift_suffix}"
-    held_out = sum(min(MAX_COMPARED_ROWS, capture.held_out) for capture in labels.captures.values())
-    if held_out < settings.gate.min_labels:
-        return False, f"waits for labels: {held_out} are held out, and the gate needs {settings.gate.min_labels}"
     failures = len(list(itertools.takewhile(lambda cycle: cycle.phase == "failed", reversed(loop.cycles))))
     retry_delay_s = min(MAX_RETRY_S, RETRY_S * 2 ** (failures - 1)) if failures else 0.0
     pause_s = max(trigger.rest_s, retry_delay_s)

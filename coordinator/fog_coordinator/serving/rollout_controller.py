@@ -18,6 +18,7 @@ from fog_common.errors import FogError
 from fog_common.telemetry.inference_counters import REQUESTS_COUNTER
 from fog_common.wire.api.states import RUNNING
 from fog_common.wire.text import format_list
+from fog_common.wire.versions import is_before
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.eligible import NOT_SEEN_YET, absence_refusal
 from fog_coordinator.serving.batch_memory import corrected_memory
@@ -37,6 +38,8 @@ MEMORY_CHECK_INTERVAL_S: Final = 10.0
 """The minimum time between two checks of the memory that the workers have measured."""
 STALE_REPORT_S: Final = 30.0
 """A worker's report of this age or older is ignored."""
+MIN_VERSION_FOR_DISTINCT_EXAMPLES: Final = "0.3.0"
+"""The oldest agent that counts the copies of an input once for the gate on labels."""
 
 
 class RolloutController:
@@ -113,9 +116,7 @@ class RolloutController:
         """Begin a rollout in a job whose previous rollout has ended."""
         assert job.serving is not None
         if (last_rollout := job.serving.rollout) is not None:
-            rollout.attempt = last_rollout.attempt + 1  # numbers the job's rollouts
-            rollout.lagging = last_rollout.lagging
-            rollout.previous_version = last_rollout.rollback_version
+            rollout.follow(last_rollout)
         job.serving.rollout = rollout
         self._fleet_state.raise_view(now, job, f"{user} rolls out {job.serving.model}:{rollout.new_version}")
         self._step(now, job, 0.0, {})
@@ -133,6 +134,7 @@ class RolloutController:
         old_phase = rollout.phase
         # The label gate compares the two versions on labelled examples.
         old_stage = (rollout.phase, rollout.attempt, rollout.label_gate_passed)
+        old_tests = rollout.label_tests
         old_stable_version = rollout.stable_version
         old_transitions = set(rollout.transitions)
         old_lagging = {node: transition.reason for node, transition in rollout.lagging.items()}
@@ -158,6 +160,8 @@ class RolloutController:
                 f"canaries of {serving.model}:{rollout.new_version}: "
                 f"{format_list(sorted(rollout.transitions)) or 'none'}"
             )
+        if rollout.label_tests != old_tests and rollout.awaits_labels:
+            lines.append(rollout_line(serving.model, rollout))  # this also journals what the test has spent
         for text in lines:
             fleet_state.log(now, job, text)
         serving.sync_with_rollout()
@@ -239,7 +243,8 @@ def node_report(
     state = replace(state, failed_versions=failed_on_helpers(job, node, state) | failed_versions(job, node))
     requests = worker.counters.get(REQUESTS_COUNTER, 0.0)
     recent_requests = 0.0 if previous_requests is None else max(0.0, requests - previous_requests)
-    return NodeReport(available, state, recent_requests, requests, crashing=crashing)
+    counts_copies = is_before(node.profile.version, MIN_VERSION_FOR_DISTINCT_EXAMPLES)
+    return NodeReport(available, state, recent_requests, requests, crashing=crashing, counts_copies=counts_copies)
 
 
 def _serving_and_rollout(job: Job) -> tuple[ServingJobState, Rollout]:

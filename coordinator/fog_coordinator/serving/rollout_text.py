@@ -15,18 +15,37 @@ from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.rollout_gates import JITTER_REQUESTS_FACTOR, failed_gates, format_accuracies
 
 _GATE_OPTIONS = {"agreement": "--min-agreement", "p95": "--max-slowdown", "errors": "--max-more-errors"}
+MAX_WORSE_NODES_NAMED = 20
 
 
 def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> str:
     """Return one line on the rollout's state. `awaited` are the nodes that it waits for (`Rollout.awaited_nodes`)."""
+    line = _phase_line(model, rollout)
+    if rollout.worse_nodes:
+        line += f"; it is clearly worse on {format_list(list(rollout.worse_nodes), MAX_WORSE_NODES_NAMED)}"
+    if outdated := sorted(node for node, labels in rollout.tested_nodes.items() if labels.counts_copies):
+        line += f"; upgrade {format_list(outdated, 3)}, where repeated inputs still count as separate examples"
+    return f"{line}; waits for {format_list(sorted(awaited), 3)}" if awaited else line
+
+
+def _phase_line(model: str, rollout: Rollout) -> str:
     old, new = f"{model}:{rollout.old_version}", f"{model}:{rollout.new_version}"
     nodes = format_list(sorted(rollout.transitions), 3)
     if not nodes and rollout.phase in ("canary", "loading", "switching"):
         return f"{new} waits for a node that serves"
     if rollout.awaits_promotion:
-        return f"{new} is better than {old}, and waits to be promoted: {format_accuracies(rollout.label_counts)}"
+        overall = " overall" if rollout.worse_nodes else ""
+        accuracies = format_accuracies(rollout.label_counts)
+        return f"{new} is better than {old}{overall}, and waits to be promoted: {accuracies}"
+    if rollout.awaits_labels and rollout.tested_nodes:
+        sooner = rollout.labels_until_test < rollout.labels_needed
+        next_test = f" (it tests again after about {rollout.labels_until_test})" if sooner else ""
+        return (
+            f"{new} is not yet decided: {format_accuracies(rollout.label_counts)} may be chance; "
+            f"the gate needs {format_more_labels(rollout.labels_needed)}{next_test}"
+        )
     exceptions = f", except on {format_list(failed, 3)}" if (failed := rollout.not_rolled_back) else ""
-    line = {
+    return {
         "exporting": f"{new} is being exported",
         "canary": f"{new} {'stays' if rollout.stalled else 'is'} a canary on {nodes}: {_canary_progress(rollout)}",
         "loading": f"{new} is being loaded beside {old} on {nodes}",
@@ -36,7 +55,10 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
         "rolling_back": f"{new} is being rolled back: {rollout.reason}",
         "rolled_back": f"{new} was rolled back to {old}{exceptions}: {rollout.reason}",
     }[rollout.phase]
-    return f"{line}; waits for {format_list(sorted(awaited), 3)}" if awaited else line
+
+
+def format_more_labels(count: int) -> str:
+    return f"about {count} more label{'' if count == 1 else 's'}"
 
 
 def rollout_advice(model: str, rollout: Rollout) -> str:
@@ -45,6 +67,16 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
         return (
             f"if no worker can run {model}:{rollout.old_version}, "
             f"stop the job and run `fogctl serve {model}:{rollout.new_version}`"
+        )
+    if rollout.awaits_promotion and rollout.worse_nodes:
+        return (
+            "check the labels where it is worse; "
+            f"`fogctl rollout {model} --promote` lets it answer on all nodes, `--abort` drops it"
+        )
+    if rollout.awaits_labels:
+        return (
+            f"{model}:{rollout.old_version} answers meanwhile, and the gate goes on by itself as labels arrive; "
+            f"`fogctl rollout {model} --promote` switches without proof, `--abort` drops the new version"
         )
     if rollout.awaits_promotion:
         return f"`fogctl rollout {model} --promote` lets it answer, `--abort` drops it"
@@ -84,7 +116,13 @@ def earlier_version_advice(model: str, rollout: Rollout) -> str:
 def _canary_progress(rollout: Rollout) -> str:
     only = "only " if rollout.stalled else ""
     if gate := rollout.policy.labels:
-        return f"{only}{rollout.label_counts.rows} held-out labels are compared, and the gate needs {gate.min_labels}"
+        compared = f"{only}{rollout.label_counts.rows} held-out labels are compared"
+        if not rollout.awaits_labels:
+            return f"{compared} so far"
+        return (
+            f"{compared}, and the gate's first test needs {gate.min_labels}, "
+            f"which takes {format_more_labels(rollout.labels_needed)}"
+        )
     counts = rollout.shadow_counts
     needed = rollout.policy.min_requests
     # The gates stay undecided for more requests if the p95 latency is too high by so little that it may be jitter.

@@ -38,6 +38,8 @@ class Loop(Struct):
     """How many labels each node had received at the start of the current cycle."""
     cycle_file: LoopFile | None = field(default=None, name="running")
     """The loop's settings as they were when the current cycle began."""
+    gating_label_counts: dict[Id, NonNegativeInt] = {}
+    """How many labels each node had received when the current cycle's gate began."""
     format: int = LOOP_FORMAT
 
     @property

@@ -27,7 +27,7 @@ from foglearn.job_polling import RequestClient, brief_status
 
 EPILOG: Final = (
     "Exit codes: 0 done, 1 rolled back automatically or incomplete, "
-    "5 still in progress (for example, too few requests)."
+    "5 still in progress (for example, too few requests or labels to decide)."
 )
 DEFAULT_POLICY: Final = RolloutPolicy()
 PROGRESS_INTERVAL_S: Final = 2.0
@@ -124,7 +124,7 @@ def rollout(
             metavar="agreement|labels",
             help=(
                 "With labels, both versions answer the labelled, held-out examples of all nodes, "
-                "and a sign test decides."
+                "and sign tests decide as labels arrive."
             ),
             rich_help_panel="Canary and gates",
         ),
@@ -132,11 +132,14 @@ def rollout(
     min_labels: Annotated[
         int | None,
         _gate_option(
-            "N", "With --gate labels, held-out labels needed before it decides", LabelGate().min_labels, min=5
+            "N", "With --gate labels, held-out labels needed for the first test", LabelGate().min_labels, min=5
         ),
     ] = None,
     significance: Annotated[
-        str | None, _gate_option("N%", "With --gate labels, the level of the sign test", LabelGate().significance)
+        str | None,
+        _gate_option(
+            "N%", "With --gate labels, how often a version that is no better may pass", LabelGate().significance
+        ),
     ] = None,
 ) -> None:
     """Replace a served version, first on canary nodes and then on all, or roll back."""
@@ -206,7 +209,7 @@ def _with_gate(gate: str, policy: dict[str, Any], label_options: dict[str, Any])
         )
     if gate == "agreement":
         return policy
-    # By default all nodes are canaries. With "auto", a version that passes does not wait for --promote.
+    # By default all nodes are canaries. With "auto", a version that passes waits only if it is worse on a node.
     return {"canary": 1.0, **policy, "labels": {**label_options, "promote": "auto"}}
 
 
@@ -270,6 +273,11 @@ def _rollout_status_lines(status: RolloutStatus) -> list[str]:
     lines = [status.line]
     if rows := [(gate.gate, gate.measured, gate.needed, "yes" if gate.passed else "no") for gate in status.gates]:
         lines += format_table(("gate", "measured", "needed", "passed"), rows, indent="  ")
+    for node, counts in (status.worse_nodes or {}).items():
+        lines.append(
+            f"on {node}, {status.model}:{status.new} gets {counts.both + counts.only_new} of {counts.rows} right, "
+            f"and {status.model}:{status.old} gets {counts.both + counts.only_old}"
+        )
     for version, count in status.answering.items():
         noun = "node" if count == 1 else "nodes"
         lines.append(f"{status.model}:{version} answers on {count} {noun}")

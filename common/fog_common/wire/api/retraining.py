@@ -79,6 +79,8 @@ class Cycle(Struct, frozen=True, kw_only=True):
     version: NonNegativeInt = 0
     """The version that the cycle has produced."""
     outcome: Text = ""
+    worse_nodes: tuple[Id, ...] | UnsetType = UNSET
+    """The nodes on which the gate has found the version clearly worse, if there are any."""
 
 
 class LoopStatus(Struct, frozen=True, kw_only=True):
@@ -99,6 +101,8 @@ class LoopStatus(Struct, frozen=True, kw_only=True):
     """The most recent cycles, oldest first."""
     privacy: JobPrivacy | UnsetType = UNSET
     """The served version's privacy, if it was trained with secure aggregation or differential privacy."""
+    labels_needed: int | UnsetType = UNSET
+    """While the cycle's version is undecided, about how many more labels the gate needs."""
 
 
 class LoopList(Struct, frozen=True, kw_only=True):

@@ -17,18 +17,21 @@ from fog_common.wire.types import Ratio
 RolloutPhase = Literal["exporting", "canary", "loading", "switching", "done", "rolling_back", "rolled_back"]
 ENDED_ROLLOUT_PHASES: Final = ("done", "rolled_back")
 """Phases of a rollout that has ended."""
+LabelVerdict = Literal["passed", "rejected", "undecided"]
 
 
 # Lets a new version pass only if it is significantly more often right than the old one on labelled examples.
 class LabelGate(Struct, frozen=True, forbid_unknown_fields=True):
     min_labels: Annotated[int, Meta(ge=5, le=10**6)] = 50
     """How many labelled, held-out examples both versions must have answered, on all nodes together, before the gate
-    decides.
+    tests for the first time.
     """
     significance: Annotated[float, Meta(gt=0, le=0.5)] = 0.01
-    """The level of the one-sided sign test: at most this share of the versions that are no better pass by chance."""
+    """At most this share of the versions that are no better pass by chance, over all the tests of a version."""
     promote: Literal["manual", "auto"] = "manual"
-    """With `manual`, a version that has passed waits for `fogctl rollout MODEL --promote`."""
+    """With `manual`, a version that has passed waits for `fogctl rollout MODEL --promote`. With `auto`, it waits only
+    if it is clearly worse on some node.
+    """
 
 
 class RolloutPolicy(Struct, frozen=True, forbid_unknown_fields=True):
@@ -92,4 +95,10 @@ class RolloutStatus(Struct, frozen=True, kw_only=True):
     not_rolled_back: tuple[str, ...] = ()
     """Nodes that have failed to go back, and stay with `new`."""
     labels: LabelCounts | UnsetType = UNSET
-    """As `counts`, for the gate on labels."""
+    """As `counts`, for the gate on labels. Once that has tested, they are the counts of its last test."""
+    verdict: LabelVerdict | UnsetType = UNSET
+    """What the gate on labels says. It stays `undecided` if something else ends the rollout first."""
+    labels_needed: int | UnsetType = UNSET
+    """While the gate waits for labels, about how many more people must give, on all nodes together."""
+    worse_nodes: dict[str, LabelCounts] | UnsetType = UNSET
+    """The nodes on which the new version was clearly worse in the last test on labels, with their counts."""

@@ -28,6 +28,8 @@ These rules always hold:
   enters the next rollout with that as its old version.
 - Only reports of the current `attempt` count, a number that rises with each retry, and only the shadowed requests of
   canaries.
+- The label gate keeps an *undecided* version in the canary phase, and tests again as labels arrive (`rollout_labels`).
+  A version that passes, but is clearly worse on some node, always waits for an operator.
 
 The rollout is stored with its job in the coordinator's database, so it continues after a crash of the coordinator.
 """
@@ -42,18 +44,36 @@ from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from fog_common.ids import Id
-from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, LabelGate, RolloutPhase, RolloutPolicy
+from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, LabelGate, LabelVerdict, RolloutPhase, RolloutPolicy
 from fog_common.wire.serving.deployment import ServingState, ShadowCounts
-from fog_common.wire.serving.monitoring import LabelCounts
+from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, LabelCounts, MonitorState
 from fog_common.wire.text import printable
-from fog_common.wire.types import MAX_FLEET_ITEMS, Finite, NonNegativeFloat, NonNegativeInt, ShortStr, Text
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    MAX_SAFE_INTEGER,
+    Finite,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortStr,
+    Text,
+)
 from fog_coordinator.state.serving.rollout_gates import (
+    are_label_counts_plausible,
     are_shadow_counts_plausible,
     failed_gates,
     format_accuracies,
-    label_gate_results,
-    sum_label_counts,
     sum_shadow_counts,
+)
+from fog_coordinator.state.serving.rollout_labels import (
+    LabelsByNode,
+    LabelTests,
+    NodeLabels,
+    examples_after_next_test,
+    examples_until_next_test,
+    find_worse_nodes,
+    held_out_share,
+    labels_for,
+    total_counts,
 )
 
 MAX_CRASHES: Final = 2
@@ -64,7 +84,12 @@ CANARY_IDLE_AFTER_S: Final = 15.0
 """A canary that gets no first request for this long makes way for a node that has requests."""
 MAX_REASON_CHARS: Final = 500
 """The length to which a node's reason for a failure is cut."""
+MAX_PENDING_SHARE: Final = 0.05
+"""A repeated test on labels waits while the canaries have more than this share of their rows yet to compare."""
+MAX_REMEMBERED_VERSIONS: Final = 20
+"""The number of versions whose tests on labels are passed on to the next rollout."""
 FORWARD_PHASES: Final = ("exporting", "canary", "loading", "switching")
+_NO_MONITOR: Final = MonitorState(label_counts=LabelCounts())
 
 
 class NodeReport(NamedTuple):
@@ -86,6 +111,8 @@ class NodeReport(NamedTuple):
     """The time of its last message, if it vanished without a goodbye while the coordinator was connected."""
     site: str = ""
     """The name of its local network."""
+    counts_copies: bool = False
+    """Whether its agent is so old that it counts each copy of an input as a labelled example."""
 
 
 class VersionAssignment(NamedTuple):
@@ -154,6 +181,21 @@ class Rollout(Struct):
     """Whether the new version has passed the comparison on labelled rows."""
     rejected: bool = False
     """Whether that comparison or an operator caused the rollback, as opposed to the failure of a node."""
+    label_gate_rejected: bool = False
+    label_tests: Annotated[dict[NonNegativeInt, LabelTests], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    """The tests on labels against `old_version`, by the new version. The next rollout inherits them, so that repeating
+    a rollout does not give a version its chances anew.
+    """
+    tested_nodes: LabelsByNode = {}
+    """What each node reported for this rollout's last test on labels. It is empty before the first."""
+    worse_nodes: Annotated[dict[Id, LabelCounts], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    """The nodes on which the new version was clearly worse in that test."""
+    labels_needed: NonNegativeInt = 0
+    """About how many more labels a decision needs. It is 0 while the canaries work towards the first test."""
+    labels_until_test: NonNegativeInt = 0
+    """About how many of those the next test needs."""
+    label_progress: NonNegativeInt = 0
+    """A number that changes whenever a canary gets a label or compares a row."""
 
     @property
     def stable_version(self) -> int:
@@ -172,6 +214,27 @@ class Rollout(Struct):
     @property
     def awaits_promotion(self) -> bool:
         return self.label_gate_passed and self.phase == "canary"
+
+    @property
+    def label_verdict(self) -> LabelVerdict:
+        if self.label_gate_passed:
+            return "passed"
+        # Earlier releases recorded the gate's rejection only in the reason.
+        is_rejected = self.label_gate_rejected or self.reason.startswith("it is not clearly better: ")
+        return "rejected" if is_rejected else "undecided"
+
+    @property
+    def awaits_labels(self) -> bool:
+        return self.phase == "canary" and not self.label_gate_passed and self.labels_needed > 0
+
+    @property
+    def label_test_level(self) -> float | None:
+        """The p-value that the last test on labels needed, or None before the first."""
+        if self.tested_nodes:
+            return self.label_tests[self.new_version].level
+        if self.policy.labels and self.label_verdict != "undecided":  # by the single test of an earlier release
+            return self.policy.labels.significance
+        return None
 
     @property
     def rollback_version(self) -> int:
@@ -219,6 +282,14 @@ class Rollout(Struct):
         ]
 
     # -- events ----------------------------------------------------------------------------
+
+    def follow(self, last_rollout: Rollout) -> None:
+        """Take over what outlasts the job's previous rollout."""
+        self.attempt = last_rollout.attempt + 1  # numbers the job's rollouts
+        self.lagging = last_rollout.lagging
+        self.previous_version = last_rollout.rollback_version
+        if last_rollout.old_version == self.old_version:
+            self.label_tests = dict(sorted(last_rollout.label_tests.items())[-MAX_REMEMBERED_VERSIONS:])
 
     def on_exported(self) -> None:
         self._enter_phase("canary" if self.policy.canary else "loading")
@@ -461,12 +532,6 @@ class Rollout(Struct):
             return state.shadow
         return ShadowCounts()
 
-    def _label_counts_of(self, report: NodeReport) -> LabelCounts | None:
-        """Return a canary's comparison on labelled rows, or None if it has not reported in this attempt."""
-        if (state := self._current_state(report)) is None:
-            return None
-        return state.monitor.label_counts if state.monitor else LabelCounts()
-
     def _find_lost_canaries(self, reports: Mapping[str, NodeReport]) -> list[str]:
         """Return the canaries that have been gone for `CANARY_LOST_AFTER_S`.
 
@@ -526,36 +591,111 @@ class Rollout(Struct):
             self.transitions[node] = self._new_transition(node, replaced_canary)
 
     def _apply_label_gate(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
-        """Compare the versions on labelled rows, once all canaries have evaluated all of theirs.
-
-        A single test decides. Testing again with each new label would eventually pass a version by chance.
-        """
-        if not self.label_gate_passed:
-            node_counts = [self._label_counts_of(reports[node]) for node in self.transitions]
-            counts = sum_label_counts(filter(None, node_counts))
-            if counts.rows != self.label_counts.rows:
-                self.quiet_s = 0.0
-            self.label_counts = counts
-            unfinished = None in node_counts or counts.pending or len(node_counts) < self._canary_count(reports)
-            if counts.rows < gate.min_labels or (unfinished and self.quiet_s < self.policy.load_timeout_s):
-                return
-            # The sign test compares the numbers of rows that only the new and only the old version gets right.
-            sign_test = label_gate_results(gate, counts)[-1]
-            self.label_gate_passed = sign_test.passed
-            self.rejected = not sign_test.passed
-            if not sign_test.passed:
-                accuracies = format_accuracies(counts)
-                self.roll_back(
-                    f"it is not clearly better: {accuracies} ({sign_test.measured}, needed {sign_test.needed})"
-                )
-        if self.label_gate_passed and gate.promote == "auto":
+        """Test the versions on labelled rows if that is due, and go on to loading if the new one may answer."""
+        capacity = MAX_COMPARED_ROWS * self._canaries_among(len(reports))
+        if not self.label_gate_passed and reports and capacity < gate.min_labels:
+            self._reject(
+                f"the gate needs {gate.min_labels} held-out labels, but its nodes compare at most {capacity} "
+                f"({MAX_COMPARED_ROWS} each); lower --min-labels"
+            )
+        elif not self.label_gate_passed:
+            self._follow_labels(gate, reports)
+        if self.label_gate_passed and gate.promote == "auto" and not self.worse_nodes:
             self._enter_phase("loading")
+
+    def _follow_labels(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
+        """Read the canaries' comparisons, test them if that is due, and estimate how many labels are missing."""
+        states = {node: self._current_state(reports[node]) for node in self.transitions}
+        monitors = {node: state.monitor or _NO_MONITOR for node, state in states.items() if state is not None}
+        nodes = self._read_labels(monitors, reports)
+        total = total_counts(nodes)
+        progress = (total.rows + sum(labels.labels_total for labels in nodes.values())) % MAX_SAFE_INTEGER
+        if progress != self.label_progress:
+            self.label_progress = progress
+            self.quiet_s = 0.0
+        if self.tested_nodes:
+            # Labels may never stop arriving, so a later test does not wait for the last few rows.
+            is_unfinished = total.pending > total.rows * MAX_PENDING_SHARE
+        else:
+            self.label_counts = total
+            self.labels_needed = 0
+            reporting = sum(monitor.label_counts is not None for monitor in monitors.values())
+            is_unfinished = total.pending > 0 or reporting < max(len(states), self._canary_count(reports))
+        if is_unfinished and self.quiet_s < self.policy.load_timeout_s:
+            return
+        share = held_out_share(
+            monitor.capture for node, monitor in monitors.items() if monitor.capture and (node in nodes or not nodes)
+        )
+        if self._is_test_due(gate, nodes, share):
+            self._test_labels(gate, nodes)
+        if self.label_verdict == "undecided":
+            examples = max(1.0, self._examples_until_test(gate, nodes, share))
+            self.labels_until_test = labels_for(examples, share)
+            if self.tested_nodes:
+                examples += examples_after_next_test(gate, self.label_tests[self.new_version], len(nodes))
+            self.labels_needed = labels_for(examples, share)
+
+    def _read_labels(
+        self, monitors: Mapping[str, MonitorState], reports: Mapping[str, NodeReport]
+    ) -> dict[str, NodeLabels]:
+        """Return the comparisons of the nodes that have examples, leaving out those that are impossible.
+
+        A node that is away, or is catching up after a restart, counts as it did in the last test.
+        """
+        nodes = {node: labels for node, labels in self.tested_nodes.items() if node in reports}
+        for node, monitor in monitors.items():
+            counts = monitor.label_counts
+            if counts is None or not are_label_counts_plausible(counts):
+                continue
+            if counts.pending and node in nodes and counts.rows < nodes[node].counts.rows:
+                continue
+            labels_total = monitor.capture.labels_total if monitor.capture else 0
+            nodes[node] = NodeLabels(counts, labels_total, reports[node].counts_copies)
+            if counts.rows and not counts.pending:
+                self.transitions[node].replaces = None  # it has run the version, so a later loss has another cause
+        return {node: labels for node, labels in nodes.items() if labels.counts.rows or labels.counts.pending}
+
+    def _is_test_due(self, gate: LabelGate, nodes: Mapping[str, NodeLabels], share: float) -> bool:
+        total = total_counts(nodes)
+        if self.tested_nodes and gate.significance != self.label_tests[self.new_version].significance:
+            return total.rows >= gate.min_labels  # an operator has changed the gate
+        if self.tested_nodes and total == self.label_counts:
+            return False
+        return self._examples_until_test(gate, nodes, share) <= 0
+
+    def _examples_until_test(self, gate: LabelGate, nodes: Mapping[str, NodeLabels], share: float) -> float:
+        """Return how many more held-out examples the next test waits for. It is due if that is 0 or less."""
+        below_minimum = gate.min_labels - total_counts(nodes).rows
+        if not self.tested_nodes:
+            return below_minimum
+        return max(below_minimum, examples_until_next_test(self.tested_nodes, nodes, share))
+
+    def _test_labels(self, gate: LabelGate, nodes: dict[str, NodeLabels]) -> None:
+        """Make one test, and roll back if it rejects the version."""
+        self.tested_nodes = nodes
+        self.label_counts = total_counts(nodes)
+        self.worse_nodes = find_worse_nodes(nodes)
+        tests = self.label_tests.get(self.new_version, LabelTests()).after_test(gate, self.label_counts)
+        self.label_tests = self.label_tests | {self.new_version: tests}
+        # Labels can take weeks, and crashes that lie so far apart do not point to the version.
+        for transition in self.transitions.values():
+            transition.crashes = 0
+        verdict = tests.verdict(gate)
+        self.label_gate_passed = verdict == "passed"
+        if verdict == "rejected":
+            self._reject(f"{tests.rejection_reason()}: {format_accuracies(self.label_counts)}")
+
+    def _reject(self, reason: str) -> None:
+        self.rejected = self.label_gate_rejected = True
+        self.roll_back(reason)
 
     def _canary_count(self, reports: Mapping[str, NodeReport]) -> int:
         """Return how many canaries there should be. `policy.canary` is their fraction of the available nodes."""
-        available_nodes = sum(report.available for report in reports.values())
+        return self._canaries_among(sum(report.available for report in reports.values()))
+
+    def _canaries_among(self, node_count: int) -> int:
         # Rounding first keeps a floating-point error from adding a canary.
-        return max(1, ceil(round(self.policy.canary * available_nodes, 6)))
+        return max(1, ceil(round(self.policy.canary * node_count, 6)))
 
     def _apply_gates(self, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Roll back or go on to loading, once the label gate (`policy.labels`) or the other gates can decide."""

@@ -3,13 +3,14 @@
 A canary *shadows* requests by computing them with both the old (active) and the new (standby) version. The gates
 compare agreement, latency and errors on those requests, or else accuracy on labelled examples. `LabelCounts` has the
 number of those examples (`rows`), of the ones that `both` versions, `only_old` or `only_new` got right, and of further
-ones that are still `pending`.
+ones that are still `pending`. `rollout_labels` decides when they are tested.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, islice, takewhile
 from typing import Final
 
 import msgspec
@@ -26,6 +27,8 @@ JITTER_S: Final = 0.001
 """The difference between two p95 latencies that a few interrupted requests can cause."""
 JITTER_REQUESTS_FACTOR: Final = 5
 """A difference within `JITTER_S` fails a version only after this multiple of `min_requests`."""
+LEVEL_DIVISOR: Final = 5
+"""One test of the gate on labels runs at `significance` divided by this, which leaves room for further tests."""
 _ROUNDING: Final = 1e-12
 """The tolerance that keeps a floating-point error from failing a value that is exactly at its limit."""
 
@@ -101,37 +104,53 @@ def failed_gates(policy: RolloutPolicy, counts: ShadowCounts) -> list[GateResult
 
 def sign_test(wins: int, losses: int) -> float:
     """Return the probability of at least `wins` wins in fair coin tosses (the exact, one-sided McNemar test)."""
-    tosses = wins + losses
+    return min(1.0, next(islice(_tail_probabilities(wins + losses), losses, None)))
+
+
+def chance_of_passing(tosses: int, level: float) -> float:
+    """Return how often fair coin tosses pass the sign test at `level`. It is less than `level`, as wins are whole."""
+    return max(takewhile(lambda tail: tail <= level, _tail_probabilities(tosses)), default=0.0)
+
+
+def _tail_probabilities(tosses: int) -> Iterator[float]:
+    """Yield the probabilities of at most 0, 1, 2, … losses in fair coin tosses."""
     log_scale = math.lgamma(tosses + 1) - tosses * math.log(2)
-    return min(
-        1.0,
-        sum(
-            math.exp(log_scale - math.lgamma(heads + 1) - math.lgamma(tosses - heads + 1))
-            for heads in range(wins, tosses + 1)
-        ),
+    return accumulate(
+        math.exp(log_scale - math.lgamma(losses + 1) - math.lgamma(tosses - losses + 1)) for losses in range(tosses + 1)
     )
+
+
+def next_test_level(gate: LabelGate, spent: float = 0.0) -> float:
+    """Return the p-value that a test needs, if earlier tests have used up the share `spent` of the significance.
+
+    A test gets at most a third of what is left, so that something always remains.
+    """
+    return gate.significance * min(1 / LEVEL_DIVISOR, (1 - spent) / 3)
+
+
+def are_label_counts_plausible(counts: LabelCounts) -> bool:
+    return counts.both + counts.only_old + counts.only_new <= counts.rows <= MAX_COMPARED_ROWS - counts.pending
 
 
 def sum_label_counts(canaries: Iterable[LabelCounts]) -> LabelCounts:
     """Add up the canaries' counts, leaving out those that are impossible."""
-    plausible = (
-        canary
-        for canary in canaries
-        if canary.both + canary.only_old + canary.only_new <= canary.rows <= MAX_COMPARED_ROWS - canary.pending
-    )
+    plausible = filter(are_label_counts_plausible, canaries)
     values_by_field = zip(*map(msgspec.structs.astuple, plausible), strict=True)
     return LabelCounts(*map(sum, values_by_field))
 
 
-def label_gate_results(gate: LabelGate, counts: LabelCounts) -> tuple[GateResult, ...]:
+def label_gate_results(gate: LabelGate, counts: LabelCounts, level: float | None = None) -> tuple[GateResult, ...]:
+    """Return the conditions of one test on labels. `level` is the p-value that it needs, by default as in the first."""
+    if level is None:
+        level = next_test_level(gate)
     p_value = sign_test(counts.only_new, counts.only_old)
     return (
         GateResult("labels", counts.rows >= gate.min_labels, str(counts.rows), f"at least {gate.min_labels}"),
         GateResult(
             "sign test",
-            p_value <= gate.significance,
+            p_value <= level,
             f"{counts.only_new} better, {counts.only_old} worse: p = {p_value:.2g}",
-            f"at most {gate.significance:g}",
+            f"at most {level:.2g}",
         ),
     )
 

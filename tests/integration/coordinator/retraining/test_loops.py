@@ -12,7 +12,7 @@ from fog_common.wire.serving.monitoring import DriftState, LabelCounts
 from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.state.serving.rollout_gates import sign_test
 from support.cli import run
-from support.loops import LOOP, SAME, LoopWorld
+from support.loops import BETTER, LOOP, SAME, WORSE, LoopWorld
 from support.serving import SIGNATURE
 
 
@@ -71,9 +71,9 @@ def test_a_version_waits_for_manual_promotion_across_a_coordinator_restart(world
     assert world.wait_for_cycle().phase == "promoted"
 
 
-@pytest.mark.parametrize("claimed", [SAME, LabelCounts(9999, 0, 0, 9999), LabelCounts(10, 0, 0, 400)])
-def test_a_version_that_is_no_better_is_rejected_whatever_impossible_counts_say(world, claimed):
-    world.report(label_counts=SAME)
+@pytest.mark.parametrize("claimed", [WORSE, LabelCounts(9999, 0, 0, 9999), LabelCounts(10, 0, 0, 400)])
+def test_a_version_that_is_worse_is_rejected_whatever_impossible_counts_say(world, claimed):
+    world.report(label_counts=WORSE)
     world.report("node-1", label_counts=claimed)
     world.report_labels(100)
     world.start_loop(gate={"min_labels": 40, "promote": "auto"})
@@ -99,6 +99,70 @@ def test_the_gate_waits_for_enough_labels_and_for_a_slow_node(world):
     world.report("node-3", label_counts=LabelCounts(140, 40, 100, 0))
     world.wait_until(lambda: world.request("rollout.status")["phase"] == "rolled_back")
     assert world.request("rollout.status")["labels"]["rows"] == 160
+
+
+def test_the_loop_says_how_many_labels_the_gate_lacks(world):
+    world.report_labels(35)
+    world.start_loop(trigger={"labels": 200})
+    world.wait(15)
+    assert world.loop.line == (
+        "waits for about 150 more labels: the gate needs 50 examples that are held out from training, and has 21"
+    )
+    assert "compare at most 1500 examples" in world.start_loop(gate={"min_labels": 2000}).line
+
+
+def test_an_undecided_version_outlasts_a_restart_and_the_trigger_and_then_passes(world):
+    world.report(label_counts=LabelCounts(20, 14, 1, 2))
+    world.report_labels(100)
+    world.start_loop(timeout_s=100)
+    world.wait_until(lambda: world.loop.labels_needed)
+    world.inject_fault("kill_coordinator")
+    world.report(label_counts=LabelCounts(30, 21, 2, 4))
+    world.report_labels(200)
+    world.wait(150)
+    status = world.request("rollout.status")
+    assert (status["verdict"], status["stalled"], served_versions(world)) == ("undecided", True, {1})
+    assert "m:2 is not yet decided: accuracy 0.833 against 0.767 on 90" in world.loop.line
+    assert f"needs about {status['labels_needed']} more labels" in world.loop.line
+    assert world.coordinator.core.job_table["s"].job.serving.rollout.label_tests[2].count == 2
+    world.report(label_counts=LabelCounts(200, 140, 10, 24))
+    world.report_labels(1000)
+    assert world.wait_for_cycle().phase == "promoted"
+
+
+def test_a_version_of_little_promise_makes_way_once_the_trigger_fires_again(world):
+    world.report(label_counts=LabelCounts(120, 90, 6, 6))
+    world.report_labels(600)
+    world.wait(15)
+    world.start_loop()
+    world.wait_until(lambda: world.loop.labels_needed)
+    world.wait(30)
+    assert world.loop.state == "gating"
+    world.report_labels(700)
+    first = world.wait_for_cycle()
+    assert first.phase == "rejected" and "enough labels for a new cycle" in first.outcome
+    world.report(label_counts=BETTER)
+    second = world.wait_for_cycle(2)
+    assert (second.phase, second.reason) == ("promoted", "300 new labels")
+
+
+@pytest.mark.parametrize("is_promoted", [True, False])
+def test_a_version_that_is_worse_on_one_node_waits_for_a_person_or_the_next_cycle(world, is_promoted):
+    world.report(label_counts=LabelCounts(100, 50, 2, 40))
+    world.report("node-2", label_counts=LabelCounts(100, 70, 20, 2))
+    world.report_labels(500)
+    world.start_loop()
+    world.wait_until(lambda: "waits to be promoted" in world.loop.line)
+    world.wait(30)
+    assert "clearly worse on node-2" in world.loop.line and served_versions(world) == {1}
+    assert list(world.request("rollout.status")["worse_nodes"]) == ["node-2"]
+    if is_promoted:
+        world.request("rollout.steer", job="s", action="promote")
+    else:
+        world.report_labels(600)
+    cycle = world.wait_for_cycle()
+    assert cycle.phase == ("promoted" if is_promoted else "rejected")
+    assert cycle.worse_nodes == ("node-2",) and "clearly worse on node-2" in cycle.outcome
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 60))])

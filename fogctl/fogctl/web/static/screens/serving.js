@@ -35,6 +35,10 @@ export function Rollout({ rollout, name = "Rollout", children }) {
     <${Card} name=${name} tools=${tools} note=${rollout.advice}>
       <div class="body">
         <p>${sentence(rollout.line)}</p>
+        ${Object.entries(rollout.worse_nodes ?? {}).map(
+          ([node, { rows, both, only_old, only_new }]) =>
+            html`<p>On ${nodeLink(node)}, ${model}:${rollout.new} gets ${both + only_new} of ${rows} right, and ${model}:${rollout.old} gets ${both + only_old}.</p>`,
+        )}
         ${Object.entries(rollout.answering).map(([version, nodes]) => html`<p class="muted">${model}:${version} answers on ${count(nodes, "node")}</p>`)}
         ${Object.entries(rollout.behind)
           .slice(0, 10)
