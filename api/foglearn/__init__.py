@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from fog_common.wire.api.models import ModelVersion as ModelVersion
     from fog_common.wire.api.plans import DryRun as DryRun
     from fog_common.wire.api.retraining import LoopStatus as LoopStatus
+    from fog_common.wire.api.serving import DriftAccepted as DriftAccepted
+    from fog_common.wire.serving.monitoring import DriftState as DriftState
     from fog_learning import load as load
     from fog_learning.strategies.base import Strategy as Strategy
     from fog_learning.strategies.base import StrategyWrapper as StrategyWrapper
@@ -70,6 +72,8 @@ _NAMES_BY_MODULE: Final = {
     "fog_common.wire.api.data_stats": ("DataStats",),
     "fog_common.wire.api.fleet": ("NodeSummary",),
     "fog_common.wire.api.retraining": ("LoopStatus",),
+    "fog_common.wire.api.serving": ("DriftAccepted",),
+    "fog_common.wire.serving.monitoring": ("DriftState",),
     "fog_common.wire.api.jobs": ("JobStatus",),
     "fog_common.wire.api.models": ("ModelRow", "ModelVersion"),
     "fog_common.wire.api.plans": ("DryRun",),

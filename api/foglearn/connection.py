@@ -12,7 +12,7 @@ import math
 import os
 import tempfile
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
@@ -27,11 +27,14 @@ from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.requests import ListJobs, ListNodes, Ping, ReadLoops, StopLoop
 from fog_common.wire.api.retraining import LoopStatus
+from fog_common.wire.api.serving import DriftAccepted
 from fog_common.wire.data.data_stats import MIN_ROWS
+from fog_common.wire.serving.monitoring import DriftState
 from fog_learning.core.registry import METHODS
 from foglearn import submission
 from foglearn.client import Client
 from foglearn.data_stats import READ_TIMEOUT_S, data_stats
+from foglearn.drift import accept_drift, read_serving
 from foglearn.job_polling import brief_status, source_warnings
 from foglearn.jobfile import JobSource, checked_spec, document_of
 from foglearn.jobs import Job
@@ -299,6 +302,35 @@ class Fleet:
             ConfigError: The model has no loop.
         """
         return self._client.ask(StopLoop(model))
+
+    def drift(self, model: str) -> dict[str, DriftState]:
+        """Return the drift of a served model on each node that answers requests and measures it.
+
+        Raises:
+            ConfigError: No job serves the model.
+        """
+        _, serving = read_serving(self._client, model)
+        return {server.node: server.drift for server in serving.nodes if server.drift is not None}
+
+    def accept_drift(self, model: str, *, nodes: Sequence[str] = (), forget: bool = False) -> DriftAccepted:
+        """Tell nodes that the present inputs of a served model are normal, and wait until they have confirmed it.
+
+        Args:
+            model: The name of the model.
+            nodes: The nodes to tell. The default is those that report changed inputs, without those that report a
+                black or frozen camera or a stuck sensor.
+            forget: The nodes learn anew what is normal, instead of adding the present inputs to it.
+
+        Returns:
+            The `nodes` that have carried it out, and why others were `skipped`.
+
+        Raises:
+            ConfigError: No job serves the model, or it has no such node.
+            Refused: A named node is offline, does not measure drift, or is too old. No node is told then.
+            TimedOut: A node has not confirmed it within two minutes.
+        """
+        job, _ = read_serving(self._client, model)
+        return accept_drift(self._client, job, [nodes] if isinstance(nodes, str) else nodes, forget)
 
     def infer(self, model: str, rows: Any, *, node: str = "", timeout: float = 10.0) -> Prediction:
         """Send samples to a served model. The requests go through the broker, so the nodes need not be reachable from

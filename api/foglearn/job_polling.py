@@ -174,6 +174,11 @@ def brief_status(client: RequestClient, job: str) -> JobStatus:
     return client.ask(ReadJob(job, after=_AFTER_ALL_ROUNDS))
 
 
+def poll_brief_status(client: RequestClient, job: str, is_done: Callable[[JobStatus], bool]) -> JobStatus:
+    """Poll the job's status, without its history, until `is_done` accepts it."""
+    return poll(client, ReadJob(job, after=_AFTER_ALL_ROUNDS), is_done)
+
+
 def wait_until_ended(client: RequestClient, job: str) -> JobStatus:
     """Wait for a job that was told to end, and return its status without the history.
 

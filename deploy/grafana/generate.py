@@ -639,11 +639,24 @@ def serving() -> Json:
             series(
                 "Drift by node",
                 "short",
-                (f"fog_serving_drift_ratio{J}", "{{job}} {{node}}"),
-                top=1,
-                about="Distance from the node's own first requests. Three significant windows above 0.15 raise the alarm.",
+                (f"fog_serving_drift_score{J}", "{{job}} {{node}}"),
+                about="How far the inputs lie outside what is normal on the node. An alarm begins above 1.",
             ),
             series("Nodes that report drift", "short", (f"fog_serving_drifting{J}", "{{job}} {{node}}"), stack=True),
+            series(
+                "Drift alarms by cause",
+                "short",
+                (by("cause", f"fog_serving_drift_cause{J}"), "{{cause}}"),
+                stack=True,
+                about="Changed inputs, a black or frozen camera, or a stuck sensor.",
+            ),
+            series(
+                "Distance from normal inputs",
+                "short",
+                (f"fog_serving_drift_ratio{J}", "{{job}} {{node}}"),
+                top=1,
+                about="Total variation in the feature that differs most. It does not decide the alarm.",
+            ),
             series(
                 "Accuracy on labels",
                 "percentunit",

@@ -164,7 +164,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The requests to {{ $labels.job }} on {{ $labels.node }} have changed.'
-          description: 'Only labels tell whether the answers have suffered, so label some examples there. `fogctl job status {{ $labels.job }}` names what has changed.'
+          description: >-
+            {{ $cause := "changed" }}
+            {{- range printf "fog_serving_drift_cause{job=%q, node=%q} == 1" $labels.job $labels.node | query }}{{ $cause = .Labels.cause }}{{ end }}
+            {{- if eq $cause "black" }}The camera gives black frames, so check it, its lens and the light.
+            {{- else if eq $cause "frozen" }}The picture is frozen, so check the camera and its connection.
+            {{- else if eq $cause "stuck" }}A reading is stuck at one value, so check the sensor and its cable.
+            {{- else }}Label some examples there to see whether the answers are still right, or run `fogctl drift --accept` if the change is normal.
+            {{- end }} `fogctl job status {{ $labels.job }}` says more.
 
       - alert: FogSourceNotLive
         expr: fog_serving_source_live == 0

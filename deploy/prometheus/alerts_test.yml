@@ -356,4 +356,34 @@ tests:
           - exp_labels: {severity: warning, job: digits, node: pi-1}
             exp_annotations:
               summary: The requests to digits on pi-1 have changed.
-              description: Only labels tell whether the answers have suffered, so label some examples there. `fogctl job status digits` names what has changed.
+              description: Label some examples there to see whether the answers are still right, or run `fogctl drift --accept` if the change is normal. `fogctl job status digits` says more.
+
+  - name: a drift alarm names its cause, and goes on when that changes
+    interval: 1m
+    input_series:
+      - {series: 'fog_serving_drifting{job="digits", node="pi-1"}', values: 1x30}
+      - {series: 'fog_serving_drift_cause{job="digits", node="pi-1", cause="black"}', values: 1x10 0x19}
+      - {series: 'fog_serving_drift_cause{job="digits", node="pi-1", cause="frozen"}', values: 0x10 1x9 0x9}
+      - {series: 'fog_serving_drift_cause{job="digits", node="pi-1", cause="stuck"}', values: 0x20 1x9}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: FogServingDrift
+        exp_alerts:
+          - exp_labels: {severity: warning, job: digits, node: pi-1}
+            exp_annotations:
+              summary: The requests to digits on pi-1 have changed.
+              description: The camera gives black frames, so check it, its lens and the light. `fogctl job status digits` says more.
+      - eval_time: 12m
+        alertname: FogServingDrift
+        exp_alerts:
+          - exp_labels: {severity: warning, job: digits, node: pi-1}
+            exp_annotations:
+              summary: The requests to digits on pi-1 have changed.
+              description: The picture is frozen, so check the camera and its connection. `fogctl job status digits` says more.
+      - eval_time: 22m
+        alertname: FogServingDrift
+        exp_alerts:
+          - exp_labels: {severity: warning, job: digits, node: pi-1}
+            exp_annotations:
+              summary: The requests to digits on pi-1 have changed.
+              description: A reading is stuck at one value, so check the sensor and its cable. `fogctl job status digits` says more.

@@ -24,6 +24,7 @@ from fogctl.commands import (
     devices,
     docs,
     doctor,
+    drift,
     enroll,
     examples,
     history,
@@ -72,6 +73,7 @@ command(app, "replay", connects=False)(replay.replay)
 command(app, "infer")(infer.infer)
 command(app, serving.COMMAND_NAME)(serving.serve)
 command(app, "rollout", epilog=rollout.EPILOG)(rollout.rollout)
+command(app, "drift", epilog=drift.EPILOG)(drift.drift)
 command(app, "plan", epilog=plan.EPILOG)(plan.plan)
 command(app, "topology")(topology.topology)
 command(app, "top")(top.top)

@@ -280,6 +280,13 @@ def run_torch_commands(collector: KeyCollector) -> None:
     collector.run_commands("replay team.json --episodes 1 --out team.svg")
 
 
+def run_drift_commands(collector: KeyCollector) -> None:
+    from support.drift import DriftWorld, alarm
+
+    collector.connect(DriftWorld(collector.patch).serve().report({"node-1": alarm()}))
+    collector.run_commands("drift m", "drift m --accept")
+
+
 def run_loop_commands(collector: KeyCollector) -> None:
     """Run the commands for retraining loops. `loop demo` gets a canned result, and starts no fleet."""
     from fog_agent import app as agent
@@ -379,6 +386,7 @@ def json_keys() -> Iterator[str]:
     for scenario in (
         run_training_commands,
         run_serving_commands,
+        run_drift_commands,
         run_loop_commands,
         run_certificate_commands,
         run_torch_commands,

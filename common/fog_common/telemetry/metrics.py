@@ -122,7 +122,7 @@ SERVING_METRICS: Final = (
         "Nodes that have failed to switch and still serve another version.",
         ("job",),
     ),
-    # To detect drift, a node compares each window (a run of sampled requests) with its reference, the first windows.
+    # To detect drift, a node compares each window (a run of sampled requests) with what it has learned is normal.
     Metric(
         "fog_serving_drift_ratio",
         "gauge",
@@ -132,8 +132,21 @@ SERVING_METRICS: Final = (
     Metric(
         "fog_serving_drifting",
         "gauge",
-        "1 while the node reports drift, otherwise 0. It is absent while the node learns its reference.",
+        "1 while the node reports drift, otherwise 0. It is absent until the node has compared a window.",
         ("job", "node"),
+    ),
+    Metric(
+        "fog_serving_drift_score",
+        "gauge",
+        "How far the node's inputs lie outside their normal range. It is 0 inside, and an alarm begins above 1.",
+        ("job", "node"),
+    ),
+    Metric(
+        "fog_serving_drift_cause",
+        "gauge",
+        "1 for the cause of the node's drift alarm, otherwise 0: changed inputs, a black or frozen camera, or a stuck "
+        "sensor.",
+        ("job", "node", "cause"),
     ),
     # A node captures requests by keeping them on its disk, to be labelled and trained on.
     Metric("fog_serving_captured_rows", "gauge", "Examples in the node's store of captured requests.", ("job", "node")),

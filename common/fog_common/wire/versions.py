@@ -21,6 +21,8 @@ MIN_VERSION_FOR_NEW_DATA_RULES: Final = "0.3.0"
 """The oldest agent that knows `DesiredJob.new_data_rules`."""
 MIN_VERSION_FOR_SOURCES: Final = "0.3.0"
 """The oldest agent that can feed a served model from a camera or a sensor."""
+MIN_VERSION_FOR_DRIFT_ACCEPTANCE: Final = "0.3.0"
+"""The oldest agent that knows `Deployment.drift_acceptance`. An older one would refuse a sealed job that has it."""
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 
@@ -70,6 +72,16 @@ def source_refusal(agent_version: str) -> str | None:
     """Return why an agent of that version cannot read cameras and sensors, or None if it can."""
     if is_before(agent_version, MIN_VERSION_FOR_SOURCES):
         return f"{_describe_versions(agent_version)}; sources need {MIN_VERSION_FOR_SOURCES} or later: upgrade the node"
+    return None
+
+
+def drift_acceptance_refusal(agent_version: str) -> str | None:
+    """Return why an agent of that version cannot be told what is normal, or None if it can."""
+    if is_before(agent_version, MIN_VERSION_FOR_DRIFT_ACCEPTANCE):
+        return (
+            f"{_describe_versions(agent_version)}; accepting drift needs {MIN_VERSION_FOR_DRIFT_ACCEPTANCE} or later: "
+            "upgrade the node, or stop the job and serve the model again"
+        )
     return None
 
 

@@ -47,7 +47,7 @@ from fog_common.wire.api.states import ENDED_STATES, JOB_STATES, NODE_STATES, PL
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S
 from fog_common.wire.control.link_report import DOWNLOADED_COUNTER, LINK_RECEIVED_COUNTER, LINK_SENT_COUNTER
 from fog_common.wire.control.messages import TaskState
-from fog_common.wire.serving.monitoring import MonitorState
+from fog_common.wire.serving.monitoring import DriftCause, MonitorState
 from fog_coordinator.api import job_status, plans
 from fog_coordinator.api.nodes import clock_skew_s
 from fog_coordinator.api.primary_metrics import last_metric_value, primary_metrics_of
@@ -93,9 +93,15 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
         add("fog_serving_version", version, node, serving.model)
         state = states[node]
         monitor = state.monitor if state and state.monitor else MonitorState()
-        if monitor.drift and monitor.drift.state != "learning":  # "learning" means that nothing was compared yet
-            add("fog_serving_drift_ratio", monitor.drift.distance, node)
-            add("fog_serving_drifting", monitor.drift.state == "drifting", node)
+        drift = monitor.drift
+        if drift and (drift.feature or drift.state != "learning"):  # a window has been compared
+            is_drifting = drift.state == "drifting"
+            add("fog_serving_drift_ratio", drift.distance, node)
+            add("fog_serving_drifting", is_drifting, node)
+            for cause in get_args(DriftCause):
+                add("fog_serving_drift_cause", is_drifting and cause == (drift.cause or "changed"), node, cause)
+            if drift.score is not None:
+                add("fog_serving_drift_score", drift.score, node)
         if capture := monitor.capture:  # the requests that the node stores for retraining
             add("fog_serving_captured_rows", capture.rows, node)
             add("fog_serving_labelled_rows", capture.labelled, node)

@@ -22,6 +22,7 @@ from fog_common.telemetry.inference_counters import ERROR_COUNTERS, REQUESTS_COU
 from fog_common.wire.api.serving import ModelSplitInfo, ServingInfo, ServingNodeInfo, ServingNodeState
 from fog_common.wire.api.states import ENDED_STATES, PAUSED, PLACED_STATES, WAITING
 from fog_common.wire.serving.deployment import ServingState
+from fog_common.wire.serving.monitoring import DriftCause
 from fog_common.wire.serving.split import SegmentChain
 from fog_common.wire.text import format_list, printable
 from fog_common.wire.types import MAX_SAFE_INTEGER
@@ -35,11 +36,18 @@ from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.jobs.source_reports import current_sources
 from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.serving.served import SentAcceptance
 
 MAX_LISTED_NODES: Final = 20
 """The most nodes that a list of jobs shows for one job."""
 MAX_NOTE_CHARS: Final = 400
 """The length limit for text that a node has reported."""
+INPUT_FAULTS: Final[dict[DriftCause | None, str]] = {
+    "black": "a black camera",
+    "frozen": "a frozen camera",
+    "stuck": "a stuck sensor",
+}
+"""The causes of a drift alarm that are faults of a device."""
 _URL: Final = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
 """A node's URL is shown only if it matches this, because people paste it into a shell."""
 _STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {
@@ -51,7 +59,7 @@ _STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {
 """The state to show for a node that is absent: it was never seen, is offline, has sent no heartbeat yet, or drains."""
 
 
-def serving_info(core: Core, job: Job) -> ServingInfo | None:
+def serving_info(core: Core, job: Job, now: float) -> ServingInfo | None:
     """Return the serving status with all nodes, or None if the job is not a serving job."""
     if not job.serves or job.pinned_model is None:
         return None
@@ -59,6 +67,8 @@ def serving_info(core: Core, job: Job) -> ServingInfo | None:
     sums = core.job_table[job.id].worker_counters.sums
     active_version = job.serving.active if job.serving is not None else None
     nodes = sorted(_node_infos(core, job), key=lambda node_info: node_info.node) if job.state in PLACED_STATES else []
+    if job.serving is not None and (acceptances := job.serving.drift_acceptances):
+        nodes = [_with_acceptance(node_info, acceptances.get(node_info.node), now) for node_info in nodes]
     return ServingInfo(
         model=model,
         version=active_version.version if active_version else pinned_version,
@@ -108,14 +118,20 @@ def serving_line(job: Job, info: ServingInfo) -> str:
         f"{count} node{'s' if count > 1 else ''} {state}"
         for state, count in Counter(node_info.state for node_info in info.nodes if not node_info.version).items()
     ]
-    if drifting := [
-        node_info.node for node_info in info.nodes if node_info.drift and node_info.drift.state == "drifting"
-    ]:
-        remarks.append(f"drift on {format_list(drifting, 4)}")
+    remarks += _drift_remarks(info)
     remarks += _source_remarks(info)
     if job.serving is not None and (rollout := job.serving.rollout) is not None and not rollout.settled:
         remarks.append(rollout_line(info.model, rollout))
     return "; ".join([*(versions[:4] or [f"no node answers with {info.model}:{info.version}"]), *remarks, requests])
+
+
+def _drift_remarks(info: ServingInfo) -> list[str]:
+    """Name the nodes that are in alarm, by its cause."""
+    nodes_by_alarm: dict[str, list[str]] = {}
+    for node_info in info.nodes:
+        if node_info.drift and node_info.drift.state == "drifting":
+            nodes_by_alarm.setdefault(INPUT_FAULTS.get(node_info.drift.cause, "drift"), []).append(node_info.node)
+    return [f"{alarm} on {format_list(nodes, 4)}" for alarm, nodes in nodes_by_alarm.items()]
 
 
 def _source_remarks(info: ServingInfo) -> list[str]:
@@ -172,6 +188,17 @@ def _with_sources(info: ServingNodeInfo, job: Job, node: Node) -> ServingNodeInf
         return info
     reports, unreported = current_sources(job, node)
     return replace(info, sources=tuple(reports), unreported_sources=tuple(unreported))
+
+
+def _with_acceptance(info: ServingNodeInfo, sent: SentAcceptance | None, now: float) -> ServingNodeInfo:
+    """Add whether the node has yet to confirm an acceptance. One that has lapsed matters only during an alarm."""
+    drift = info.drift
+    if sent is None or (drift is not None and drift.accepted == sent.acceptance.number):
+        return info
+    if now < sent.expires_at:
+        return replace(info, drift_acceptance="pending")
+    is_in_alarm = drift is not None and drift.state == "drifting" and info.version == sent.version
+    return replace(info, drift_acceptance="lapsed") if is_in_alarm else info
 
 
 def _excluded_node_info(node: str, reason: Refusal | None) -> ServingNodeInfo:

@@ -31,7 +31,7 @@ from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.serving.devices import DeviceTable
 from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER
 from fog_coordinator.files.stored_files import FileGrant
-from fog_coordinator.fleet.serving_deployment import deployment_of
+from fog_coordinator.fleet.serving_deployment import current_deployment, deployment_of
 from fog_coordinator.fleet.table_excerpts import TableExcerpt, TableExcerpts
 from fog_coordinator.fleet.table_visibility import TableVisibility
 from fog_coordinator.security.job_keys import JobKeys, key_recipient
@@ -485,7 +485,12 @@ class DesiredStateTracker:
         excerpts = {job.id: self._excerpts(job).excerpt_for(node.node) for job in jobs}
         devices = self._devices if jobs_to_adopt or any(job.serves for job in jobs) else None
         job_versions = tuple(
-            (job.id, excerpts[job.id].placement.view, deployment_of(job, node.node), self._key_state(job, node.node))
+            (
+                job.id,
+                excerpts[job.id].placement.view,
+                current_deployment(job, node.node, now),
+                self._key_state(job, node.node),
+            )
             for job in jobs
         )
         content = (
@@ -566,7 +571,7 @@ class DesiredStateTracker:
             max_payload_bytes=self._payload_limits[job.id],
             user=job.user,
             files=job.files,
-            deployment=deployment_of(job, node),
+            deployment=current_deployment(job, node, now),
             memory_bytes=job.memory_on(node),
             new_data_rules=job.new_data_rules,
         )

@@ -45,6 +45,15 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
     )
 
 
+def current_deployment(job: Job, node: str, now: float) -> Deployment | None:
+    """Return the node's deployment together with an operator's acceptance of its drift, until that expires."""
+    deployment = deployment_of(job, node)
+    sent = job.serving.drift_acceptances.get(node) if job.serving is not None else None
+    if deployment is None or sent is None or now >= sent.expires_at:
+        return deployment
+    return replace(deployment, drift_acceptance=sent.acceptance)
+
+
 def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deployment:
     """Return the deployment of an entry, as if the model were not split.
 

@@ -19,6 +19,7 @@ from fog_common.wire.api.fleet import NodeList, NodeRemoved
 from fog_common.wire.api.jobs import JobList, JobRemoved, JobResult, JobStateReply, JobSubmitted
 from fog_common.wire.api.requests import (
     API_REQUESTS,
+    AcceptDrift,
     AddDevices,
     ApiRequest,
     CancelJob,
@@ -73,6 +74,7 @@ from fog_common.wire.api.states import CANCELLED, ENDED_STATES
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.api import devices, job_commands, job_status, models, node_commands, plans
+from fog_coordinator.api.drift import accept_drift
 from fog_coordinator.api.job_results import job_result
 from fog_coordinator.api.job_status import require_job
 from fog_coordinator.api.logs import job_log, worker_log
@@ -342,6 +344,8 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             return start_rollout(core, now, user, request_id, request)
         case ControlRollout():
             return control_rollout(core, now, user, request_id, request)
+        case AcceptDrift():
+            return accept_drift(core, now, user, request_id, request)
         case StartLoop():  # a loop retrains a served model as labels arrive
             return start_loop(core, now, user, request)
         case ReadLoops():

@@ -24,6 +24,7 @@ from fog_common.wire.control.fragments import payload_limit_warning
 from fog_common.wire.text import format_list, group_nodes_by_text, mask_paths_and_numbers
 from fogctl.clocks import compare_clocks
 from fogctl.session import Session
+from fogctl.show.drift_states import describe_drift, drift_remedy
 from fogctl.show.source_states import Finding, describe_events, source_findings
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ BROKER_NODE_TIMEOUT_S: Final = 3.0
 """How long each node of a broker cluster has to answer."""
 MAX_SOURCE_CHECKS: Final = 8
 """The most problems that are shown for the sources of one job."""
+MAX_DRIFT_CHECKS: Final = 3
+"""The most drift alarms that are shown for one job."""
 GRACE_PERIOD_S: Final = 0.5
 """How much longer to wait for a forged or overtaken message before concluding that the broker dropped it."""
 
@@ -348,6 +351,7 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
     yield from (Check("node", "warning", problem) for problem in node_problems)
     if reply.jobs_active:
         yield from check_sources(client)
+        yield from check_drift(client)
 
 
 def check_sources(client: RequestClient) -> Iterator[Check]:
@@ -363,6 +367,28 @@ def check_sources(client: RequestClient) -> Iterator[Check]:
     for status in statuses:
         if status.serving is not None and status.state != PAUSED:
             yield from _check_job_sources(status, status.serving)
+
+
+def check_drift(client: RequestClient) -> Iterator[Check]:
+    """Warn of the nodes on which the inputs of a served model have changed, or a camera or sensor has a fault."""
+    from foglearn.job_polling import brief_status
+
+    try:
+        jobs = client.ask(ListJobs(active=True)).jobs
+        servings = [brief_status(client, job.job).serving for job in jobs if job.serving is not None]
+    except FogError as error:
+        yield Check("drift", "skipped", str(error))
+        return
+    for serving in filter(None, servings):
+        model = serving.model
+        checks = [
+            Check("drift", "warning", f"{model} on {server.node}: {describe_drift(drift)}", drift_remedy(model, server))
+            for server in serving.nodes
+            if (drift := server.drift) and drift.state == "drifting"
+        ]
+        yield from checks[:MAX_DRIFT_CHECKS]
+        if more := len(checks[MAX_DRIFT_CHECKS:]):
+            yield Check("drift", "warning", f"{model}: {more} more in alarm", f"see `fogctl drift {model}`")
 
 
 def _check_job_sources(status: JobStatus, serving: ServingInfo) -> list[Check]:

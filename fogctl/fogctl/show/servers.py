@@ -18,6 +18,7 @@ from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import group_nodes_by_text
 from fog_learning.data.requests.served_columns import describe_column_order
+from fogctl.show.drift_states import drift_facts
 from fogctl.show.output import format_table
 from fogctl.show.source_states import source_lines
 from foglearn.job_polling import server_notes
@@ -55,22 +56,18 @@ def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:
 
 def monitor_lines(serving: ServingInfo) -> list[str]:
     """Describe data drift, and the requests that nodes have captured (stored) so that they can be labelled."""
-    node_texts = ((server.node, "; ".join(_monitor_facts(server))) for server in serving.nodes)
+    node_texts = ((server.node, "; ".join(_monitor_facts(serving.model, server))) for server in serving.nodes)
     return group_nodes_by_text((node, text) for node, text in node_texts if text)
 
 
-def _monitor_facts(server: ServingNodeInfo) -> Iterator[str]:
+def _monitor_facts(model: str, server: ServingNodeInfo) -> Iterator[str]:
     """Yield phrases about one node.
 
-    Drift compares windows of requests with a reference distribution, which the node first learns. The accuracy is
-    measured on the `judged` captured rows: those that were sampled at random and have been labelled.
+    Drift is left out until the node has completed a window of requests. The accuracy is measured on the `judged`
+    captured rows: those that were sampled at random and have been labelled.
     """
-    if (drift := server.drift) and drift.windows:
-        yield {
-            "learning": f"learns its reference for drift, {drift.windows} window(s) so far",
-            "steady": "no drift",
-            "drifting": f"drift of {drift.distance:.2f} in {drift.feature}, so label some examples",
-        }[drift.state]
+    if server.drift and server.drift.windows:
+        yield from drift_facts(model, server)
     if capture := server.capture:
         yield f"{capture.rows} captured, {capture.labelled} labelled"
         if capture.accuracy is not None:

@@ -35,6 +35,7 @@ from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.commands.doctor import Check
 from support.data_stats import DirectStatsClient, write_skewed_tables
+from support.drift import DriftWorld, alarm
 from support.few import tiered_cases
 from support.loops import LOOP, LoopWorld
 from support.paths import ROOT, TESTS
@@ -303,6 +304,16 @@ def loops(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.run_commands("rollout m:1 --min-labels 10", "rollout m:1 --gate labels --min-agreement 5%", code=2)
 
 
+def drift(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One node's inputs change, another's camera goes black, and a person accepts the change."""
+    learning = DriftState("learning", 9, 0.1, "heat", 0.0, learning_left_s=13 * 86_400)
+    drifts = {"node-1": learning, "node-2": alarm(), "node-3": alarm("black")}
+    terminal.client = SimClient(DriftWorld(monkeypatch).serve().report(drifts))
+    terminal.run_commands("drift m", "job status s", "drift m --accept", request_delay_s=1.0)
+    terminal.run_commands("drift m --accept", code=4)
+    terminal.run_commands("drift m --forget --on node=node-3", "drift", request_delay_s=1.0)
+
+
 def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A module is signed and pushed; no node trusts its key."""
     monkeypatch.setattr(Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(bytes(32)))
@@ -397,6 +408,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         recordings,
         rollouts,
         loops,
+        drift,
         catalogue,
         local,
     ],

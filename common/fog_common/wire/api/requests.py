@@ -48,6 +48,7 @@ from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.recordings import RecordingReport
 from fog_common.wire.api.retraining import LoopList, LoopStatus
 from fog_common.wire.api.rollouts import RolloutStatus
+from fog_common.wire.api.serving import DriftAccepted
 from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.control.logs import LineCount, LogCursor
 from fog_common.wire.data.data_stats import StatsRequest
@@ -375,6 +376,22 @@ class ControlRollout(ApiRequest[RolloutStatus], frozen=True):
     command, reply_type, required_role = "rollout.steer", RolloutStatus, "submit"
     job: str
     action: Literal["promote", "abort", "rollback"]
+
+
+class AcceptDrift(ApiRequest[DriftAccepted], frozen=True):
+    """Tell nodes of a serving job that what they see now is normal, which ends their drift alarms.
+
+    The job's status shows when a node has carried it out. A node that does not get it within two minutes never does.
+    """
+
+    command, reply_type, required_role = "drift.accept", DriftAccepted, "submit"
+    job: str
+    nodes: Annotated[tuple[str, ...], Meta(max_length=MAX_ITEMS)] = ()
+    """The request is refused unless all of them can carry it out. The default is the nodes that report changed inputs,
+    without those that report a black or frozen camera or a stuck sensor.
+    """
+    forget: bool = False
+    """The nodes learn anew what is normal, instead of adding the present inputs to it."""
 
 
 class StartLoop(ApiRequest[LoopStatus], frozen=True):

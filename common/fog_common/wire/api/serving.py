@@ -70,10 +70,25 @@ class ServingNodeInfo(Struct, frozen=True, kw_only=True):
     """`drift` and `capture` are null if the node does not measure drift, or may not capture (store) requests for
     retraining.
     """
+    drift_acceptance: Literal["pending", "lapsed"] | None = None
+    """Set if the node was told that its present inputs are normal, and has not confirmed it. Once that has `lapsed`,
+    the node is no longer told.
+    """
     sources: tuple[SourceState, ...] = ()
     """The present state of the cameras and sensors that feed the model on this node."""
     unreported_sources: tuple[str, ...] = ()
     """The node's other sources of this job. Their state is unknown, because it is offline or its worker is not ready."""
+
+
+class DriftAccepted(Struct, frozen=True, kw_only=True):
+    """The nodes that are told that what they see now is normal."""
+
+    job: str
+    number: int
+    """A node reports this number as `drift.accepted` once it has carried out the request."""
+    nodes: tuple[str, ...] = ()
+    skipped: dict[str, str] = {}
+    """The nodes that are offline or in alarm but are not told, each with the reason."""
 
 
 class ServingInfo(Struct, frozen=True, kw_only=True):

@@ -14,7 +14,8 @@ from msgspec import Meta, Struct, field
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import EarlyExit, Export, Release
-from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativeInt
+from fog_common.wire.serving.monitoring import DriftAcceptance
+from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativeInt, ShortStr
 from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.splits import SplitState
 from fog_learning.serving.inference.split_settings import blocks_memory_bytes
@@ -58,6 +59,18 @@ class NodeMemory(Struct, frozen=True):
     """How many of the job's cameras the node reads, each in a decoder process."""
 
 
+class SentAcceptance(Struct, frozen=True):
+    """An operator's word to one node that what it sees now is normal."""
+
+    acceptance: DriftAcceptance
+    version: NonNegativeInt
+    """The version that answered on the node then."""
+    expires_at: Finite
+    """From then on the node is no longer told, since it may be seeing something that nobody has looked at."""
+    request: tuple[ShortStr, ShortStr]
+    """The user and the id of the request, by which a repetition is recognised."""
+
+
 class ServingJobState(Struct):
     """The state of a serving job: its model, the versions that its nodes hold, its rollout and its cuts."""
 
@@ -72,6 +85,8 @@ class ServingJobState(Struct):
     split_state: SplitState | None = field(default=None, name="cutting")
     """How the model is run in blocks, or None if each node runs the model's full file."""
     memory: Annotated[dict[Id, NodeMemory], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    drift_acceptances: Annotated[dict[Id, SentAcceptance], Meta(max_length=MAX_FLEET_ITEMS)] = {}
+    """The last acceptance that each node was sent."""
 
     @property
     def all_versions(self) -> tuple[ServedVersion, ...]:

@@ -26,7 +26,7 @@ from support.serving import ServingWorld
 def scrape(world: RolloutWorld) -> Samples:
     world.wait(8.0)
     world.core.persist_counters()
-    monitor = MonitorState(DriftState("steady"), CaptureState(judged=1, accuracy=1.0))  # only live workers have one
+    monitor = MonitorState(DriftState("steady", score=0.0), CaptureState(judged=1, accuracy=1.0))  # as of a live worker
     with mock.patch(
         "fog_coordinator.api.prometheus.serving_state",
         lambda *given: (state := serving_state(*given)) and replace(state, monitor=monitor),

@@ -25,6 +25,7 @@ from support.paths import TESTS
 
 GOLDEN = TESTS / "golden" / "metric_names.txt"
 LABELS = {
+    "cause",
     "node",
     "site",
     "job",

@@ -11,6 +11,7 @@ from fog_common.files.store import stored_file
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import (
     API_REQUESTS,
+    AcceptDrift,
     AddDevices,
     ApiRequest,
     CancelJob,
@@ -113,7 +114,7 @@ REQUESTS: list[ApiRequest[Any]] = [
     SubmitJob(serving_job("asked", "asked")),
     OpenInference("asked"),
 ]
-LOOPS: list[ApiRequest[Any]] = [StartLoop("m", LOOP), ReadLoops(), StopLoop("m")]
+LOOPS: list[ApiRequest[Any]] = [StartLoop("m", LOOP), ReadLoops(), StopLoop("m"), AcceptDrift("s")]
 ROLLOUTS: list[ApiRequest[Any]] = [StartRollout("s", "m:2"), ReadRollout(), ControlRollout("s", "abort")]
 
 

@@ -1,21 +1,55 @@
 // Drift and labels of a serving job's nodes, and the loop that retrains its model.
 import { Action } from "../action.js";
 import { post } from "../api.js";
-import { figure, lineageText, moment, short } from "../format.js";
+import { count, figure, lineageText, moment, short } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Table, badge, jobLink, nodeLink, notice, sentence } from "../widgets.js";
 
-export function Drift({ serving }) {
-  const drifts = (row) => row.drift?.state === "drifting";
+const drifts = (row) => row.drift?.state === "drifting";
+const ACCEPTANCE_NOTES = {
+  pending: "It was told what is normal, and has yet to confirm it.",
+  lapsed: "It was told what is normal, but did not confirm it in time.",
+};
+const [ADD, FORGET] = ["stays normal too", "is forgotten"];
+
+/** A node's drift in plain words. A node before 0.3.0 reports neither a cause nor any time. */
+function finding({ state, feature, cause, since, learning_left_s: left }) {
+  if (state === "steady") return "No drift.";
+  if (state === "learning") {
+    if (!feature) return "It needs more requests before it can notice drift.";
+    const hours = Math.ceil(left / 3600);
+    const more = hours > 48 ? count(Math.round(hours / 24), "more day") : count(hours, "more hour");
+    return `No drift so far. It already watches for large changes, and learns what is normal${left ? ` for ${more}` : ""}.`;
+  }
+  const when = since == null ? "" : ` since ${moment(since).slice(0, -3)}`;
+  const faults = {
+    black: `The camera gives black frames${when}. Check the camera, its lens and the light.`,
+    frozen: `The camera's picture is frozen${when}. Check the camera and its connection.`,
+    stuck: `The reading ${feature} is stuck at one value${when}. Check the sensor and its cable.`,
+  };
+  return faults[cause] ?? `The inputs have changed${when}, most of all in ${feature}. Label some examples to see whether the answers are still right.`;
+}
+
+function accept(job, model, node) {
+  const fields = { earlier: { label: "What was normal before", options: [ADD, FORGET] } };
+  const about = `The alarm ends, and the present inputs count as normal. Keep the earlier ones for a second product or a night shift, and forget them for a camera that was moved.`;
+  return html`
+    <${Action} name="Accept" subject="the inputs of ${model} on ${node}" about=${about} fields=${fields}
+      command=${({ earlier }) => ["drift", model, earlier === FORGET ? "--forget" : "--accept", "--on", `node=${node}`]}
+      run=${({ earlier }) => post("drift.accept", { job, nodes: [node], forget: earlier === FORGET })} />`;
+}
+
+export function Drift({ job, serving }) {
   const rows = serving.nodes.filter((row) => row.drift || row.capture).sort((one, other) => drifts(other) - drifts(one));
   if (!rows.length) return null;
   const columns = [
     ["Node", (row) => nodeLink(row.node)],
     ["Drift", ({ drift }) => (drift ? badge(drift.state) : "off")],
-    ["Distance", ({ drift }) => (drift?.feature ? `${drift.distance.toFixed(2)} in ${drift.feature}` : "–")],
+    ["Finding", ({ drift, drift_acceptance: acceptance }) => (drift ? `${finding(drift)} ${ACCEPTANCE_NOTES[acceptance] ?? ""}` : "–"), "text"],
     ["Captured", ({ capture }) => capture?.rows ?? "off", "number"],
     ["Labelled", ({ capture }) => capture?.labelled ?? "–", "number"],
     ["Accuracy", ({ capture }) => (capture?.accuracy == null ? "–" : `${figure(capture.accuracy)} on ${capture.judged}`), "number"],
+    ["", (row) => drifts(row) && row.drift_acceptance !== "pending" && accept(job, serving.model, row.node)],
   ];
   const hindered = rows.filter((row) => row.capture?.problem).slice(0, 3);
   const note = rows.some(drifts) && "Only labels tell whether the answers have suffered; see `fogctl docs drift`.";

@@ -84,7 +84,7 @@ export function Models() {
   return html`
     ${heading}
     ${serving.map(({ job, rollout }) => html`<${Rollout} key=${job} rollout=${rollout} name=${job}><a href="#/jobs/${job}">See its nodes, or try it with a file</a><//>`)}
-    ${serving.map((job) => html`<${Drift} key=${job.job} serving=${job.serving} />`)}
+    ${serving.map((job) => html`<${Drift} key=${job.job} job=${job.job} serving=${job.serving} />`)}
     ${loops.filter((loop) => loop.state !== "stopped").map((loop) => html`<${Loop} key=${loop.model} loop=${loop} />`)}
     <${Card} name="Versions" tools=${filter}>
       <${Table} rows=${versions.filter((row) => matches(row.model, row.tags, row.job))} id=${(row) => row.model} columns=${columns}

@@ -1,0 +1,107 @@
+"""`fogctl drift` shows whether the inputs of a served model have changed, and tells nodes that a change is normal."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import msgspec
+import typer
+from msgspec.structs import replace
+
+from fog_common import config
+from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.serving import DriftAccepted, ServingInfo
+from fog_common.wire.text import group_nodes_by_text
+from fogctl.session import Session
+from fogctl.show.drift_states import drift_facts
+from foglearn.drift import accept_drift, read_serving
+
+EPILOG: Final = "Exit codes: 0 done, 4 no node could be told, 5 a node did not confirm it within two minutes."
+
+
+def drift(
+    session: Session,
+    model: Annotated[
+        str, typer.Argument(metavar="MODEL", help="The served model. You can leave it out if there is only one.")
+    ] = "",
+    accept: Annotated[
+        bool,
+        typer.Option(
+            "--accept", help="End the alarm, and add the present inputs to what is normal, as for a second product."
+        ),
+    ] = False,
+    forget: Annotated[
+        bool,
+        typer.Option("--forget", help="End the alarm, and learn anew what is normal, as for a camera that was moved."),
+    ] = False,
+    on: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--on",
+            metavar="node=NAMES",
+            help="Only these nodes, as in node=pi-1,pi-2. Without it, --accept and --forget apply to the nodes "
+            "that report changed inputs, but not to a black or frozen camera or a stuck sensor.",
+        ),
+    ] = None,
+) -> None:
+    """Show on which nodes the inputs of a served model have changed, or say that a change is normal."""
+    if accept and forget:
+        raise ConfigError("give only one of --accept, which keeps what a node has learned, and --forget")
+    if ":" in model:
+        raise ConfigError(f"name the model without a version: `fogctl drift {model.partition(':')[0]}`")
+    nodes = _parse_nodes(on or ())
+    with session.client(watching=True) as client:
+        job, serving = read_serving(client, model)
+        if accept or forget:
+            sent = accept_drift(client, job, nodes, forget, session.out.note)
+            if sent.skipped and not sent.nodes:
+                raise Refused("; ".join(["nothing was changed", *group_nodes_by_text(sent.skipped.items())]))
+            session.out.result(sent, _outcome_lines(serving.model, sent, forget))
+            return
+    names = [server.node for server in serving.nodes]
+    for node in nodes:
+        if node not in names:
+            raise ConfigError(f"node {node!r} of {job}: {config.unknown_name_message(node, names, 'node')}")
+    shown = tuple(server for server in serving.nodes if not nodes or server.node in nodes)
+    states = [
+        {"node": server.node, "state": server.state, "drift": msgspec.to_builtins(server.drift)} for server in shown
+    ]
+    lines = _node_lines(replace(serving, nodes=shown))
+    session.out.result(
+        {"job": job, "model": serving.model, "nodes": states},
+        lines or [f"no node answers with {serving.model}; see `fogctl job status {job}`"],
+    )
+
+
+def _parse_nodes(selectors: Sequence[str]) -> list[str]:
+    """Return the names in selectors such as 'node=pi-1,pi-2', or just 'pi-1'."""
+    nodes = []
+    for text in selectors:
+        names = text.removeprefix("node=").split(",")
+        if any(not name or "=" in name for name in names):
+            raise ConfigError(f"--on: expected names of nodes, such as node=pi-1,pi-2, got {text!r}")
+        nodes += names
+    return nodes
+
+
+def _node_lines(serving: ServingInfo) -> list[str]:
+    """Describe each node that takes requests. Those in alarm come first, and nodes in the same state share a line."""
+    node_texts = []
+    for server in sorted(serving.nodes, key=lambda server: not (server.drift and server.drift.state == "drifting")):
+        facts = drift_facts(serving.model, server)
+        if server.state == "answering" and server.drift is None:
+            facts = ["does not measure drift, because the job or the node's policy switches it off"]
+        elif server.state != "answering":
+            facts.insert(0, f"{server.state}, so its drift is unknown")
+        if server.state != "helping":
+            node_texts.append((server.node, "; ".join(facts)))
+    return group_nodes_by_text(node_texts, max_names=len(node_texts))
+
+
+def _outcome_lines(model: str, sent: DriftAccepted, forget: bool) -> list[str]:
+    if not sent.nodes:
+        return [f"no node reports drift of {model}, so nothing was changed; --on node=NAME tells a node all the same"]
+    outcome = "now learning anew what is normal" if forget else "the present inputs count as normal now"
+    skipped = ((node, f"left as it is: {reason}") for node, reason in sent.skipped.items())
+    return [*group_nodes_by_text(((node, outcome) for node in sent.nodes), 12), *group_nodes_by_text(skipped)]
