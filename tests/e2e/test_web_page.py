@@ -11,6 +11,7 @@ import zipfile
 from contextlib import contextmanager
 from pathlib import Path
 
+import numpy as np
 import pytest
 from playwright.sync_api import expect
 
@@ -18,6 +19,7 @@ import foglearn
 from e2e.conftest import SecureFleet
 from fogctl.show.output import format_bytes, format_number
 from foglearn.fleet.broker import find_mosquitto
+from foglearn.job_polling import poll_brief_status
 from support.broker import require_program
 from support.browser import CHROMIUM, BrowserUser, chromium
 from support.cli import JOB, data_of
@@ -171,6 +173,43 @@ def test_the_page_labels_and_drains_a_node_and_serves_and_rolls_out_a_model(visi
     visitor.open("audit")
     expect(visitor.row("Requests", "node.drain")).to_have_count(2)
     fogctl("job", "stop", "serve-gate")
+
+
+@slow
+def test_drift_is_accepted_on_the_page_and_forgotten_by_a_command(visitor, fleet, fogctl, tmp_path):
+    rng = np.random.default_rng(0)
+
+    def send_windows(count, shift):
+        """Send this many windows of rows, and return the node's drift once it has counted them."""
+        windows = drift_when(lambda drift: True).windows + count
+        rows = rng.normal(shift, 1.0, (500 * count, 2))
+        np.savetxt(tmp_path / "rows.csv", rows, delimiter=",", header="a,b", comments="")
+        fogctl("infer", "belt", str(tmp_path / "rows.csv"))
+        return drift_when(lambda drift: drift.windows >= windows)
+
+    def drift_when(condition):
+        def holds(status):
+            drift = status.serving.nodes[0].drift
+            return drift is not None and condition(drift)
+
+        with fleet.client(120.0) as client:
+            return poll_brief_status(client, "serve-belt", holds).serving.nodes[0].drift
+
+    (tmp_path / "job.yaml").write_text(job("belt"))
+    fogctl("submit", str(tmp_path / "job.yaml"), "--wait")
+    fogctl("serve", "belt", "--on", "node=agent-1", "--set", "method.drift.every_s=0")
+    assert send_windows(12, 0.0).state == "learning"
+    assert send_windows(4, 20.0).cause == "changed"
+    visitor.open("models")
+    row = visitor.row("Drift of belt", "agent-1")
+    expect(row).to_contain_text("The inputs have changed since")
+    assert visitor.run_action("Accept", row) == "fogctl drift belt --accept --on node=agent-1"
+    assert drift_when(lambda drift: drift.accepted).state == "learning"
+    expect(row).to_contain_text("learns what is normal for 14 more days")
+    assert [send_windows(4, shift).state for shift in (20.0, 0.0, -200.0)] == ["learning", "learning", "drifting"]
+    assert fogctl("drift", "belt", "--forget")["nodes"] == ["agent-1"]
+    assert fogctl("drift", "belt")["nodes"][0]["drift"]["windows"] == 0
+    fogctl("job", "stop", "serve-belt")
 
 
 @slow

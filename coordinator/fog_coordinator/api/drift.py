@@ -39,7 +39,7 @@ def accept_drift(core: Core, now: float, user: str, request_id: str, request: Ac
         node: sent for node, sent in job.serving.drift_acceptances.items() if sent.request == (user, request_id)
     }
     if request.nodes:
-        skipped = {}
+        skipped: dict[str, str] = {}
         nodes = list(already_sent) or _check_named_nodes(core, job, servers, request.nodes)
     else:
         nodes, skipped = _choose_drifting_nodes(core, servers)

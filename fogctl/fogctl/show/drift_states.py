@@ -48,7 +48,8 @@ def drift_remedy(model: str, server: ServingNodeInfo) -> str:
     assert drift is not None
     if drift.cause in _CHECKS:
         return _CHECKS[drift.cause]
-    check = "label some examples to see whether its answers are still right"
+    how = "label some examples to see" if server.capture else "check"  # only captured examples can be labelled
+    check = f"{how} whether its answers are still right"
     if drift.score is None:  # its agent is too old to accept anything
         return check
     return f"{check}, or run `fogctl drift {model} --accept --on node={server.node}` if the change is normal"

@@ -309,7 +309,7 @@ def drift(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     learning = DriftState("learning", 9, 0.1, "heat", 0.0, learning_left_s=13 * 86_400)
     drifts = {"node-1": learning, "node-2": alarm(), "node-3": alarm("black")}
     terminal.client = SimClient(DriftWorld(monkeypatch).serve().report(drifts))
-    terminal.run_commands("drift m", "job status s", "drift m --accept", request_delay_s=1.0)
+    terminal.run_commands("drift m", "job status s", "top --once", "drift m --accept", request_delay_s=1.0)
     terminal.run_commands("drift m --accept", code=4)
     terminal.run_commands("drift m --forget --on node=node-3", "drift", request_delay_s=1.0)
 

@@ -13,7 +13,7 @@ const ACCEPTANCE_NOTES = {
 const [ADD, FORGET] = ["stays normal too", "is forgotten"];
 
 /** A node's drift in plain words. A node before 0.3.0 reports neither a cause nor any time. */
-function finding({ state, feature, cause, since, learning_left_s: left }) {
+function finding({ state, feature, cause, since, learning_left_s: left }, capture) {
   if (state === "steady") return "No drift.";
   if (state === "learning") {
     if (!feature) return "It needs more requests before it can notice drift.";
@@ -27,12 +27,14 @@ function finding({ state, feature, cause, since, learning_left_s: left }) {
     frozen: `The camera's picture is frozen${when}. Check the camera and its connection.`,
     stuck: `The reading ${feature} is stuck at one value${when}. Check the sensor and its cable.`,
   };
-  return faults[cause] ?? `The inputs have changed${when}, most of all in ${feature}. Label some examples to see whether the answers are still right.`;
+  const how = capture ? "Label some examples to see" : "Check"; // only captured examples can be labelled
+  return faults[cause] ?? `The inputs have changed${when}, most of all in ${feature}. ${how} whether the answers are still right.`;
 }
 
 function accept(job, model, node) {
   const fields = { earlier: { label: "What was normal before", options: [ADD, FORGET] } };
-  const about = `The alarm ends, and the present inputs count as normal. Keep the earlier ones for a second product or a night shift, and forget them for a camera that was moved.`;
+  const about =
+    "The alarm ends, and the present inputs count as normal. Keep the earlier ones for a second product or a night shift, and forget them for a camera that was moved.";
   return html`
     <${Action} name="Accept" subject="the inputs of ${model} on ${node}" about=${about} fields=${fields}
       command=${({ earlier }) => ["drift", model, earlier === FORGET ? "--forget" : "--accept", "--on", `node=${node}`]}
@@ -45,7 +47,7 @@ export function Drift({ job, serving }) {
   const columns = [
     ["Node", (row) => nodeLink(row.node)],
     ["Drift", ({ drift }) => (drift ? badge(drift.state) : "off")],
-    ["Finding", ({ drift, drift_acceptance: acceptance }) => (drift ? `${finding(drift)} ${ACCEPTANCE_NOTES[acceptance] ?? ""}` : "–"), "text"],
+    ["Finding", ({ drift, capture, drift_acceptance: sent }) => (drift ? `${finding(drift, capture)} ${ACCEPTANCE_NOTES[sent] ?? ""}` : "–"), "text"],
     ["Captured", ({ capture }) => capture?.rows ?? "off", "number"],
     ["Labelled", ({ capture }) => capture?.labelled ?? "–", "number"],
     ["Accuracy", ({ capture }) => (capture?.accuracy == null ? "–" : `${figure(capture.accuracy)} on ${capture.judged}`), "number"],
