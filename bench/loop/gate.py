@@ -21,7 +21,7 @@ import numpy as np
 from fog_common.wire.api.rollouts import LabelGate, RolloutPolicy
 from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, CaptureState, LabelCounts, MonitorState
-from fog_coordinator.state.serving.rollout import NodeReport, Rollout
+from fog_coordinator.state.serving.rollout import RETEST_DELAY_S, NodeReport, Rollout
 from fog_coordinator.state.serving.rollout_gates import sign_test
 
 GATE: Final = LabelGate(promote="auto")
@@ -78,7 +78,7 @@ def run_rollout(nodes: SimulatedNodes) -> Run:
             f"node-{index}": NodeReport(True, ServingState(1, (1, 2), attempt=rollout.attempt, monitor=monitor))
             for index, monitor in enumerate(nodes.monitors(labels))
         }
-        rollout.step(float(labels), 1.0, reports)
+        rollout.step(float(labels), RETEST_DELAY_S, reports)
         first = first or (rollout.label_verdict, rollout.labels_needed)
         named_a_node |= bool(rollout.worse_nodes)
         if rollout.label_verdict != "undecided":

@@ -86,6 +86,8 @@ MAX_REASON_CHARS: Final = 500
 """The length to which a node's reason for a failure is cut."""
 MAX_PENDING_SHARE: Final = 0.05
 """A repeated test on labels waits while the canaries have more than this share of their rows yet to compare."""
+RETEST_DELAY_S: Final = 20.0
+"""How long a repeated test on labels waits once it is due, so that it sees a batch of labels on all nodes."""
 MAX_REMEMBERED_VERSIONS: Final = 20
 """The number of versions whose tests on labels are passed on to the next rollout."""
 FORWARD_PHASES: Final = ("exporting", "canary", "loading", "switching")
@@ -191,9 +193,11 @@ class Rollout(Struct):
     worse_nodes: Annotated[dict[Id, LabelCounts], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     """The nodes on which the new version was clearly worse in that test."""
     labels_needed: NonNegativeInt = 0
-    """About how many more labels a decision needs. It is 0 while the canaries work towards the first test."""
+    """About how many more labels a decision needs. It is 0 while a test is being prepared."""
     labels_until_test: NonNegativeInt = 0
     """About how many of those the next test needs."""
+    test_due_s: NonNegativeFloat = 0.0
+    """For how long the next test on labels has been due."""
     label_progress: NonNegativeInt = 0
     """A number that changes whenever a canary gets a label or compares a row."""
 
@@ -369,7 +373,7 @@ class Rollout(Struct):
             self._enter_phase("loading")  # no node has another version to compare it with
         elif self.phase == "canary":
             self._choose_canaries(elapsed_s, now - self.started_at, reports)
-            self._apply_gates(now - self.started_at, reports)
+            self._apply_gates(elapsed_s, now - self.started_at, reports)
         if self.phase == "loading":
             self.transitions |= {node: self._new_transition(node) for node in self._candidates(reports)}
             if self._all_reached_target(reports):
@@ -590,7 +594,7 @@ class Rollout(Struct):
             replaced_canary = self.lost_canaries.pop() if self.lost_canaries else None
             self.transitions[node] = self._new_transition(node, replaced_canary)
 
-    def _apply_label_gate(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
+    def _apply_label_gate(self, gate: LabelGate, elapsed_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Test the versions on labelled rows if that is due, and go on to loading if the new one may answer."""
         capacity = MAX_COMPARED_ROWS * self._canaries_among(len(reports))
         if not self.label_gate_passed and reports and capacity < gate.min_labels:
@@ -599,11 +603,11 @@ class Rollout(Struct):
                 f"({MAX_COMPARED_ROWS} each); lower --min-labels"
             )
         elif not self.label_gate_passed:
-            self._follow_labels(gate, reports)
+            self._follow_labels(gate, elapsed_s, reports)
         if self.label_gate_passed and gate.promote == "auto" and not self.worse_nodes:
             self._enter_phase("loading")
 
-    def _follow_labels(self, gate: LabelGate, reports: Mapping[str, NodeReport]) -> None:
+    def _follow_labels(self, gate: LabelGate, elapsed_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Read the canaries' comparisons, test them if that is due, and estimate how many labels are missing."""
         states = {node: self._current_state(reports[node]) for node in self.transitions}
         monitors = {node: state.monitor or _NO_MONITOR for node, state in states.items() if state is not None}
@@ -618,16 +622,20 @@ class Rollout(Struct):
             is_unfinished = total.pending > total.rows * MAX_PENDING_SHARE
         else:
             self.label_counts = total
-            self.labels_needed = 0
             reporting = sum(monitor.label_counts is not None for monitor in monitors.values())
             is_unfinished = total.pending > 0 or reporting < max(len(states), self._canary_count(reports))
+        self.labels_needed = 0
         if is_unfinished and self.quiet_s < self.policy.load_timeout_s:
             return
         share = held_out_share(
             monitor.capture for node, monitor in monitors.items() if monitor.capture and (node in nodes or not nodes)
         )
         if self._is_test_due(gate, nodes, share):
+            self.test_due_s += elapsed_s
+            if self.tested_nodes and self.test_due_s < RETEST_DELAY_S:
+                return
             self._test_labels(gate, nodes)
+        self.test_due_s = 0.0
         if self.label_verdict == "undecided":
             examples = max(1.0, self._examples_until_test(gate, nodes, share))
             self.labels_until_test = labels_for(examples, share)
@@ -697,10 +705,10 @@ class Rollout(Struct):
         # Rounding first keeps a floating-point error from adding a canary.
         return max(1, ceil(round(self.policy.canary * node_count, 6)))
 
-    def _apply_gates(self, age_s: float, reports: Mapping[str, NodeReport]) -> None:
+    def _apply_gates(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Roll back or go on to loading, once the label gate (`policy.labels`) or the other gates can decide."""
         if self.policy.labels:
-            self._apply_label_gate(self.policy.labels, reports)
+            self._apply_label_gate(self.policy.labels, elapsed_s, reports)
             return
         counts = sum_shadow_counts([self._shadow_counts_of(reports[node], age_s) for node in self.transitions])
         if counts != self.shadow_counts:

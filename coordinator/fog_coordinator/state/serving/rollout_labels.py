@@ -12,6 +12,7 @@ gate would pick its lucky moments, and the charges would be too low.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from statistics import NormalDist
 from typing import Annotated, Final
@@ -41,7 +42,7 @@ LARGE_GAIN: Final = 0.05
 """A loop keeps an undecided version for as long as it may have this gain, even if it could train another."""
 RULED_OUT_Z: Final = 2.58
 """A gain is ruled out if the measured one is this many standard errors below it, which has a chance of 0.5 %."""
-WORSE_NODE_LEVEL: Final = 0.02
+WORSE_NODE_LEVEL: Final = 0.01
 """The most often that a test names any node as worse, if the versions are equally good on all of them."""
 DEFAULT_HELD_OUT_SHARE: Final = 0.2
 """The share of the labels that is assumed to be held out, until the nodes have enough labels to tell."""
@@ -122,12 +123,21 @@ def is_gain_ruled_out(counts: LabelCounts, gain: float) -> bool:
 
 
 def find_worse_nodes(nodes: Mapping[str, NodeLabels]) -> dict[str, LabelCounts]:
-    """Return the nodes on which the new version is clearly worse. The more nodes there are, the clearer it must be."""
-    return {
-        name: node.counts
-        for name, node in sorted(nodes.items())
-        if sign_test(node.counts.only_old, node.counts.only_new) <= WORSE_NODE_LEVEL / len(nodes)
-    }
+    """Return the nodes on which the new version is clearly worse. The more nodes there are, the clearer it must be.
+
+    A node is named if equal versions would seldom give any of the nodes such a result. Nodes on which the versions
+    rarely disagree cannot give one, so they do not raise the bar for the others.
+    """
+    nodes_by_disagreements = Counter(node.counts.only_old + node.counts.only_new for node in nodes.values())
+
+    def is_worse(counts: LabelCounts) -> bool:
+        p_value = sign_test(counts.only_old, counts.only_new)
+        if p_value > WORSE_NODE_LEVEL:
+            return False
+        chances = (count * chance_of_passing(tosses, p_value) for tosses, count in nodes_by_disagreements.items())
+        return p_value * len(nodes) <= WORSE_NODE_LEVEL or sum(chances) <= WORSE_NODE_LEVEL
+
+    return {name: node.counts for name, node in sorted(nodes.items()) if is_worse(node.counts)}
 
 
 def held_out_share(captures: Iterable[CaptureState]) -> float:

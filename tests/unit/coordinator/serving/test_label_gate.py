@@ -11,7 +11,7 @@ from fog_common.wire.api.rollouts import LabelGate, RolloutPolicy
 from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.serving.monitoring import CaptureState, LabelCounts, MonitorState
 from fog_coordinator.serving.rollout_text import rollout_line
-from fog_coordinator.state.serving.rollout import CANARY_LOST_AFTER_S, NodeReport, Rollout
+from fog_coordinator.state.serving.rollout import RETEST_DELAY_S, NodeReport, Rollout
 from fog_coordinator.state.serving.rollout_gates import chance_of_passing, label_gate_results
 from fog_coordinator.state.serving.rollout_labels import MAX_TESTS, LabelTests, NodeLabels, find_worse_nodes
 
@@ -27,7 +27,7 @@ def start(version=2, after=None, **gate):
     return rollout
 
 
-def step(rollout, *nodes, labels_per_example=5, labels=None, elapsed_s=1.0, counts_copies=False):
+def step(rollout, *nodes, labels_per_example=5, labels=None, elapsed_s=RETEST_DELAY_S, counts_copies=False):
     """Let each node report its counts, and return the rollout as a restarted coordinator would read it."""
     reports = {}
     for index, counts in enumerate(nodes):
@@ -118,7 +118,7 @@ def test_another_significance_takes_effect_at_once():
 def test_a_node_that_comes_and_goes_causes_neither_a_test_nor_a_rollback():
     rollout = step(start(), AHEAD, AHEAD)
     for _ in range(3):
-        rollout = step(rollout, AHEAD, LOST, elapsed_s=CANARY_LOST_AFTER_S)
+        rollout = step(rollout, AHEAD, LOST)
         rollout = step(rollout, AHEAD, LabelCounts(10, 0, 0, 10, pending=90))
         rollout = step(rollout, AHEAD, AHEAD)
     assert (rollout.phase, rollout.label_tests[2].count, rollout.label_counts.rows) == ("canary", 1, 200)
@@ -136,6 +136,14 @@ def test_a_worse_node_is_named_and_holds_the_promotion_even_while_it_is_away():
     assert rollout_line("m", rollout).endswith("; it is clearly worse on n1")
 
 
+def test_a_repeated_test_waits_for_the_node_that_reports_its_labels_last():
+    rollout = step(start(), AHEAD, AHEAD)
+    better = LabelCounts(400, 250, 10, 110)
+    rollout = step(rollout, better, AHEAD, elapsed_s=1.0)
+    assert "about to test again" in rollout_line("m", rollout)
+    assert list(step(rollout, better, LabelCounts(400, 300, 50, 12)).worse_nodes) == ["n1"]
+
+
 def test_twelve_equal_nodes_are_seldom_named():
     rng = np.random.default_rng(0)
     fleets = rng.multinomial(200, [0.9, 0.05, 0.05], (1000, 12)).tolist()
@@ -143,7 +151,15 @@ def test_twelve_equal_nodes_are_seldom_named():
         find_worse_nodes({f"n{index}": NodeLabels(LabelCounts(200, *node)) for index, node in enumerate(fleet)})
         for fleet in fleets
     ]
-    assert sum(map(bool, named)) <= 20
+    assert sum(map(bool, named)) <= 15
+
+
+def test_seven_losses_name_a_node_unless_many_others_could_lose_as_clearly():
+    worse = {"worse": NodeLabels(LabelCounts(20, 10, 7, 0))}
+    agreeing = {f"n{index}": NodeLabels(LabelCounts(20, 15, 1, 3)) for index in range(11)}
+    disagreeing = {f"n{index}": NodeLabels(LabelCounts(20, 10, 3, 4)) for index in range(11)}
+    assert list(find_worse_nodes(worse | agreeing)) == ["worse"]
+    assert not find_worse_nodes(worse | disagreeing)
 
 
 def test_an_agent_that_counts_copies_is_named():
