@@ -2,14 +2,15 @@
 
 A node that serves a model may capture (keep) some of the examples that it is asked about, so that they can be labelled
 and trained on. Each call opens the file for one transaction, so the serving worker, a trainer, the node's daemon and
-`fog-agent capture` need no other lock. The file has three tables:
+`fog-agent capture` need no other lock. The file has these tables:
 
 - `rows` holds one captured example per row. `key` is its own unique name. It came from the client `device`, as example
   number `row` of the request `id`, at the Unix time `at`. `use` says why it was kept: "random", "held_out" (random, and
-  never trained on) or "unsure" (the model's confidence was low). `form` is a digest of the inputs in the signature (the
+  drawn by its hash) or "unsure" (the model's confidence was low). `form` is a digest of the inputs in the signature (the
   input and output description) of the model version that answered.
 - `facts` has a single row, with the newest signature and its `form`, the limits, and the number of labels ever stored.
 - `gone` holds tombstones of erased rows, so that a late label can be answered with "expired".
+- `holdout` says which rows train and which are held out, once copies and streams are allowed for (holdout_table.py).
 """
 
 from __future__ import annotations
@@ -18,21 +19,24 @@ import logging
 import shutil
 import sqlite3
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
+from fog_agent.shared import holdout_table
 from fog_agent.shared.capture_config import CapturePolicy, store_file, stored_models
 from fog_agent.shared.captured_rows import CapturedRow, Feedback, LabelOutcome, request_and_row, short_id
+from fog_agent.shared.holdout_stretches import is_drawn
 from fog_common.compat.formats import check_format
 from fog_common.errors import FogError
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.serving.monitoring import MAX_ACCURACY_ROWS, CaptureState
+from fog_common.wire.serving.monitoring import MAX_ACCURACY_ROWS, MAX_COMPARED_ROWS, CaptureState
 from fog_learning.data.labels import label_for_model, normalise_label
 from fog_learning.data.requests.served_columns import format_names
 from fog_learning.serving.inference.messages import InferTensor, InferTensors
@@ -40,8 +44,10 @@ from fog_learning.serving.inference.messages import InferTensor, InferTensors
 STORE_FORMAT: Final = 1
 MIN_FREE_DISK_BYTES: Final = 50_000_000
 """The disk space that capturing leaves free for checkpoints, models and labels."""
-HELD_OUT_EVERY: Final = 5
-"""One in this many randomly captured rows is held out for evaluation."""
+MAX_SCANNED_ROWS: Final = 10_000
+"""The accuracy looks at no more of the newest labelled rows, however many of them are copies."""
+MAX_LABELS_OF_COPIES: Final = 25
+"""The first so many labels that the copies of an input have got decide its class."""
 MAX_LABELLED_SHARE: Final = 0.75
 """The share of a full store above which labelled rows are evicted too, so that new rows always find room."""
 TOMBSTONES_PER_MB: Final = 500
@@ -67,11 +73,18 @@ _HAS_CURRENT_INPUTS: Final = "form = (SELECT form FROM facts)"
 _IS_LABELLED: Final = f"label IS NOT NULL AND {_HAS_CURRENT_INPUTS}"
 _MATCHES_ID: Final = "key = :id OR (id = :id AND device = :device AND (row IS :row OR (row IS NULL AND :row = 0)))"
 """Finds an example by its key or its request. The only example of a request has no `row`, and also matches 0."""
+_IS_VOTE: Final = "side = 'held_out' AND label_order IS NOT NULL"
+_NEEDS_LABEL: Final = (
+    "side != 'unused' "
+    "AND NOT EXISTS (SELECT 1 FROM holdout AS copy WHERE copy.digest = holdout.digest AND label_order IS NOT NULL) "
+    "AND NOT (side = 'held_out' AND EXISTS "
+    f"(SELECT 1 FROM holdout AS near WHERE near.stretch = holdout.stretch AND {_IS_VOTE}))"
+)
 _SELECTIONS: Final = {
     "all": "1",
-    "unlabelled": f"label IS NULL AND {_HAS_CURRENT_INPUTS}",
-    "held_out": f"{_IS_LABELLED} AND use = 'held_out'",
-    "training": f"{_IS_LABELLED} AND use != 'held_out'",
+    "unlabelled": f"label IS NULL AND {_HAS_CURRENT_INPUTS} AND {_NEEDS_LABEL}",
+    "held_out": f"{_IS_LABELLED} AND side = 'held_out'",
+    "training": f"{_IS_LABELLED} AND side = 'training'",
 }
 
 
@@ -80,6 +93,9 @@ class StoreError(FogError):
 
 
 _ROW_COLUMNS: Final = ", ".join(CapturedRow.__struct_fields__)
+_PRESENT_USE: Final = "CASE WHEN side != 'training' THEN side WHEN use = 'held_out' THEN 'random' ELSE use END"
+_PRESENT_COLUMNS: Final = ", ".join(_PRESENT_USE if name == "use" else name for name in CapturedRow.__struct_fields__)
+_Result = TypeVar("_Result")
 
 
 class CaptureStore:
@@ -92,14 +108,14 @@ class CaptureStore:
         self.state_dir = state_dir
         self.model = model
         self.file = store_file(state_dir, model)
+        self._placer = holdout_table.BlockPlacer()
+        self._counted: dict[str, tuple[object, Any]] = {}
+        """The results of the queries over labelled rows, each with the state of the store for which it holds."""
 
     def add(
         self, rows: Sequence[tuple[CapturedRow, InferTensors]], signature: Signature, policy: CapturePolicy
     ) -> None:
-        """Store rows, and evict the oldest if the store grows too large.
-
-        A hash of the inputs decides whether a randomly captured row is held out, so its duplicates are held out too.
-        """
+        """Store rows, and evict the oldest if the store grows too large."""
         if shutil.disk_usage(self.state_dir).free < MIN_FREE_DISK_BYTES:
             raise StoreError(f"its disk has less than {MIN_FREE_DISK_BYTES // 10**6} MB free; make room")
         # `units` describes the values of an image or sound input, such as "pixels from 0 to 255".
@@ -108,6 +124,7 @@ class CaptureStore:
         with self._open(create=True) as database:
             metadata = (msgspec.json.encode(signature), input_digest, policy.max_days, policy.max_mb)
             database.execute("UPDATE facts SET signature = ?, form = ?, max_days = ?, max_mb = ?", metadata)
+            holdout_table.enter_rows_of_earlier_releases(database)
             for row, inputs in rows:
                 content = msgspec.msgpack.encode(inputs)
                 if len(content) > policy.max_mb * 100_000:
@@ -115,11 +132,14 @@ class CaptureStore:
                         f"one example has {len(content) / 1e6:.2g} MB, over a tenth of the store; "
                         "raise policy.capture.max_mb"
                     )
-                is_held_out = row.use == "random" and int.from_bytes(blake3(content).digest(4)) % HELD_OUT_EVERY == 0
+                digest = holdout_table.digest_of(content)
+                is_held_out = row.use == "random" and is_drawn(digest)
                 stored_row = replace(row, use="held_out") if is_held_out else row
                 values = (*msgspec.structs.astuple(stored_row), input_digest, content)
                 placeholders = ", ".join("?" * len(values))
-                database.execute(f"INSERT INTO rows ({_ROW_COLUMNS}, form, inputs) VALUES ({placeholders})", values)
+                insert = f"INSERT INTO rows ({_ROW_COLUMNS}, form, inputs) VALUES ({placeholders})"
+                seq = database.execute(insert, values).lastrowid or 0
+                holdout_table.enter(database, seq, digest, row.use, row.label is not None)
                 if _used_bytes(database) > policy.max_mb * 1_000_000:
                     _evict_oldest(database, policy.max_mb * 1_000_000)
 
@@ -153,12 +173,24 @@ class CaptureStore:
         """Return up to `limit` rows, newest first, or all of them if it is negative.
 
         `selection` is "all" or "unlabelled", or else "held_out" or "training", which both select only labelled rows.
+        "unlabelled" leaves out the rows whose label would neither train nor count.
         """
-        with self._open() as database:
+        with self._open_placed(every_row=selection in ("all", "unlabelled")) as database:
             cursor = database.execute(
-                f"SELECT {_ROW_COLUMNS} FROM rows WHERE {_SELECTIONS[selection]} ORDER BY seq DESC LIMIT ?", (limit,)
+                f"SELECT {_PRESENT_COLUMNS} FROM rows CROSS JOIN holdout USING (seq) WHERE {_SELECTIONS[selection]} "
+                "ORDER BY seq DESC LIMIT ?",
+                (limit,),
             )
             return [CapturedRow(*row) for row in cursor]
+
+    def held_out_labels(self) -> Mapping[str, str]:
+        """Return the labels of the newest independent held-out examples, by the key of a row.
+
+        Of an input's copies, and of a stretch of a stream, only the row that was labelled first is an example. So
+        later rows do not change its vote.
+        """
+        with self._open_placed() as database:
+            return self._count_once(database, _held_out_labels)
 
     def inputs(self, keys: Iterable[str]) -> dict[str, InferTensors]:
         """Return the input tensors, by key, of those rows that still exist."""
@@ -171,32 +203,13 @@ class CaptureStore:
     def state(self, version: int) -> CaptureState:
         """Return the store's counts, and the accuracy of model `version` on the newest labelled rows.
 
-        Rows that were captured because the model was unsure are left out of the accuracy, since they are the harder
-        ones.
+        The accuracy and `held_out` count copies and near copies once. Rows that were captured because the model was
+        unsure are left out of both, since they are the harder ones.
         """
-        with self._open() as database:
-            row_count, labels_total = database.execute(
-                "SELECT (SELECT count(*) FROM rows), labels_total FROM facts"
-            ).fetchone()
-            labelled_count, held_out_count = database.execute(
-                f"SELECT count(*), total(use = 'held_out') FROM rows WHERE {_IS_LABELLED}"
-            ).fetchone()
-            newest_query = (
-                f"SELECT answer = label AS good FROM rows WHERE {_IS_LABELLED} AND use != 'unsure' AND version = ? "
-                "ORDER BY seq DESC LIMIT ?"
-            )
-            scored_count, accuracy = database.execute(
-                f"SELECT count(*), avg(good) FROM ({newest_query})", (version, MAX_ACCURACY_ROWS)
-            ).fetchone()
-            return CaptureState(
-                row_count,
-                _used_bytes(database) if row_count else 0,
-                labelled_count,
-                int(held_out_count),
-                labels_total,
-                scored_count,
-                accuracy,
-            )
+        with self._open_placed() as database:
+            (row_count,) = database.execute("SELECT count(*) FROM rows").fetchone()
+            labelled_state = self._count_once(database, _labelled_state, version)
+            return replace(labelled_state, rows=row_count, size_bytes=_used_bytes(database) if row_count else 0)
 
     def expire(self) -> None:
         """Erase the rows that are too old, as every call does, and the training snapshots that contain any.
@@ -239,6 +252,31 @@ class CaptureStore:
     def _training_snapshots(self) -> list[Path]:
         return list(self.state_dir.glob(f"jobs/*/{self.training_snapshot_path('').name}*"))
 
+    def _count_once(self, database: sqlite3.Connection, query: Callable[..., _Result], *arguments: int) -> _Result:
+        """Run a query over the labelled rows, unless none of them has changed since its last run."""
+        revision = database.execute("SELECT revision, form FROM holdout_revision, facts").fetchone(), arguments
+        counted = self._counted.get(query.__name__)
+        if counted is None or counted[0] != revision:
+            counted = self._counted[query.__name__] = revision, query(database, *arguments)
+        result: _Result = counted[1]
+        return result
+
+    @contextmanager
+    def _open_placed(self, every_row: bool = False) -> Iterator[sqlite3.Connection]:
+        """Open the store once its labelled rows have their sides, or else every row.
+
+        Other rows wait until they fill a block, which is cheaper. Each block has a transaction of its own, so that a
+        large store of an earlier release does not lock others out.
+        """
+        is_placing = False
+        while True:
+            with self._open() as database:
+                holdout_table.enter_rows_of_earlier_releases(database)
+                is_placing = is_placing or holdout_table.is_placing_due(database, every_row)
+                if not (is_placing and self._placer.place_next_block(database)):
+                    yield database
+                    return
+
     @contextmanager
     def _open(self, create: bool = False) -> Iterator[sqlite3.Connection]:
         """Open the store for one transaction, and erase expired rows. A missing file reads as an empty store."""
@@ -255,6 +293,7 @@ class CaptureStore:
                 else:
                     for statement in _SCHEMA:
                         database.execute(statement)
+                holdout_table.create_if_missing(database)
                 database.execute("DELETE FROM rows WHERE at < ? - 86400 * (SELECT max_days FROM facts)", (time.time(),))
                 yield database
                 database.execute("COMMIT")
@@ -282,6 +321,61 @@ def expire_stores(state_dir: Path) -> None:
 def _read_signature(database: sqlite3.Connection) -> Signature | None:
     (content,) = database.execute("SELECT signature FROM facts").fetchone()
     return None if content is None else msgspec.json.decode(content, type=Signature)
+
+
+def _votes_query(database: sqlite3.Connection) -> str:
+    """Return a query for the row that stands for each independent held-out example."""
+    # Looking up each row's form would double the cost, so it is only done if the store has several.
+    current_rows = f"seq IN (SELECT seq FROM rows WHERE {_IS_LABELLED})"
+    has_other_inputs = database.execute(
+        "SELECT 1 FROM rows WHERE label IS NOT NULL AND form < (SELECT form FROM facts) "
+        "UNION ALL SELECT 1 FROM rows WHERE label IS NOT NULL AND form > (SELECT form FROM facts) LIMIT 1"
+    ).fetchone()
+    return (
+        "SELECT seq, digest, min(label_order) FROM holdout INDEXED BY holdout_votes "
+        f"WHERE {_IS_VOTE} AND {current_rows if has_other_inputs else 1} GROUP BY stretch"
+    )
+
+
+def _held_out_labels(database: sqlite3.Connection) -> dict[str, str]:
+    votes = database.execute(
+        f"SELECT key, digest FROM ({_votes_query(database)} ORDER BY seq DESC LIMIT ?) CROSS JOIN rows USING (seq)",
+        (MAX_COMPARED_ROWS,),
+    )
+    return {key: _agreed_label(database, digest) for key, digest in votes}
+
+
+def _agreed_label(database: sqlite3.Connection, digest: int) -> str:
+    """Return the label that most copies of an input have. In a tie it is the one that was given first."""
+    labels = database.execute(
+        "SELECT label FROM holdout CROSS JOIN rows USING (seq) WHERE digest = ? AND label_order IS NOT NULL "
+        "ORDER BY label_order, seq LIMIT ?",
+        (digest, MAX_LABELS_OF_COPIES),
+    )
+    return str(Counter(label for (label,) in labels).most_common(1)[0][0])
+
+
+def _labelled_state(database: sqlite3.Connection, version: int) -> CaptureState:
+    labelled, labels_total = database.execute(
+        f"SELECT (SELECT count(*) FROM rows WHERE {_IS_LABELLED}), labels_total FROM facts"
+    ).fetchone()
+    (held_out,) = database.execute(f"SELECT count(*) FROM ({_votes_query(database)})").fetchone()
+    newest_rows = database.execute(
+        f"SELECT stretch, digest, answer FROM rows CROSS JOIN holdout USING (seq) WHERE {_IS_LABELLED} "
+        "AND use != 'unsure' AND version = ? ORDER BY seq DESC LIMIT ?",
+        (version, MAX_SCANNED_ROWS),
+    )
+    is_correct: dict[int, bool] = {}
+    with closing(newest_rows):
+        for stretch, digest, answer in newest_rows:
+            if stretch not in is_correct:
+                is_correct[stretch] = answer == _agreed_label(database, digest)
+            if len(is_correct) == MAX_ACCURACY_ROWS:
+                break
+    accuracy = sum(is_correct.values()) / len(is_correct) if is_correct else None
+    return CaptureState(
+        labelled=labelled, held_out=held_out, labels_total=labels_total, judged=len(is_correct), accuracy=accuracy
+    )
 
 
 def _used_bytes(database: sqlite3.Connection) -> int:

@@ -65,9 +65,9 @@ class CapturedRow(Struct, frozen=True):
     answer: str
     """The class that the model predicted."""
     confidence: float
-    use: Literal["random", "held_out", "unsure"]
+    use: Literal["random", "held_out", "unsure", "unused"]
     """Why it was kept: it was drawn at random, or the model was unsure of it. A held-out row is a random one that is
-    never trained on.
+    never trained on. An unused row is too close to a held-out one to train, and does not count for the gate either.
     """
     label: str | None = None
 

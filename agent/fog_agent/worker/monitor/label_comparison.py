@@ -1,7 +1,8 @@
 """Compares the old and the new version of a served model during a rollout, the switch from one to the other.
 
 Both predict the labelled rows (samples of past requests) that this node has stored and holds out from training. The
-coordinator uses the counts of correct answers to decide whether the rollout may continue.
+coordinator uses the counts of correct answers to decide whether the rollout may continue. Its test needs
+independent examples, so copies of an input count once, and so does a stretch of a stream.
 """
 
 from __future__ import annotations
@@ -9,10 +10,11 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from fog_agent.worker.monitor.sampling import to_model_inputs
-from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, LabelCounts
+from fog_common.wire.serving.monitoring import LabelCounts
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensors
@@ -35,6 +37,7 @@ class LabelComparison:
         self.counts: LabelCounts | None = None
         self._predictions: dict[str, tuple[str | None, str | None]] = {}
         """The classes that the old and the new version have predicted, by the key of the row."""
+        self._scored_labels: Mapping[str, str] | None = None
         self._paused_until = 0.0
 
     def advance(self, old_session: ModelSession, new_session: ModelSession) -> None:
@@ -45,7 +48,10 @@ class LabelComparison:
         started_at = time.monotonic()
         if started_at < self._paused_until:
             return
-        labels = {row.key: row.label for row in self._store.rows("held_out", MAX_COMPARED_ROWS)}
+        labels = self._store.held_out_labels()
+        if labels is self._scored_labels and self.counts is not None and not self.counts.pending:
+            return
+        self._scored_labels = labels
         self._predictions = {key: pair for key, pair in self._predictions.items() if key in labels}
         for key in labels.keys() - self._predictions.keys():
             for inputs in self._store.inputs([key]).values():

@@ -50,6 +50,7 @@ log = logging.getLogger(__name__)
 TICK_S: Final = 1.0
 MAX_PENDING_FEEDBACK: Final = 32
 """How many messages with labels may wait for the thread."""
+LABELS_FAILED: Final = "an internal error kept the node from storing the labels; the worker's log has the details"
 FetchSample = Callable[[int], tuple[RequestSample | None, ServedVersions, Deployment | None]]
 """A function that returns a random sample of the requests answered since its last call, and what is served now.
 
@@ -131,7 +132,15 @@ class Monitor:
         feedback = parse_feedback(body)
         future = Future[tuple[int, bytes]]()
         future.set_running_or_notify_cancel()  # now it cannot be cancelled, which would make `set_result` raise
-        self._work_queue.put(lambda: future.set_result(self._store_labels(store, feedback, sender)))
+
+        def store_and_reply() -> None:
+            reply = 503, encode_feedback_error(HttpError("not_ready", LABELS_FAILED))
+            try:
+                reply = self._store_labels(store, feedback, sender)
+            finally:
+                future.set_result(reply)
+
+        self._work_queue.put(store_and_reply)
         return future
 
     def add_to_report(self, state: WorkerState) -> WorkerState:

@@ -68,11 +68,11 @@ class CaptureState(Struct, frozen=True):
     size_bytes: NonNegativeInt = 0
     labelled: NonNegativeInt = 0
     held_out: NonNegativeInt = 0
-    """How many of the labelled rows are never used for training."""
+    """How many independent labelled examples are held out. Copies count once, and so does a stretch of a stream."""
     labels_total: NonNegativeInt = 0
     """The number of labels since the store was created, including those of rows that have left it."""
     judged: Annotated[int, Meta(ge=0, le=MAX_ACCURACY_ROWS)] = 0
-    """The number of labelled rows that were sampled at random, and that the current version has answered."""
+    """The number of independent labelled examples that were sampled at random and answered by the current version."""
     accuracy: Ratio | None = None
     """The accuracy on the `judged` rows, or null if there are none."""
     problem: Annotated[str, Meta(max_length=500)] = ""
@@ -80,7 +80,7 @@ class CaptureState(Struct, frozen=True):
 
 
 class LabelCounts(Struct, frozen=True):
-    """A comparison of the two versions of a rollout on labelled, held-out rows."""
+    """A comparison of the two versions of a rollout on labelled, held-out rows that are independent of each other."""
 
     rows: NonNegativeInt = 0
     both: NonNegativeInt = 0
