@@ -199,7 +199,7 @@ def examples_after_next_test(gate: LabelGate, tests: LabelTests, node_count: int
         return future_lead.cdf(passing_z * standard_error + 1) - future_lead.cdf(rejected_below)
 
     rows = counts.rows
-    steps = []
+    steps: list[int] = []
     undecided = 1.0
     while undecided > 0.5 and tests.count + len(steps) < MAX_TESTS:
         if (next_rows := _next_size(rows, MAX_COMPARED_ROWS * node_count)) is None:
