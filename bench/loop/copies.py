@@ -5,7 +5,7 @@ real store decides what is held out, and a one-sided sign test at 1 % is applied
 of trials in which the new version wins, and `leaks` the share of the held-out inputs that have a copy or a direct
 neighbour in training. `by_rows` gives both for a split by the hash of each row, in which every row counts.
 
-The videos and the HAR windows need $FOGLEARN_DATA. For them a scene is two seconds of video, or one person's activity.
+The videos and the HAR windows need $FOGLEARN_DATA. For them a scene is two seconds of video, or one unbroken recording.
 """
 
 from __future__ import annotations
@@ -95,10 +95,14 @@ def synthetic_traffic(rng: np.random.Generator) -> Iterator[tuple[str, Traffic]]
 def real_traffic(data: Path) -> Iterator[tuple[str, Traffic]]:
     for file in data.glob("uci-har/*.npz"):
         har = np.load(file)
-        scenes = np.cumsum(np.diff(har["y"], prepend=0) != 0)
-        yield "HAR, an hour", Traffic(har["x"][:2812] / 1024, scenes[:2812])
-        yield "HAR, an hour at 10 rows a minute", Traffic(har["x"][:2812:5] / 1024, scenes[:2812:5])
-        yield "HAR, all", Traffic(har["x"] / 1024, scenes)
+        windows = har["x"] / 1024
+        continues = (windows[1:, :, :64] == windows[:-1, :, 64:]).all((1, 2))
+        recordings = np.cumsum([True, *~continues])
+        activities = np.cumsum(np.diff(har["y"], prepend=0) != 0)
+        yield "HAR, an hour", Traffic(windows[:2812], recordings[:2812])
+        yield "HAR, an hour at 10 rows a minute", Traffic(windows[:2812:5], recordings[:2812:5], lag=0)
+        yield "HAR, all", Traffic(windows, recordings)
+        yield "HAR, all, a scene is all recordings of a person's activity", Traffic(windows, activities)
     for file in sorted(data.glob("videos/*.mp4")):
         import av
 

@@ -59,9 +59,13 @@ def place_streams(placements: Sequence[Placement], likeness: Likeness) -> None:
     has_successor = {earlier for found in neighbours for earlier in found}
     has_successor.update(likeness.follows_on[1:].nonzero()[0].tolist())
     for row, placement in enumerate(placements[: len(neighbours)]):
-        if placement.step is not None:
-            continue
         previous = placements[neighbours[row][0]] if neighbours[row] else None
+        if placement.step is not None:
+            if previous is not None and _is_late_start(placement, previous):
+                anchor = index_by_digest.get(previous.anchor)
+                if anchor is not None and likeness.resembles(row, anchor):
+                    _join(placement, previous, previous.is_revisit)
+            continue
         if previous is not None:
             anchor = index_by_digest.get(previous.anchor)
             if anchor is None or likeness.resembles(row, anchor):
@@ -87,6 +91,12 @@ def place_streams(placements: Sequence[Placement], likeness: Likeness) -> None:
             for one, other in (pair, pair[::-1]):
                 if one.side == "training" and other.side == "held_out":
                     one.side = "unused"
+
+
+def _is_late_start(placement: Placement, previous: Placement) -> bool:
+    """Whether a stream seemed to begin with this step, because the rows before it were only recognised later."""
+    is_first_step = placement.step in (FIRST_HELD_OUT_STEP, FIRST_TRAINING_STEP) and not placement.is_revisit
+    return is_first_step and previous.step is not None and previous.stretch != placement.stretch
 
 
 def _same_scene(placements: Sequence[Placement], likeness: Likeness, row: int) -> Placement | None:

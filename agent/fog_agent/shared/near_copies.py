@@ -211,20 +211,21 @@ def _stream_rows(near: Array, still: Array, sample: Sequence[int], has_many_valu
     near_chance = _chance(near[:, sample].sum(1), len(sample))
     still_chance = _chance(still[:, sample].sum(1), len(sample))
     # After a drift, independent rows resemble each other more than they do the sample. So the chance is also taken
-    # from the rows that are a little farther away.
-    for first, last in ((-LONGEST_REACH, -MAX_LAG), (MAX_LAG, LONGEST_REACH)):
-        hits, rows = near_around.count(first, last)
-        near_chance = np.maximum(near_chance, np.where(hits > 0, _chance(hits, np.maximum(rows, MAX_LAG)), 0))
+    # from the rows that are a little farther away. The closest of those are alike in a slow stream too, hence a limit.
+    for reach, max_chance in ((LONGEST_REACH, 1.0), (3 * MAX_LAG, 0.5)):
+        for first, last in ((-reach, -MAX_LAG), (MAX_LAG, reach)):
+            hits, rows = near_around.count(first, last)
+            local_chance = np.where(hits > 0, _chance(hits, np.maximum(rows, MAX_LAG)), 0)
+            near_chance = np.maximum(near_chance, np.minimum(local_chance, max_chance))
     # With few values these chances are rough, so most rows must be alike, or else far more than were expected.
     min_share = np.minimum(0.75, 3 * near_chance) * (not has_many_values)
-    evidence = np.max(
-        [
-            *(near_around.evidence(reach, near_chance, min_share) for reach in (1, 3, MAX_LAG)),
-            *(still_around.evidence(reach, still_chance, min_share) for reach in (1, 3, MAX_LAG, LONGEST_REACH)),
-        ],
-        axis=0,
+    reaches = (1, 3, MAX_LAG)
+    near_evidence = np.max([near_around.evidence(reach, near_chance, min_share) for reach in reaches], 0)
+    still_evidence = np.max(
+        [still_around.evidence(reach, still_chance, min_share) for reach in (*reaches, LONGEST_REACH)], 0
     )
-    has_weak_evidence = evidence > WEAK_EVIDENCE
+    evidence = np.maximum(near_evidence, still_evidence)
+    has_weak_evidence = (evidence if has_many_values else still_evidence) > WEAK_EVIDENCE
     weak_rows_around = np.convolve(has_weak_evidence, np.ones(2 * MAX_LAG + 1))[MAX_LAG:-MAX_LAG]
     in_stream = (evidence > STRONG_EVIDENCE) | (has_weak_evidence & (weak_rows_around > MAX_LAG))
     # The evidence is weak at the ends of a scene. So it also holds for close copies nearby, and for a whole run of
@@ -238,7 +239,7 @@ def _stream_rows(near: Array, still: Array, sample: Sequence[int], has_many_valu
 def _chance(hits: Array, rows: Array | int) -> Array:
     """Estimate a probability, one standard error on the high side."""
     share = (hits + 0.5) / (rows + 1)
-    return np.asarray(share + np.sqrt(share * (1 - share) / (rows + 1)))
+    return np.asarray(np.minimum(share + np.sqrt(share * (1 - share) / (rows + 1)), (1 + share) / 2))
 
 
 class _RowsAround:

@@ -108,6 +108,15 @@ def test_malformed_feedback_is_refused(node, body):
         node.monitor.submit_feedback(body)
 
 
+def test_labels_get_a_reply_after_an_unexpected_error(node, monkeypatch):
+    monkeypatch.setattr(node.store, "add_labels", lambda *_: 1 / 0)
+    future = node.monitor.submit_feedback(b'{"id": "a", "label": "a"}')
+    node.monitor.close()
+    node.monitor._run()
+    status, reply = future.result(0)
+    assert status == 503 and b"internal error" in reply
+
+
 def test_a_label_reaches_no_other_row_with_the_same_id(tmp_path):
     node = MonitoredNode(tmp_path, rows_per_minute=4)
     node.answer(ROWS[:1], "1", "cam-1")
