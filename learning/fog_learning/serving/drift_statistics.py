@@ -1,109 +1,32 @@
-"""Detects drift in the inputs and outputs of a model that a node serves. Needs only numpy.
+"""Detects drift in the inputs and outputs of a model that a node serves (ADR 86). Needs only numpy.
 
-The rows (single examples) of answered requests are collected into windows of a fixed size. The first windows on a node
-form the reference. Each later window is compared with it, feature by feature, using a chi-squared test and the total
-variation distance. A model's `Signature` describes its inputs and outputs.
+`drift_features` turns the answered rows (single examples) into features, and the detector here collects them into
+windows. `drift_windows` summarises each window in statistics, and `drift_ranges` compares these with what is normal.
 """
 
 from __future__ import annotations
 
-import math
-import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final
 
 import numpy as np
 from msgspec import Struct, field
+from msgspec.structs import replace
 
-from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
-from fog_common.wire.serving.monitoring import DriftState
+from fog_common.wire.serving.monitoring import MAX_DRIFT_SCORE, DriftCause, DriftState
 from fog_common.wire.text import printable
-from fog_learning.data.requests.served_columns import column_inputs
-from fog_learning.serving.inference.checks import is_classifier
-from fog_learning.serving.inference.scores import class_probabilities
+from fog_learning.serving.drift_features import features_of
+from fog_learning.serving.drift_ranges import LEARNING_S, WEEK_S, NormalRanges
+from fog_learning.serving.drift_windows import Stillness, WindowSummary
+
+__all__ = ["DriftDetector", "DriftRecord", "features_of"]
 
 Array = np.ndarray[Any, Any]
 
+MIN_WINDOW_SHARE: Final = 0.1
+"""On a slow line, a window ends after `window_rows` seconds, once it has this share of its rows."""
+WINDOWS_TO_END_ALARM: Final = 3
 BINS: Final = 10
-SIGNIFICANCE_LEVEL: Final = 0.01
-"""The significance level for all tests of a window together (Bonferroni correction)."""
-MIN_DISTANCE: Final = 0.15
-"""The total variation that a feature must exceed. The test alone also finds differences too small to matter."""
-WINDOWS_TO_CHANGE_STATE: Final = 3
-"""The number of consecutive windows that raise a drift alarm, or clear it."""
-MIN_EXPECTED_COUNT: Final = 5
-MAX_COLUMNS: Final = 256
-"""The most columns monitored per tensor. A wider tensor is sampled at evenly spaced columns."""
-
-
-def chi2_survival(statistic: float, degrees: int) -> float:
-    """Return P(X >= statistic) for a chi-squared distribution with integer degrees of freedom.
-
-    Uses the finite series of Abramowitz and Stegun, 26.4.4 and 26.4.5. With h = statistic / 2, it is the sum of
-    h^p exp(-h) / Γ(p + 1) over `degrees // 2` powers p. For even degrees these are 0, 1, 2 …. For odd degrees they are
-    1/2, 3/2 …, and erfc(√h) is added. Each term is computed from its logarithm, so that it cannot overflow.
-    """
-    if statistic <= 0 or degrees < 1:
-        return 1.0
-    half_statistic = statistic / 2
-    is_odd = degrees % 2
-    powers = (index + is_odd / 2 for index in range(degrees // 2))
-    terms = (math.exp(power * math.log(half_statistic) - half_statistic - math.lgamma(power + 1)) for power in powers)
-    return is_odd * math.erfc(math.sqrt(half_statistic)) + sum(terms)
-
-
-def compare_histograms(reference: Array, window: Array) -> tuple[float, float]:
-    """Return the p-value and the total variation of two histograms. Bins too rare for the test are merged."""
-    table = np.array([reference, window], float)
-    sizes = table.sum(1, keepdims=True)
-    rare = table.sum(0) * sizes.min() / sizes.sum() < MIN_EXPECTED_COUNT
-    table = np.column_stack([table[:, ~rare], table[:, rare].sum(1)])
-    table = table[:, table.any(0)]
-    expected = sizes * table.sum(0) / sizes.sum()
-    distance = float(np.abs(np.diff(table / sizes, axis=0)).sum() / 2)
-    statistic = float(((table - expected) ** 2 / expected).sum())
-    return chi2_survival(statistic, table.shape[1] - 1), min(1.0, distance)
-
-
-def features_of(signature: Signature, inputs: Mapping[str, Array], first_output: Array) -> dict[str, Array]:
-    """Return the monitored features by name, each with one value per row: a float, or an integer for a category.
-
-    Time columns are left out, since they always drift.
-    """
-    features = {}
-    if is_classifier(signature):
-        features["predicted class"] = first_output.argmax(1)
-        # `signature.probabilities` says whether the output needs no softmax.
-        features["top probability"] = class_probabilities(first_output, signature.probabilities).max(1)
-    else:
-        features |= _column_features(signature.outputs[0], first_output, ())
-    columns_by_input = {spec.name: columns for spec, columns in column_inputs(signature)}
-    if not signature.text:  # the tokens of a text are not monitored
-        for spec in signature.inputs:
-            features |= _column_features(spec, inputs[spec.name], columns_by_input.get(spec.name, ()))
-    return features
-
-
-def _column_features(spec: TensorSpec, array: Array, columns: Sequence[ServedColumn]) -> dict[str, Array]:
-    """Return one feature for each monitored column, which is a position along the tensor's second axis.
-
-    The feature is the mean over all further axes. A tensor without a fixed second axis counts as one column, and
-    strings are hashed into `BINS**2` categories.
-    """
-    width = max(1, spec.shape[1]) if len(spec.shape) > 1 else 1
-    step = math.ceil(width / MAX_COLUMNS)
-    sampled = array.reshape(len(array), width, -1)[:, ::step]
-    if array.dtype == object:
-        values = np.array([[zlib.crc32(word.encode()) % BINS**2 for word in row] for row in sampled[:, :, 0]])
-    else:
-        with np.errstate(all="ignore"):
-            values = sampled.sum(2, dtype=float) / sampled.shape[2]
-    columns = columns or [ServedColumn(f"{spec.name}[{index}]" if width > 1 else spec.name) for index in range(width)]
-    return {
-        column.name: column_values
-        for column, column_values in zip(columns[::step], values.T, strict=True)
-        if column.kind != "time"
-    }
 
 
 class DriftRecord(Struct):
@@ -112,68 +35,133 @@ class DriftRecord(Struct):
     edges: dict[str, list[float]] = {}
     """The bin edges of each numeric feature, which are the deciles of the first window."""
     reference: dict[str, list[int]] = {}
-    """The histogram of each feature over the reference windows."""
-    contradicting_windows: int = field(default=0, name="against")
-    """The number of consecutive windows whose result contradicts the current state."""
+    """The histogram of each feature over the windows without an alarm while learning. It gives the reported distance."""
+    quiet_windows: int = field(default=0, name="against")
+    """The number of consecutive windows of the present alarm in which nothing was beyond the bar."""
     drift_state: DriftState = field(default=DriftState(), name="shown")
-    """The result that the node reports: the state, the number of windows, and the feature that differs most."""
+    ranges: dict[str, bytes] = {}
+    """The arrays of NormalRanges. A record of format 1 has none, and learns them from its next window on."""
+    stillness: Stillness = field(default_factory=Stillness)
+    reference_windows: int = 0
+    """How many windows were learned without a comparison."""
+    age_s: float = 0.0
+    """The time since the first window began."""
+    last_window_at: float | None = None
 
 
 class DriftDetector:
     """Detects drift in the rows that one version of a model receives on one node.
 
-    The first `reference_windows` windows build the reference histograms. After that the state is "steady" or
-    "drifting", and it changes only when `WINDOWS_TO_CHANGE_STATE` consecutive windows contradict it. A partly filled
-    window is not in `record`, so a restart loses it.
+    The first `reference_windows` windows are taken to be normal. An alarm begins when a statistic is beyond its bar.
+    A partly filled window is not in `record`, so a restart loses it.
     """
 
     def __init__(self, window_rows: int, reference_windows: int, record: DriftRecord | None = None) -> None:
+        """Raise KeyError or ValueError if the record is damaged."""
         self.record = record or DriftRecord()
         self._window_rows = window_rows
         self._reference_windows = reference_windows
+        self._ranges = NormalRanges.from_bytes(self.record.ranges) if self.record.ranges else None
         self._window: dict[str, Array] = {}
         self._filled_rows = 0
+        self._window_began_at = 0.0
 
-    def add(self, features: Mapping[str, Array]) -> list[bool]:
-        """Count rows, and return for each window that they close whether it differs from the reference."""
+    def add(self, features: Mapping[str, Array], at: float | None = None) -> list[bool]:
+        """Count rows, and return for each window that they close whether it is beyond the bar.
+
+        `at` is the Unix time of the rows. Without it, they are taken to be a second apart.
+        """
         if not self._window:
             self._window = {name: np.empty(self._window_rows, values.dtype) for name, values in features.items()}
         rows = len(next(iter(features.values())))
         consumed_rows = 0
         window_results = []
         while count := min(rows - consumed_rows, self._window_rows - self._filled_rows):
+            if at is not None and not self._filled_rows:
+                self._window_began_at = at
             destination = slice(self._filled_rows, self._filled_rows + count)
             for name, values in features.items():
                 self._window[name][destination] = values[consumed_rows : consumed_rows + count]
             consumed_rows += count
-            self._filled_rows = (self._filled_rows + count) % self._window_rows
-            if not self._filled_rows:
-                window_results.append(self._close_window())
+            self._filled_rows += count
+            is_late = at is not None and at - self._window_began_at >= self._window_rows
+            if self._filled_rows >= self._window_rows * (MIN_WINDOW_SHARE if is_late else 1):
+                window_results.append(self._close_window(at))
         return window_results
 
-    def _close_window(self) -> bool:
+    def accept(self) -> None:
+        """End the alarm, and add the present state to what is normal."""
         record = self.record
-        windows = record.drift_state.windows + 1
-        histograms = {name: self._histograms(name, values) for name, values in self._window.items()}
-        if windows <= self._reference_windows:
-            record.reference = {name: (reference + window).tolist() for name, (reference, window) in histograms.items()}
-            record.drift_state = DriftState(windows=windows)
-            return False
-        tests = {name: compare_histograms(*pair) for name, pair in histograms.items()}
-        # Report the feature with the largest distance, preferring those that differ significantly.
-        differs, distance, feature = max(
-            (p_value < SIGNIFICANCE_LEVEL / len(tests) and variation > MIN_DISTANCE, variation, name)
-            for name, (p_value, variation) in tests.items()
-        )
-        drifting = record.drift_state.state == "drifting"
-        record.contradicting_windows = record.contradicting_windows + 1 if differs != drifting else 0
-        if record.contradicting_windows >= WINDOWS_TO_CHANGE_STATE:
-            drifting = differs
-            record.contradicting_windows = 0
-        record.drift_state = DriftState(
-            "drifting" if drifting else "steady", windows, distance, printable(feature, 100)
-        )
-        return differs
+        if self._ranges is not None:
+            self._ranges.accept()
+            record.ranges = self._ranges.to_bytes()
+        # A value that stands still now may go on doing so.
+        stillness = record.stillness
+        stillness.changes = [
+            0 if still else changes for changes, still in zip(stillness.changes, stillness.still_windows, strict=True)
+        ]
+        record.quiet_windows = 0
+        score = None if record.drift_state.score is None else 0.0
+        record.drift_state = self._without_alarm(replace(record.drift_state, score=score))
+
+    def _close_window(self, at: float | None) -> bool:
+        record = self.record
+        rows, self._filled_rows = self._filled_rows, 0
+        window = {name: values[:rows] for name, values in self._window.items()}
+        now = self._advance_clock(at, rows)
+        summary = WindowSummary(window, record.stillness, self._ranges.centre if self._ranges else None)
+        if self._ranges is None:
+            self._ranges = NormalRanges(summary.values, summary.is_settled)
+        margins = self._ranges.margins(summary)
+        is_reference = record.reference_windows < self._reference_windows
+        if is_reference:
+            record.reference_windows += 1
+            margins[:] = np.inf
+        scores = self._ranges.add(summary, margins, record.age_s)
+        record.ranges = self._ranges.to_bytes()
+        state = DriftState(windows=record.drift_state.windows + 1, learning_left_s=max(0.0, LEARNING_S - record.age_s))
+        record.drift_state = state if is_reference else self._judge(state, summary, scores, window, now)
+        if record.drift_state.state == "learning":
+            for name, values in window.items():
+                record.reference[str(name)] = np.add(*self._histograms(name, values)).tolist()
+        return bool(scores.max() > 1)
+
+    def _advance_clock(self, at: float | None, rows: int) -> float:
+        """Add the window's time to the age of the reference, and return the time at which it ends."""
+        record = self.record
+        previous = self._window_began_at if record.last_window_at is None else record.last_window_at
+        record.last_window_at = previous + rows if at is None else at
+        elapsed_s = record.last_window_at - previous
+        if 0 < elapsed_s < WEEK_S:  # otherwise the clock was set, or the node saw nothing of a whole cycle
+            record.age_s += elapsed_s
+        return record.last_window_at
+
+    def _judge(
+        self, state: DriftState, summary: WindowSummary, scores: Array, window: Mapping[str, Array], now: float
+    ) -> DriftState:
+        """Return the state after a window that has been compared with the reference."""
+        record = self.record
+        previous = record.drift_state
+        was_drifting = previous.state == "drifting"
+        score = min(float(scores.max()), MAX_DRIFT_SCORE)
+        record.quiet_windows = record.quiet_windows + 1 if was_drifting and score <= 1 else 0
+        if 0 < record.quiet_windows < WINDOWS_TO_END_ALARM:
+            return replace(previous, windows=state.windows, score=score, learning_left_s=state.learning_left_s)
+        feature, cause = summary.statistics[_most_telling(summary, scores)]
+        distance = self._distance(feature, window[feature])
+        state = replace(state, distance=distance, feature=printable(str(feature), 100), score=score)
+        if score <= 1:
+            return self._without_alarm(state)
+        return replace(state, state="drifting", cause=cause, since=previous.since if was_drifting else max(0.0, now))
+
+    def _without_alarm(self, state: DriftState) -> DriftState:
+        is_learning = self.record.age_s < LEARNING_S or self.record.reference_windows < self._reference_windows
+        return replace(state, state="learning" if is_learning else "steady", cause=None, since=None)
+
+    def _distance(self, name: str, values: Array) -> float:
+        """Return the total variation between a window's values and the reference."""
+        reference, window = self._histograms(name, values)
+        return min(1.0, float(np.abs(reference / max(reference.sum(), 1) - window / window.sum()).sum() / 2))
 
     def _histograms(self, name: str, values: Array) -> tuple[Array, Array]:
         """Return the reference histogram and the window's histogram of a feature, padded to the same length."""
@@ -181,7 +169,7 @@ class DriftDetector:
             finite = np.isfinite(values)
             if name not in self.record.edges:
                 sorted_values = np.sort(values[finite]) if finite.any() else np.zeros(1)
-                self.record.edges[name] = sorted_values[np.arange(1, BINS) * len(sorted_values) // BINS].tolist()
+                self.record.edges[str(name)] = sorted_values[np.arange(1, BINS) * len(sorted_values) // BINS].tolist()
             edges = self.record.edges[name]
             # A value equal to several edges gets the middle bin, so a constant column has bins on both sides.
             # NaN and infinity get an extra bin.
@@ -190,3 +178,10 @@ class DriftDetector:
         reference = self.record.reference.get(name, [])
         window = np.bincount(values, minlength=len(reference))
         return np.array(reference + [0] * (len(window) - len(reference))), window
+
+
+def _most_telling(summary: WindowSummary, scores: Array) -> int:
+    """Return the index of the statistic to report. A fault with a name explains the other changes, so it comes first."""
+    causes: tuple[DriftCause, ...] = ("changed", "stuck", "frozen", "black")
+    beyond = np.flatnonzero(scores > 1).tolist() or [int(scores.argmax())]
+    return int(max(beyond, key=lambda index: (causes.index(summary.statistics[index].cause), scores[index])))

@@ -1,8 +1,8 @@
 """Measures the data drift of the inference requests that one node answers.
 
-A detector collects the sampled rows (the single examples in requests) into windows of a fixed size. It compares each
-full window with a *reference*, which is learned from the first windows that a model version answered. The references
-are kept in a file, so that they survive restarts.
+A detector collects the sampled rows (the single examples in requests) into windows. It compares each window with a
+*reference*, which is what it has learned to be normal under that model version. The references are kept in a file, so
+that they survive restarts.
 """
 
 from __future__ import annotations
@@ -17,19 +17,22 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_agent.worker.monitor.sampling import AnsweredRows, TokenBucket
 from fog_common.compat.formats import check_format
 from fog_common.system.durable_files import write_durably
 from fog_common.wire.serving.monitoring import DriftAcceptance, DriftState
 from fog_learning.job.drift_settings import Drift
-from fog_learning.serving.drift_statistics import DriftDetector, DriftRecord, features_of
+from fog_learning.serving.drift_features import features_of
+from fog_learning.serving.drift_statistics import DriftDetector, DriftRecord
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.request_sample import MAX_SAMPLED_REQUESTS
 
 log = logging.getLogger(__name__)
 
-DRIFT_FORMAT: Final = 1
+DRIFT_FORMAT: Final = 2
+"""Format 2 adds the normal ranges to the histograms of format 1, and the fields that it adds all have defaults."""
 MAX_KEPT_VERSIONS: Final = 2
 """For how many versions the reference is kept, so that it is still there after a rollback."""
 MAX_CPU_SHARE: Final = 0.01
@@ -39,6 +42,8 @@ MAX_CPU_SHARE: Final = 0.01
 class _DriftFile(Struct):
     format: int
     records: dict[int, DriftRecord]
+    accepted: int = 0
+    """The number of the last acceptance that was carried out."""
 
 
 class DriftMonitor:
@@ -56,24 +61,35 @@ class DriftMonitor:
         """
         self._token_bucket: TokenBucket | None = None
         self._detectors: dict[int, DriftDetector] = {}
+        self._accepted = 0
         try:
             content = file.read_bytes()
             check_format(str(file), msgspec.json.decode(content, type=dict).get("format"), DRIFT_FORMAT)
-            records = msgspec.json.decode(content, type=_DriftFile).records
-            self._detectors = {version: self._new_detector(record) for version, record in records.items()}
+            stored = msgspec.json.decode(content, type=_DriftFile)
+            self._accepted = stored.accepted
+            if stored.format == 1:  # its verdicts assumed independent rows
+                for record in stored.records.values():
+                    record.drift_state = DriftState(windows=record.drift_state.windows)
+            self._detectors = {version: self._new_detector(record) for version, record in stored.records.items()}
         except FileNotFoundError:
             pass
-        except (OSError, msgspec.MsgspecError, UnicodeError) as error:
+        except (OSError, msgspec.MsgspecError, KeyError, ValueError) as error:
             log.warning("the reference for drift cannot be read, and is learned again: %s", error)
 
     def state(self, version: int) -> DriftState:
         detector = self._detectors.get(version)
-        return detector.record.drift_state if detector else DriftState()
+        return replace(detector.record.drift_state if detector else DriftState(), accepted=self._accepted)
 
     def accept(self, version: int, acceptance: DriftAcceptance) -> None:
         """End the version's alarm, and take what it sees now as normal. A repeated acceptance changes nothing."""
-        detector = self._detectors.setdefault(version, self._new_detector())
-        detector.record.drift_state = DriftState(accepted=acceptance.number)
+        if acceptance.number == self._accepted or not version:  # 0 means that no version is loaded yet
+            return
+        if acceptance.forget:
+            self._detectors = {}
+        elif version in self._detectors:
+            self._detectors[version].accept()
+        self._accepted = acceptance.number
+        self._save()
 
     def add(self, now: float, version: int, rows: AnsweredRows) -> None:
         """Feed a random sample of the rows to the version's detector, and save all detectors if a window is full.
@@ -86,20 +102,22 @@ class DriftMonitor:
         if version not in self._detectors:
             self._detectors = dict([*self._detectors.items(), (version, self._new_detector())][-MAX_KEPT_VERSIONS:])
         started_at = time.thread_time()
+        unix_time = now + time.time() - time.monotonic()
         closed_windows = []
         for request, row_indices in rows.by_request(self._rng.sample(range(len(rows)), count)):
-            closed_windows += self._detectors[version].add(
-                features_of(
-                    rows.signature, rows.inputs(request, row_indices), tensor_array(request.outputs[0])[row_indices]
-                )
-            )
+            outputs = tensor_array(request.outputs[0])[row_indices]
+            features = features_of(rows.signature, rows.inputs(request, row_indices), outputs)
+            closed_windows += self._detectors[version].add(features, unix_time)
         if self._token_bucket is not None:
             cpu_s_per_row = (time.thread_time() - started_at) / count
             self._token_bucket.rate_per_s = 1 / max(self._settings.every_s, cpu_s_per_row / MAX_CPU_SHARE)
         if closed_windows:
-            with contextlib.suppress(OSError):  # the next window tries again
-                records = {version_number: detector.record for version_number, detector in self._detectors.items()}
-                write_durably(self._file, msgspec.json.encode(_DriftFile(DRIFT_FORMAT, records)))
+            self._save()
+
+    def _save(self) -> None:
+        records = {version: detector.record for version, detector in self._detectors.items()}
+        with contextlib.suppress(OSError):  # the next window tries again
+            write_durably(self._file, msgspec.json.encode(_DriftFile(DRIFT_FORMAT, records, self._accepted)))
 
     def _take_row_quota(self, now: float, rows: AnsweredRows) -> int:
         """Return how many of these rows may be sampled now.
