@@ -27,7 +27,7 @@ BLOCK_ROWS: Final = 384
 CONTEXT_ROWS: Final = 128
 """How many earlier inputs are looked at again with each block."""
 SAMPLE_ROWS: Final = 256
-MAX_REVIEWED_ROWS: Final = 1024
+MAX_REVIEWED_ROWS: Final = 4096
 MAX_REVIEWED_ROWS_IF_CROWDED: Final = 20_000
 _NEW_REVISION: Final = "BEGIN UPDATE holdout_revision SET revision = random(); END"
 _SCHEMA: Final = (
@@ -117,10 +117,16 @@ class BlockPlacer:
         context = database.execute(
             f"{_SELECT_PLACEMENT} WHERE seq < ? ORDER BY seq DESC LIMIT ?", (first_seq, CONTEXT_ROWS)
         ).fetchall()
-        # Sorting by digest draws a random sample that changes little from one block to the next.
-        sample = database.execute(
-            f"{_SELECT_PLACEMENT} WHERE anchor = digest GROUP BY digest ORDER BY digest LIMIT ?", (SAMPLE_ROWS,)
-        ).fetchall()
+        # Sorting by digest draws a random sample that changes little from one block to the next. Half of it is
+        # anchors, so that a scene cannot fill it by lasting long.
+        sample = [
+            row
+            for condition, order in (("anchor = digest", "ASC"), ("1", "DESC"))
+            for row in database.execute(
+                f"{_SELECT_PLACEMENT} WHERE {condition} GROUP BY digest ORDER BY digest {order} LIMIT ?",
+                (SAMPLE_ROWS // 2,),
+            )
+        ]
         sequence = {row[1]: row for row in (*reversed(context), *block)}
         rows = sequence | {row[1]: row for row in sample if row[1] not in sequence}
         for anchor in {row[3] for row in sequence.values()} - rows.keys():

@@ -23,14 +23,18 @@ Array = NDArray[Any]
 
 NEAR: Final = 0.25
 """Two rows of a stream are near copies below this distance, which is a correlation of 0.75."""
-STILL: Final = 0.1
+STILL: Final = 0.2
 STILL_WITH_FEW_VALUES: Final = 0.02
 """Rows that stay within this distance for long show one scene. With few values, a mere drift comes closer."""
 MANY_VALUES: Final = 16
+SAME_SCENE: Final = 0.02
+SAME_SCENE_IN_PICTURES: Final = 0.1
+"""A row of a stream that comes this close to an earlier scene shows it again."""
 SAME_PICTURE: Final = 0.03**2
 """Two pictures show the same scene, whenever they were taken, if they differ by this share of their own contrast."""
 MAX_LAG: Final = 16
 """How many rows may lie between two neighbours of one stream, since several streams can take turns."""
+MAX_TURNS: Final = 8
 LONGEST_REACH: Final = 128
 """How many rows before and after a row can tell whether it belongs to a stream."""
 STRONG_EVIDENCE: Final = 10.0
@@ -111,7 +115,7 @@ class Likeness:
     """How the rows of a sequence resemble each other, and other rows of their store.
 
     `sketches` all have one shape and come from different inputs. The first `count` are the sequence, in the order of
-    capture. `sample` holds the indices of a random sample of the store's scenes, which shows what unrelated rows are.
+    capture. `sample` holds the indices of a random sample of the store, which shows what unrelated rows are.
     """
 
     def __init__(self, sketches: Sequence[Sketch], count: int, sample: Sequence[int]) -> None:
@@ -120,13 +124,13 @@ class Likeness:
         contrasts = np.array([sketch.contrast for sketch in sketches])
         self.is_picture = bool(contrasts.any())
         points = _standardised(cells, count, sample)
-        distances, self._near, self._in_stream = _compare(points, count, sample)
+        self._distances, self._near, self._in_stream = _compare(points, count, sample)
         self.is_crowded = _is_crowded(points[sample])
         """Whether much of the sample is alike, and so may be one scene that was not recognised at first."""
         self.same_scene = np.zeros_like(self._near)
         """Whether a row of the sequence shows the scene of another row again, however much later."""
         if points.shape[1] >= MANY_VALUES:
-            self.same_scene = distances < (STILL if self.is_picture else STILL_WITH_FEW_VALUES)
+            self.same_scene = self._distances < (SAME_SCENE_IN_PICTURES if self.is_picture else SAME_SCENE)
             self.same_scene &= self._in_stream[:, None]
         if self.is_picture:
             pixels = cells[:, 0] - cells[:, 0].mean(0)
@@ -146,8 +150,12 @@ class Likeness:
 
     def resembles(self, row: int, earlier: int) -> bool:
         """Whether a row is a near copy of an earlier one of its stream."""
-        is_near = self._in_stream[row] and self._near[row, earlier]
-        return bool(is_near) or self._sketches[row].continues(self._sketches[earlier])
+        if self._in_stream[row]:
+            # A row that is hardly farther from the earlier one than from its neighbour differs from both by noise.
+            noise = [self._distances[row, other] for other in self.earlier_neighbours[row] if self._near[row, other]]
+            if self._near[row, earlier] or (noise and self._distances[row, earlier] < 2 * noise[0]):
+                return True
+        return self._sketches[row].continues(self._sketches[earlier])
 
     def _earlier_neighbours(self, row: int) -> list[int]:
         first = max(0, row - MAX_LAG)
@@ -228,12 +236,27 @@ def _stream_rows(near: Array, still: Array, sample: Sequence[int], has_many_valu
     has_weak_evidence = (evidence if has_many_values else still_evidence) > WEAK_EVIDENCE
     weak_rows_around = np.convolve(has_weak_evidence, np.ones(2 * MAX_LAG + 1))[MAX_LAG:-MAX_LAG]
     in_stream = (evidence > STRONG_EVIDENCE) | (has_weak_evidence & (weak_rows_around > MAX_LAG))
+    turn_chance = still_chance if has_many_values else np.maximum(still_chance, near_chance / 2)
+    for turns in range(2, MAX_TURNS + 1):
+        in_stream |= _take_turns(still[:, :count], turn_chance, turns)
     # The evidence is weak at the ends of a scene. So it also holds for close copies nearby, and for a whole run of
     # rows that each resemble the last.
     copies_in_stream, _ = _RowsAround(still[:, :count] & in_stream).count(-MAX_LAG, MAX_LAG)
     in_stream |= (copies_in_stream > 0) & (still_chance < 0.2)
     runs = np.cumsum([True, *~near.diagonal(-1)[: count - 1]])
     return np.isin(runs, runs[in_stream])
+
+
+def _take_turns(is_alike: Array, chance: Array, turns: int) -> Array:
+    """Return the rows that belong to one of `turns` streams which take turns, so that every such row is alike."""
+    count = len(is_alike)
+    goes_on = np.zeros(-(-count // turns) * turns, bool)
+    goes_on[turns:count] = is_alike.diagonal(-turns)
+    runs = (~goes_on).reshape(-1, turns).cumsum(0) * turns + np.arange(turns)
+    runs = runs.ravel()[:count]
+    links = np.bincount(runs)[runs] - 1
+    # Several numbers of turns are tried, so more evidence is needed.
+    return np.asarray((links > 2) & (-links * np.log(chance) > STRONG_EVIDENCE + 2))
 
 
 def _chance(hits: Array, rows: Array | int) -> Array:

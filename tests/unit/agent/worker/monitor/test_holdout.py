@@ -132,6 +132,7 @@ STREAMS = {
     "few columns": lambda rng: scenes_of(rng, [15] * 60, 0.03, values=6),
     "parked parts": lambda rng: scenes_of(rng, ([1] * 30 + [250]) * 3, 0.05),
     "idle at first": lambda rng: scenes_of(rng, [600] + [4] * 75, 0.05),
+    "long scenes": lambda rng: scenes_of(rng, [250] * 4 + [4] * 50, 0.2),
     "cameras in turns": lambda rng: in_turns(*(scenes_of(rng, [10] * 30, 0.1) for _ in range(3))),
 }
 

@@ -172,7 +172,7 @@ def test_a_full_store_keeps_its_labels_and_takes_new_rows(tmp_path):
     assert node.store.file.stat().st_size < 1_100_000 and node.store.file.stat().st_mode & 0o077 == 0
     label_all(node)
     node.answer(ROWS[:200], "new")
-    assert len(node.store.rows("unlabelled")) == 200
+    assert sum(row.label is None for row in node.store.rows()) == 200
 
 
 def test_a_full_disk_or_a_damaged_file_stops_only_the_capture(node, monkeypatch):
