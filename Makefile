@@ -74,7 +74,7 @@ help:
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
 	@echo "make bench-links  rounds, bills and serving behind bad links in network namespaces (about 25 minutes; ARGS=\"flap thin\" for some)"
-	@echo "make bench-loop   drift alarms, their cost, cycles under kills, and random labels (about 40 minutes; ARGS=cost)"
+	@echo "make bench-loop   drift alarms, the gate on labels, their cost, cycles under kills, and random labels (about an hour; ARGS=cost)"
 	@echo "make bench-sources  a camera's lag, CPU, accuracy and recovery, and the throughput of sensors and events (about 25 minutes; ARGS=--help)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
 	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"

@@ -156,7 +156,7 @@ def leak_share(traffic: Traffic, held_out: list[int], training: list[int]) -> fl
 
 
 def measure(folder: Path) -> Iterator[dict[str, Any]]:
-    rng = np.random.default_rng(1)
+    rng = np.random.default_rng(1000)  # the constants were chosen on another seed
     data = os.environ.get("FOGLEARN_DATA")
     for name, traffic in (*synthetic_traffic(rng), *(real_traffic(Path(data)) if data else ())):
         started_at = time.process_time()

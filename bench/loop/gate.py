@@ -87,7 +87,7 @@ def run_rollout(nodes: SimulatedNodes) -> Run:
     return Run(first[0], rollout.label_verdict, labels, first[1], named_a_node)
 
 
-def measure_case(node_count: int, gain: float, run_count: int, seed: int = 0) -> dict[str, Any]:
+def measure_case(node_count: int, gain: float, run_count: int, seed: int = 1000) -> dict[str, Any]:
     rng = np.random.default_rng([seed, node_count, round(100 + 100 * gain)])
     runs = []
     single_passes = naive_passes = 0

@@ -203,7 +203,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: 'The rollout of {{ $labels.job }} has waited for an hour.'
-          description: '`fogctl rollout --job {{ $labels.job }}` shows what it is waiting for. `--promote` skips the gates, and `--abort` returns to the old version.'
+          description: '`fogctl rollout --job {{ $labels.job }}` shows what it is waiting for, such as more labels. `--promote` skips the gates, and `--abort` returns to the old version.'
 
       - alert: FogRolloutRolledBack
         # for half an hour

@@ -207,7 +207,7 @@ tests:
           - exp_labels: {severity: info, job: digits, version: '4', state: canary}
             exp_annotations:
               summary: The rollout of digits has waited for an hour.
-              description: '`fogctl rollout --job digits` shows what it is waiting for. `--promote` skips the gates, and `--abort` returns to the old version.'
+              description: '`fogctl rollout --job digits` shows what it is waiting for, such as more labels. `--promote` skips the gates, and `--abort` returns to the old version.'
       - {eval_time: 110m, alertname: FogRolloutRolledBack, exp_alerts: []}
       - eval_time: 75m
         alertname: FogRolloutRolledBack

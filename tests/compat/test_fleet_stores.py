@@ -132,6 +132,12 @@ def test_a_recorded_drift_reference_loses_no_field(loop, node):
         == []
     )
     assert watch.state(1).windows == 2
+    detector, rng = watch._detectors[1], np.random.default_rng(0)
+    name, histogram = next(iter(stored["1"]["edges"])), stored["1"]["reference"]
+    detector.add({name: rng.normal(size=3000)})
+    assert sum(detector.record.reference[name]) == sum(histogram[name]) + 3000
+    detector.add({name: rng.normal(5, size=1500)})
+    assert (watch.state(1).windows, watch.state(1).state) == (11, "drifting")
 
 
 @pytest.mark.parametrize("name", ["loop", "strategy", "pretrained"])

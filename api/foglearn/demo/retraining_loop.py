@@ -232,7 +232,7 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
         scenario.train_and_serve()
         scenario.start_loop(accuracy_below=0.9)
         servers = scenario.wait_for_servers()
-        steady_windows = 5
+        steady_windows = 8
         windows = 0
         for window in range(1, steady_windows + 1):
             for server in servers:
@@ -266,9 +266,9 @@ def run_loop_demo(folder: Path, agents: int, seed: int, log: Callable[[str], Non
 
 
 def _format_drift(servers: Sequence[ServingNodeInfo]) -> str:
-    """Summarise the drift. `distance` is the total variation between a node's last window and its reference data."""
+    """Summarise the drift. An alarm begins at a `score` above 1."""
     states = [server.drift for server in servers if server.drift]
     return (
-        f"distance up to {max(drift.distance for drift in states):.2f}, "
+        f"score up to {max(drift.score or 0 for drift in states):.1f}, "
         f"drift on {sum(drift.state == 'drifting' for drift in states)} nodes"
     )

@@ -23,6 +23,8 @@ MIN_VERSION_FOR_SOURCES: Final = "0.3.0"
 """The oldest agent that can feed a served model from a camera or a sensor."""
 MIN_VERSION_FOR_DRIFT_ACCEPTANCE: Final = "0.3.0"
 """The oldest agent that knows `Deployment.drift_acceptance`. An older one would refuse a sealed job that has it."""
+MIN_VERSION_FOR_DISTINCT_EXAMPLES: Final = "0.3.0"
+"""The oldest agent that counts the copies of an input once for the gate on labels."""
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 

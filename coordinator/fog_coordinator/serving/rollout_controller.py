@@ -18,7 +18,7 @@ from fog_common.errors import FogError
 from fog_common.telemetry.inference_counters import REQUESTS_COUNTER
 from fog_common.wire.api.states import RUNNING
 from fog_common.wire.text import format_list
-from fog_common.wire.versions import is_before
+from fog_common.wire.versions import MIN_VERSION_FOR_DISTINCT_EXAMPLES, is_before
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.eligible import NOT_SEEN_YET, absence_refusal
 from fog_coordinator.serving.batch_memory import corrected_memory
@@ -38,8 +38,6 @@ MEMORY_CHECK_INTERVAL_S: Final = 10.0
 """The minimum time between two checks of the memory that the workers have measured."""
 STALE_REPORT_S: Final = 30.0
 """A worker's report of this age or older is ignored."""
-MIN_VERSION_FOR_DISTINCT_EXAMPLES: Final = "0.3.0"
-"""The oldest agent that counts the copies of an input once for the gate on labels."""
 
 
 class RolloutController:

@@ -1,8 +1,6 @@
-"""The section `method.drift` of a job that serves a model, which sets how nodes measure drift in the requests that they
-get.
+"""The section `method.drift` of a job that serves a model, which sets how nodes measure drift in their requests.
 
-A node groups the examples in its requests into windows. The first windows after it began to serve a version of the
-model are its reference, with which it compares each later window.
+A node groups the examples in its requests into windows, and compares each window with what it has learned to be normal.
 """
 
 from __future__ import annotations
@@ -16,10 +14,8 @@ class Drift(Struct, frozen=True, forbid_unknown_fields=True):
     enabled: bool = True
     """Whether the nodes measure drift."""
     every_s: Annotated[float, Meta(ge=0, le=86_400)] = 1.0
-    """A node counts one example in this many seconds, because similar examples in a row would look like drift. `0`
-    counts all.
-    """
+    """A node counts one example in this many seconds, which limits its work. `0` counts all."""
     window_rows: Annotated[int, Meta(ge=100, le=10_000)] = 500
-    """The number of counted examples in a window."""
+    """The number of counted examples in a window. After this many seconds, a tenth of them is enough."""
     reference_windows: Annotated[int, Meta(ge=1, le=10_000)] = 4
-    """How many of a node's first windows under a version make its reference."""
+    """How many of a node's first windows under a version are taken to be normal, whatever they hold."""

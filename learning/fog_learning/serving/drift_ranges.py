@@ -1,8 +1,8 @@
 """Learns the normal range of many statistics at once, and scores how far each lies outside its own (ADR 86).
 
 Each window of requests gives one value of each statistic. The values are smoothed over a short and a long *span* of
-windows: the short one finds a gross change quickly, and the long one finds a small change. The *bar* is the range of the
-smoothed values seen so far, plus a margin on each side. Nothing here assumes that rows or windows are independent.
+windows: the short one finds a gross change quickly, and the long one finds a small change. The *bar* is the range of
+the smoothed values seen so far, plus a margin on each side. Nothing here assumes that rows or windows are independent.
 
 An *excursion* lasts from one time at which a statistic passes its centre to the next. It is learned only once it is
 over, so a ramp never becomes normal, and only if it raised no alarm or has come again as part of a cycle.
@@ -45,9 +45,18 @@ CENTRE_WINDOWS: Final = 1200
 """The centre is the mean of about this many learned windows, a week at the default rate. So it follows the seasons."""
 CENTRE_ZONE: Final = 0.1
 """Within this share of the margin, a statistic counts as being at its centre."""
+GROSS_SCORE: Final = 2.0
+"""A window with this score leaves the long span as soon as the short one is within its bar again."""
+RECOVERED_SCORE: Final = 0.3
+"""An excursion that has raised an alarm is not over until its score has fallen to this."""
+MILD_SCORE: Final = 1.5
+"""While the node learns, an alarm that stayed below this score and ended by itself is taken to have been false.
+
+The score is twice this for a statistic that has not settled.
+"""
 GLIDE_STRAIGHTNESS: Final = 0.9
 GLIDE_STEP: Final = 0.3
-"""A statistic glides if this share of its movement in a long span goes one way, and no step is over GLIDE_STEP of it."""
+"""A statistic glides if most of its movement in a long span goes one way, and no step is a large share of that."""
 DAY_S: Final = 86_400.0
 WEEK_S: Final = 7 * DAY_S
 LEARNING_S: Final = 2 * WEEK_S
@@ -55,6 +64,8 @@ LEARNING_S: Final = 2 * WEEK_S
 CYCLE_SLACK_S: Final = 7200.0
 """How much earlier or later than the day or week before a part of a cycle may come."""
 
+_WINDOWS, _VALUES, _CROSSINGS = 0, 1, 4
+"""Positions in a total."""
 _SPANS: Final = np.array([[SHORT_SPAN], [LONG_SPAN]])
 _EMPTY: Final = np.array([np.inf, -np.inf]).reshape(2, 1, 1)
 
@@ -62,13 +73,12 @@ _EMPTY: Final = np.array([np.inf, -np.inf]).reshape(2, 1, 1)
 class NormalRanges:
     """The reference of some statistics. The last axis of each array runs over the statistics.
 
-    A range has the shape (2, 2, statistics): its low and its high end, each for the short and the long span. A total has
-    the shape (5, statistics): the number of windows, and the sums of their short values, of their squared steps from
-    the window before, of the variances of their rows, and of their crossings.
+    A range has the shape (2, 2, statistics): its low and its high end, each for the short and the long span. A total
+    has the shape (5, statistics): the number of windows, and the sums of their short values, of their squared steps
+    from the window before, of the variances of their rows, and of their crossings.
     """
 
     def __init__(self, first_values: Array, is_settled: Array) -> None:
-        """`is_settled` marks the statistics that are known to be constant when all is well."""
         count = len(first_values)
         self.recent = np.tile(first_values, (LONG_SPAN, 1))
         self.recent_rows = np.zeros(LONG_SPAN)
@@ -79,7 +89,7 @@ class NormalRanges:
         self.accepted_width = np.zeros((2, count))
         """How much of the normal range an operator has added. That is no sign of noise, so it widens no margin."""
         self.totals = np.zeros((5, count))
-        self.totals[4] = SETTLED_CROSSINGS * is_settled
+        self.totals[_CROSSINGS] = SETTLED_CROSSINGS * is_settled
         self.excursion = np.tile(_EMPTY, (1, 2, count))
         self.excursion_totals = np.zeros((5, count))
         self.peak_score = np.zeros(count)
@@ -92,6 +102,7 @@ class NormalRanges:
         """How many more windows it takes until the long span lies wholly in the state that an operator has accepted."""
 
     def to_bytes(self) -> dict[str, bytes]:
+        """Return the arrays by the names of their attributes, which are therefore part of the stored format."""
         return {name: array.astype("<f8").tobytes() for name, array in vars(self).items()}
 
     @classmethod
@@ -107,9 +118,9 @@ class NormalRanges:
         """Return the margin of each statistic for both spans, by which this new window is judged."""
         windows, _, squared_steps, row_variances, crossings = self.totals
         fewest_rows = np.min(self.recent_rows, where=self.recent_rows > 0, initial=summary.rows)
-        # Half the mean squared step estimates the noise of a window, whatever the slower changes (von Neumann, 1941).
         if_independent = row_variances / fewest_rows
-        variance = np.maximum(squared_steps / 2, if_independent)
+        # Half the mean squared step estimates the noise of a window, whatever the slower changes (von Neumann, 1941).
+        variance = np.maximum(squared_steps / 2 * windows / np.maximum(windows - 1, 1), if_independent)
         independence = np.divide(if_independent, variance, out=np.zeros_like(variance), where=variance > 0)
         noise_crossings = crossings + NOISE_CROSSINGS + INDEPENDENT_CROSSINGS * independence
         for_noise = (MARGIN + EARLY_MARGIN / noise_crossings) * np.sqrt(variance / np.maximum(windows, 1) / _SPANS)
@@ -125,18 +136,16 @@ class NormalRanges:
         """
         self.recent = np.vstack([self.recent[1:], summary.values])
         self.recent_rows = np.append(self.recent_rows[1:], summary.rows)
-        smoothed = self._smoothed()
+        smoothed = self._smoothed(margins)
         if self.accepting_windows[0] > 0:
             self.accepting_windows -= 1
             self._accept_long_span(smoothed, margins)
         scores = self._scores(smoothed, margins)
-        if (recurs := (scores > 1) & self._recurs(smoothed, margins, age_s)).any():
-            self.normal = np.where(recurs, _union(self.normal, self.rejected), self.normal)
-            self.rejected_ages = np.where(recurs, _EMPTY[:, 0], self.rejected_ages)
-            self.peak_score[recurs] = 0
-            scores = self._scores(smoothed, margins)
-        if age_s < WEEK_S and (is_slow := (scores > 1) & ~summary.is_settled.astype(bool) & self._glides_back()).any():
-            self._learn_slow_variation(is_slow)
+        if age_s < LEARNING_S and (scores > 1).any():
+            self._learn_cycles((scores > 1) & self._recurs(smoothed, margins, age_s))
+            if age_s < WEEK_S:
+                is_beyond = self._scores(smoothed, margins) > 1
+                self._learn_slow_variation(is_beyond & ~summary.is_settled & self._glides_back())
             scores = self._scores(smoothed, margins)
         sides = np.sign([summary.values, smoothed[1]] - self.centre)
         crossed = sides * self.sides < 0
@@ -146,11 +155,14 @@ class NormalRanges:
         self.alarm_ages = np.where(scores > 1, _union(self.alarm_ages, np.full(2, age_s)), self.alarm_ages)
 
         is_at_centre = crossed[1] | (np.abs(smoothed[1] - self.centre) <= CENTRE_ZONE * margins[1])
-        is_back = is_at_centre & (scores <= 1) & (_excess(smoothed[0], self.normal[:, 0]) <= 0)
-        learns_at_once = (self.totals[4] < SETTLED_CROSSINGS) | np.isinf(margins[0])
-        is_harmless = self.peak_score <= (summary.mild_scores if age_s < LEARNING_S else 1)
-        self._reject(is_back & ~is_harmless)
-        self._learn((is_back & is_harmless) | (learns_at_once & (self.peak_score <= 1)))
+        is_back = is_at_centre & (_excess(smoothed[0], self.normal[:, 0]) <= 0)
+        is_unsettled = self.totals[_CROSSINGS] < SETTLED_CROSSINGS
+        is_within_bar = scores <= np.where(self.peak_score > 1, RECOVERED_SCORE, 1)
+        is_over = is_within_bar & (is_back | is_unsettled | np.isinf(margins[0]))
+        mild_scores = np.where(is_unsettled, 2 * MILD_SCORE, MILD_SCORE) if age_s < LEARNING_S else 1
+        is_mild = self.peak_score <= mild_scores
+        self._reject(is_over & ~is_mild)
+        self._learn(is_over & is_mild)
         return scores
 
     def accept(self) -> None:
@@ -161,20 +173,25 @@ class NormalRanges:
         accepted[:, 0] = np.where(is_alarmed, _union(accepted[:, 0], latest), accepted[:, 0])
         self._widen(accepted)
         self._learn(np.ones_like(is_alarmed))
-        self.centre = np.where(is_alarmed, self._smoothed()[0], self.centre)
+        self.centre = np.where(is_alarmed, self._short_values(), self.centre)
         self.accepting_windows[0] = LONG_SPAN
 
-    def _smoothed(self) -> Array:
-        short = np.sort(self.recent[-SHORT_SPAN:], 0)[SHORT_SPAN // 2]
+    def _short_values(self) -> Array:
+        return np.asarray(np.sort(self.recent[-SHORT_SPAN:], 0)[SHORT_SPAN // 2])
+
+    def _smoothed(self, margins: Array) -> Array:
+        """Return the values over the short and the long span."""
+        short = self._short_values()
         if not self.recent_rows.all():  # the long span is not full yet
             return np.stack([short, self.centre])
-        return np.stack([short, np.sort(self.recent, 0)[TRIMMED:-TRIMMED].mean(0)])
+        # A gross change that is over would otherwise stay in the long span, and prolong the alarm.
+        is_over = _excess(short, self.normal[:, 0]) <= margins[0]
+        is_gross = _excess(self.recent, self.normal[:, 0]) > GROSS_SCORE * margins[0]
+        recent = np.where(is_over & is_gross, short, self.recent)
+        return np.stack([short, np.sort(recent, 0)[TRIMMED:-TRIMMED].mean(0)])
 
     def _scores(self, smoothed: Array, margins: Array) -> Array:
-        short_score, long_score = _excess(smoothed, self.normal) / margins
-        # The long span remembers a change that is over, so it counts only while the short one is at least halfway out.
-        recent_score = 2 * _excess(smoothed[0], self.normal[:, 1]) / margins[1]
-        return np.asarray(np.maximum(np.maximum(short_score, np.minimum(long_score, recent_score)), 0))
+        return np.asarray(np.maximum(_excess(smoothed, self.normal) / margins, 0).max(0))
 
     def _recurs(self, smoothed: Array, margins: Array, age_s: float) -> Array:
         """Whether each statistic is where an excursion was at this time a day or a week ago."""
@@ -187,6 +204,11 @@ class NormalRanges:
         tolerance = np.maximum(margins[0], MARGIN * ERROR_PER_RANGE * (both[1] - both[0]))
         return np.asarray(is_on_time & (_excess(smoothed[0], both) <= tolerance))
 
+    def _learn_cycles(self, chosen: Array) -> None:
+        self.normal = np.where(chosen, _union(self.normal, self.rejected), self.normal)
+        self.rejected_ages = np.where(chosen, _EMPTY[:, 0], self.rejected_ages)
+        self.peak_score[chosen] = 0
+
     def _glides_back(self) -> Array:
         """Whether each statistic has moved smoothly towards its centre throughout the long span."""
         steps = np.diff(self.recent, axis=0)
@@ -195,10 +217,10 @@ class NormalRanges:
         return np.asarray(is_straight & (np.abs(steps).max(0) < GLIDE_STEP * progress))
 
     def _learn_slow_variation(self, chosen: Array) -> None:
-        """Learn these excursions. They show that the reference was only a calm part of a slow signal, such as weather."""
+        """Learn these excursions. They show that the reference was only a calm spell of a slow signal."""
         self._learn(chosen)
         self.centre = np.where(chosen, self.normal[:, 0].mean(0), self.centre)
-        self.totals[4, chosen] = 0
+        self.totals[_CROSSINGS, chosen] = 0
 
     def _extend_excursion(self, smoothed: Array, row_variances: Array, crossed: Array, margins: Array) -> None:
         self.excursion = _union(self.excursion, np.stack([smoothed, smoothed]))
@@ -213,8 +235,8 @@ class NormalRanges:
         self.normal = np.where(chosen, _union(self.normal, self.excursion), self.normal)
         added = np.where(chosen, self.excursion_totals, 0)
         self.totals += added
-        windows = np.maximum(np.clip(self.totals[0], 1, CENTRE_WINDOWS), added[0])
-        self.centre = self.centre + (added[1] - added[0] * self.centre) / windows
+        windows = np.maximum(np.clip(self.totals[_WINDOWS], 1, CENTRE_WINDOWS), added[_WINDOWS])
+        self.centre = self.centre + (added[_VALUES] - added[_WINDOWS] * self.centre) / windows
         self._end_excursions(chosen)
 
     def _reject(self, chosen: Array) -> None:

@@ -17,7 +17,7 @@ from fog_common.wire.serving.monitoring import MAX_DRIFT_SCORE, DriftCause, Drif
 from fog_common.wire.text import printable
 from fog_learning.serving.drift_features import features_of
 from fog_learning.serving.drift_ranges import LEARNING_S, WEEK_S, NormalRanges
-from fog_learning.serving.drift_windows import Stillness, WindowSummary
+from fog_learning.serving.drift_windows import Statistic, Stillness, WindowSummary
 
 __all__ = ["DriftDetector", "DriftRecord", "features_of"]
 
@@ -39,6 +39,7 @@ class DriftRecord(Struct):
     quiet_windows: int = field(default=0, name="against")
     """The number of consecutive windows of the present alarm in which nothing was beyond the bar."""
     drift_state: DriftState = field(default=DriftState(), name="shown")
+    features: list[str] = []
     ranges: dict[str, bytes] = {}
     """The arrays of NormalRanges. A record of format 1 has none, and learns them from its next window on."""
     stillness: Stillness = field(default_factory=Stillness)
@@ -105,7 +106,11 @@ class DriftDetector:
         record.drift_state = self._without_alarm(replace(record.drift_state, score=score))
 
     def _close_window(self, at: float | None) -> bool:
+        names = [str(name) for name in self._window]
+        if self._ranges is not None and self.record.features != names:  # the reference is that of other features
+            self.record, self._ranges = DriftRecord(), None
         record = self.record
+        record.features = names
         rows, self._filled_rows = self._filled_rows, 0
         window = {name: values[:rows] for name, values in self._window.items()}
         now = self._advance_clock(at, rows)
@@ -147,7 +152,7 @@ class DriftDetector:
         record.quiet_windows = record.quiet_windows + 1 if was_drifting and score <= 1 else 0
         if 0 < record.quiet_windows < WINDOWS_TO_END_ALARM:
             return replace(previous, windows=state.windows, score=score, learning_left_s=state.learning_left_s)
-        feature, cause = summary.statistics[_most_telling(summary, scores)]
+        feature, cause = _most_telling(summary, scores)
         distance = self._distance(feature, window[feature])
         state = replace(state, distance=distance, feature=printable(str(feature), 100), score=score)
         if score <= 1:
@@ -180,8 +185,14 @@ class DriftDetector:
         return np.array(reference + [0] * (len(window) - len(reference))), window
 
 
-def _most_telling(summary: WindowSummary, scores: Array) -> int:
-    """Return the index of the statistic to report. A fault with a name explains the other changes, so it comes first."""
+def _most_telling(summary: WindowSummary, scores: Array) -> Statistic:
+    """Return the statistic to report. A fault with a name explains the other changes, so it comes first."""
+    statistics = summary.statistics
     causes: tuple[DriftCause, ...] = ("changed", "stuck", "frozen", "black")
     beyond = np.flatnonzero(scores > 1).tolist() or [int(scores.argmax())]
-    return int(max(beyond, key=lambda index: (causes.index(summary.statistics[index].cause), scores[index])))
+    chosen: Statistic = statistics[
+        max(beyond, key=lambda index: (causes.index(statistics[index].cause), scores[index]))
+    ]
+    black = Statistic(chosen.feature, "black")
+    # A camera that has been black from the start is noticed only because its picture never changes.
+    return black if chosen.cause == "frozen" and summary.values[statistics.index(black)] == 1 else chosen

@@ -32,6 +32,8 @@ BLACK_CONTRAST: Final = 0.1
 """A frame counts as black, or blank, below this share of the usual contrast."""
 SPREAD_PER_LEVEL: Final = 0.25
 """The least margin of a spread, as a share of its level's margin. A smooth signal's spread is only its slope."""
+CHANCE_TREND: Final = 2.0
+"""In standard errors."""
 MIN_CHANGES: Final = 100
 """A value that has changed less often than this is coarse or a setting. It cannot be stuck."""
 COARSE_MARGIN: Final = 0.1
@@ -39,10 +41,10 @@ COARSE_MARGIN: Final = 0.1
 ROUNDING_MARGIN: Final = 1e-5
 STUCK_FACTOR: Final = 2.5
 """A value is stuck if it stands still for this many times as long as it ever did."""
-MILD_SCORE: Final = 1.5
-"""While the node learns, an alarm that stayed below this score and ended by itself is taken to have been false."""
-MILD_STUCK_SCORE: Final = 3.5
-"""The same for a stuck value, where it means about three hours. A slow quantity rests that long."""
+MIN_JITTER: Final = 0.1
+"""A value jitters if it changes direction in this share of the rows."""
+CALM_REST_WINDOWS: Final = 10
+"""A value that did not jitter before it stood still is taken to have rested this long before, as a slow quantity does."""
 
 
 class Stillness(Struct):
@@ -53,6 +55,8 @@ class Stillness(Struct):
     """How often it has changed, counted up to MIN_CHANGES."""
     still_windows: list[int] = []
     """The number of windows since the last one in which it changed."""
+    jitter: list[float] = []
+    """The share of rows in which it changed direction, in the last windows in which it changed."""
 
 
 class Statistic(NamedTuple):
@@ -92,7 +96,8 @@ class WindowSummary:
         self._add(names, "changed", spreads, np.maximum(spread_variances, least_variances), least_margins)
         self._add_shares(names, "changed", 1 - is_finite.mean(1), is_settled=True)
 
-        durations = np.log(np.maximum(stillness.still_windows, 1))
+        is_calm = (np.array(stillness.jitter) < MIN_JITTER) & (kinds == "reading")
+        durations = np.log(np.maximum(stillness.still_windows / np.where(is_calm, CALM_REST_WINDOWS, 1), 1))
         stuck_margins = np.where(is_coarse, np.inf, math.log(STUCK_FACTOR))
         causes: dict[str, DriftCause] = {"reading": "stuck", "contrast": "frozen"}
         for kind, cause in causes.items():
@@ -105,14 +110,15 @@ class WindowSummary:
             if values.dtype.kind != "f":
                 shares = np.bincount(values % CATEGORY_SHARES, minlength=CATEGORY_SHARES) / rows
                 self._add_shares([name] * CATEGORY_SHARES, "changed", shares, is_settled=False)
-        self.values, self.row_variances, self._least_margins, self.is_settled = np.hstack(self._parts)
+        self.values, self.row_variances, self._least_margins, settled_flags = np.hstack(self._parts)
+        """`row_variances / rows` would be the variance of the `values` if the rows were independent."""
+        self.is_settled = settled_flags.astype(bool)
+        """Marks the statistics that are known to be constant when all is well."""
         self.rows = rows
         self.trends = np.zeros(len(self.values))
-        """How far a level has moved from the first half of the window to the second."""
-        self.trends[: len(names)] = _trends(clipped, levels)
-        self.mild_scores = np.array(
-            [MILD_STUCK_SCORE if cause == "stuck" else MILD_SCORE for _, cause in self.statistics]
-        )
+        """How far a level has moved from the first half of the window to the second, beyond chance."""
+        chance_trends = CHANCE_TREND * 2 * np.sqrt(variances / rows)
+        self.trends[: len(names)] = np.maximum(_trends(clipped, levels) - chance_trends, 0)
 
     def widen(self, margins: Array) -> Array:
         """Return the margins, widened where a change of their size would not matter."""
@@ -176,7 +182,12 @@ def _update_stillness(stillness: Stillness, table: Array, kinds: Array) -> None:
         stillness.last_values = values[:, 0].tolist()
         stillness.changes = (MIN_CHANGES * (kinds == "contrast")).tolist()  # no live picture is constant
         stillness.still_windows = [0] * len(values)
-    new_changes = (np.diff(values, prepend=np.array(stillness.last_values).reshape(-1, 1)) != 0).sum(1)
+        stillness.jitter = [0.0] * len(values)
+    directions = np.sign(np.diff(values, prepend=np.array(stillness.last_values).reshape(-1, 1)))
+    new_changes = np.count_nonzero(directions, 1)
+    # The window in which a value gets stuck shows only a part of its jitter, so the one before still counts by half.
+    jitter = np.maximum((directions[:, 1:] * directions[:, :-1] < 0).mean(1), np.divide(stillness.jitter, 2))
+    stillness.jitter = np.where(new_changes, jitter, stillness.jitter).tolist()
     changes = np.minimum(stillness.changes + new_changes, MIN_CHANGES)
     is_still = (new_changes == 0) & (changes > 0) & ~np.isnan(table).all(1)
     stillness.last_values = values[:, -1].tolist()

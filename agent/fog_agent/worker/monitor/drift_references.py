@@ -32,7 +32,10 @@ from fog_learning.serving.inference.request_sample import MAX_SAMPLED_REQUESTS
 log = logging.getLogger(__name__)
 
 DRIFT_FORMAT: Final = 2
-"""Format 2 adds the normal ranges to the histograms of format 1, and the fields that it adds all have defaults."""
+"""Format 2 adds the normal ranges to the histograms of format 1, and the fields that it adds all have defaults.
+
+The state of a record of format 1 is reported until its next window.
+"""
 MAX_KEPT_VERSIONS: Final = 2
 """For how many versions the reference is kept, so that it is still there after a rollback."""
 MAX_CPU_SHARE: Final = 0.01
@@ -67,9 +70,6 @@ class DriftMonitor:
             check_format(str(file), msgspec.json.decode(content, type=dict).get("format"), DRIFT_FORMAT)
             stored = msgspec.json.decode(content, type=_DriftFile)
             self._accepted = stored.accepted
-            if stored.format == 1:  # its verdicts assumed independent rows
-                for record in stored.records.values():
-                    record.drift_state = DriftState(windows=record.drift_state.windows)
             self._detectors = {version: self._new_detector(record) for version, record in stored.records.items()}
         except FileNotFoundError:
             pass

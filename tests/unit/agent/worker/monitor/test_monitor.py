@@ -20,7 +20,7 @@ from fog_agent.shared.captured_rows import Feedback
 from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.serving.deployment import Deployment, Release
-from fog_common.wire.serving.monitoring import LabelCounts
+from fog_common.wire.serving.monitoring import DriftAcceptance, DriftState, LabelCounts
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensor
 from fog_learning.serving.inference.request_sample import RequestSample
@@ -206,6 +206,39 @@ def test_the_drift_reference_survives_a_restart_and_a_rollback(tmp_path):
         node.answer(ROWS + np.array([0, 0, 0, 1]))
         assert node.state().drift.state == state
     assert node.state().drift.feature == "input[3]"
+
+
+def test_an_acceptance_is_carried_out_once_and_only_by_a_loaded_version(tmp_path):
+    def node_told(acceptance, version=1):
+        node = MonitoredNode(tmp_path, models=())  # a worker that has just started
+        node.version = version
+        node.deployment = Deployment(
+            "m", Release(1, standin_version(b"").exports["float32"]), drift_acceptance=acceptance
+        )
+        node.monitor.tick()
+        return node
+
+    (node := MonitoredNode(tmp_path, models=())).answer(np.vstack([ROWS, ROWS, ROWS + 2]))
+    assert node_told(DriftAcceptance(7), version=0).state().drift.accepted == 0
+    assert node.state().drift.state == "drifting" and abs(node.state().drift.since - time.time()) < 3600
+    (node := node_told(DriftAcceptance(7))).answer(ROWS + 2)
+    assert (node.state().drift.state, node.state().drift.accepted) == ("learning", 7)
+    node.answer(ROWS + 9)
+    assert node_told(DriftAcceptance(7)).state().drift.state == "drifting"
+    assert node_told(DriftAcceptance(8, forget=True)).state().drift == DriftState(accepted=8)
+
+
+def test_the_stored_arrays_of_a_drift_reference_keep_their_names_and_damage_is_survived(tmp_path):
+    MonitoredNode(tmp_path, models=()).answer(ROWS)
+    stored = json.loads((file := tmp_path / "jobs/s/drift.json").read_text())
+    assert stored["format"] == 2 and " ".join(stored["records"]["1"]["ranges"]) == (
+        "recent recent_rows centre sides normal accepted_width totals excursion excursion_totals peak_score "
+        "alarm_ages rejected rejected_ages accepting_windows"
+    )
+    stored["records"]["1"]["ranges"]["normal"] = "AAAA"
+    file.write_text(json.dumps(stored))
+    (node := MonitoredNode(tmp_path, models=())).answer(ROWS[:500])
+    assert node.state().drift.windows == 1
 
 
 def test_a_burst_of_requests_counts_as_one_row(tmp_path):
