@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
 import numpy as np
+from msgspec.structs import replace
 
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_learning.data.requests.served_columns import column_inputs
@@ -23,7 +24,10 @@ MAX_COLUMNS: Final = 256
 MAX_CLASSES: Final = 32
 """The most classes whose probabilities are watched one by one."""
 WORD_CATEGORIES: Final = 100
+"""Strings are hashed into this many categories."""
 MAX_COLOUR_CHANNELS: Final = 4
+MAX_PICTURE_SIDE: Final = 256
+"""A larger picture is sampled at evenly spaced pixels."""
 
 
 class Feature(str):
@@ -46,17 +50,25 @@ def features_of(signature: Signature, inputs: Mapping[str, Array], first_output:
 
     Time columns are left out, since they always drift, and so are the tokens of a text.
     """
+    of_inputs = {} if signature.text else _input_features(signature, inputs)
     if is_classifier(signature):
-        features = _class_features(signature, first_output)
-    else:
-        outputs = _column_features(signature.outputs[0], first_output, ())
-        features = {Feature(name, "derived"): values for name, values in outputs.items()}
-    if signature.text:
-        return features
+        return _class_features(signature, first_output) | of_inputs
+    of_output: dict[str, Array] = {
+        # A forecast may have the name of the column that it forecasts.
+        Feature(f"{name} (output)" if name in of_inputs else name, "derived"): values
+        for name, values in _column_features(signature.outputs[0], first_output, ()).items()
+    }
+    return of_output | of_inputs
+
+
+def _input_features(signature: Signature, inputs: Mapping[str, Array]) -> dict[str, Array]:
+    features: dict[str, Array] = {}
     columns_by_input = {spec.name: columns for spec, columns in column_inputs(signature)}
     for spec in signature.inputs:
         array = inputs[spec.name]
-        if (pictures := _as_pictures(array)) is not None:
+        if signature.sound:  # the samples are no columns, and their spread is the loudness
+            features |= _column_features(replace(spec, shape=(-1, -1)), array, ())
+        elif (pictures := _as_pictures(spec, array)) is not None:
             features |= _picture_features(spec, pictures)
         else:
             features |= _column_features(spec, array, columns_by_input.get(spec.name, ()))
@@ -75,17 +87,23 @@ def _class_features(signature: Signature, scores: Array) -> dict[str, Array]:
     return features
 
 
-def _as_pictures(array: Array) -> Array | None:
-    """Return the rows as (rows, channels, height, width), or None if they are no pictures."""
-    if array.ndim != 4 or array.dtype == object or min(sorted(array.shape[1:])[1:]) <= 1:
+def _as_pictures(spec: TensorSpec, array: Array) -> Array | None:
+    """Return the rows as (rows, channels, height, width), or None if they are no pictures.
+
+    The declared shape decides, so that requests of all sizes give the same features.
+    """
+    if len(spec.shape) != 4 or spec.datatype == "BYTES":
         return None
-    if array.shape[1] <= MAX_COLOUR_CHANNELS:
-        return array
-    return np.moveaxis(array, 3, 1) if array.shape[3] <= MAX_COLOUR_CHANNELS else None
+    for channel_axis, sides in ((1, spec.shape[2:]), (3, spec.shape[1:3])):
+        if 1 <= spec.shape[channel_axis] <= MAX_COLOUR_CHANNELS and 1 not in sides:
+            return np.moveaxis(array, channel_axis, 1)
+    return None
 
 
 def _picture_features(spec: TensorSpec, pictures: Array) -> dict[str, Array]:
     """Return the contrast, the brightness of each channel, and how the light is distributed over the picture."""
+    line_step, column_step = (math.ceil(side / MAX_PICTURE_SIDE) for side in pictures.shape[2:])
+    pictures = pictures[:, :, ::line_step, ::column_step]
     _, channels, height, width = pictures.shape
     with np.errstate(all="ignore"):
         pixels = pictures.astype(np.float32, copy=False)
@@ -117,12 +135,12 @@ def _column_features(spec: TensorSpec, array: Array, columns: Sequence[ServedCol
     width = max(1, spec.shape[1]) if len(spec.shape) > 1 else 1
     step = math.ceil(width / MAX_COLUMNS)
     sampled = array.reshape(len(array), width, -1)[:, ::step]
-    columns = columns or [ServedColumn(f"{spec.name}[{index}]" if width > 1 else spec.name) for index in range(width)]
+    if len(columns) != width:
+        columns = [ServedColumn(f"{spec.name}[{index}]" if width > 1 else spec.name) for index in range(width)]
     names = {index: column.name for index, column in enumerate(columns[::step]) if column.kind != "time"}
     if array.dtype == object:
-        categories = np.array(
-            [[zlib.crc32(word.encode()) % WORD_CATEGORIES for word in row] for row in sampled[:, :, 0]]
-        )
+        first_words = sampled[:, :, 0] if sampled.size else np.full(sampled.shape[:2], "")
+        categories = np.array([[zlib.crc32(word.encode()) % WORD_CATEGORIES for word in row] for row in first_words])
         return {name: categories[:, index] for index, name in names.items()}
     with np.errstate(all="ignore"):
         means = sampled.sum(2, dtype=float) / sampled.shape[2]

@@ -96,11 +96,9 @@ class DriftDetector:
         if self._ranges is not None:
             self._ranges.accept()
             record.ranges = self._ranges.to_bytes()
-        # A value that stands still now may go on doing so.
-        stillness = record.stillness
-        stillness.changes = [
-            0 if still else changes for changes, still in zip(stillness.changes, stillness.still_windows, strict=True)
-        ]
+        # A frozen camera or a stuck sensor first shows as a change. Whoever accepts that has not accepted the fault.
+        if record.drift_state.cause != "changed":
+            record.stillness.allow_present_rests()
         record.quiet_windows = 0
         score = None if record.drift_state.score is None else 0.0
         record.drift_state = self._without_alarm(replace(record.drift_state, score=score))

@@ -33,12 +33,13 @@ BLACK_CONTRAST: Final = 0.1
 SPREAD_PER_LEVEL: Final = 0.25
 """The least margin of a spread, as a share of its level's margin. A smooth signal's spread is only its slope."""
 CHANCE_TREND: Final = 2.0
-"""In standard errors."""
+"""A level's trend within a window counts only beyond this many standard errors."""
 MIN_CHANGES: Final = 100
 """A value that has changed less often than this is coarse or a setting. It cannot be stuck."""
 COARSE_MARGIN: Final = 0.1
 """The least margin of such a value, as a share of its size, since the size of its steps is unknown."""
 ROUNDING_MARGIN: Final = 1e-5
+"""The least margin of any other value, as a share of its size."""
 STUCK_FACTOR: Final = 2.5
 """A value is stuck if it stands still for this many times as long as it ever did."""
 MIN_JITTER: Final = 0.1
@@ -57,6 +58,10 @@ class Stillness(Struct):
     """The number of windows since the last one in which it changed."""
     jitter: list[float] = []
     """The share of rows in which it changed direction, in the last windows in which it changed."""
+
+    def allow_present_rests(self) -> None:
+        """Let each value that stands still now go on doing so. It counts as coarse until it moves freely again."""
+        self.changes = np.where(self.still_windows, 0, self.changes).tolist()
 
 
 class Statistic(NamedTuple):
@@ -177,6 +182,7 @@ def _counts(table: Array) -> Array:
 
 
 def _update_stillness(stillness: Stillness, table: Array, kinds: Array) -> None:
+    """Count a window, whose `table` has a line for each feature. A missing value is compared as 0."""
     values = np.nan_to_num(table)
     if len(stillness.last_values) != len(values):
         stillness.last_values = values[:, 0].tolist()
@@ -189,7 +195,9 @@ def _update_stillness(stillness: Stillness, table: Array, kinds: Array) -> None:
     jitter = np.maximum((directions[:, 1:] * directions[:, :-1] < 0).mean(1), np.divide(stillness.jitter, 2))
     stillness.jitter = np.where(new_changes, jitter, stillness.jitter).tolist()
     changes = np.minimum(stillness.changes + new_changes, MIN_CHANGES)
-    is_still = (new_changes == 0) & (changes > 0) & ~np.isnan(table).all(1)
+    # `allow_present_rests` resets `changes`. Such a rest is still counted, so that its whole length is learned.
+    has_moved = (changes > 0) | (np.array(stillness.still_windows) > 0)
+    is_still = (new_changes == 0) & has_moved & ~np.isnan(table).all(1)
     stillness.last_values = values[:, -1].tolist()
     stillness.changes = changes.tolist()
     stillness.still_windows = np.where(is_still, np.add(stillness.still_windows, 1), 0).tolist()

@@ -99,20 +99,26 @@ class DriftMonitor:
         count = self._take_row_quota(now, rows)
         if not count:
             return
-        if version not in self._detectors:
-            self._detectors = dict([*self._detectors.items(), (version, self._new_detector())][-MAX_KEPT_VERSIONS:])
+        detector = self._use_detector(version)
         started_at = time.thread_time()
         unix_time = now + time.time() - time.monotonic()
         closed_windows = []
         for request, row_indices in rows.by_request(self._rng.sample(range(len(rows)), count)):
             outputs = tensor_array(request.outputs[0])[row_indices]
             features = features_of(rows.signature, rows.inputs(request, row_indices), outputs)
-            closed_windows += self._detectors[version].add(features, unix_time)
+            closed_windows += detector.add(features, unix_time)
         if self._token_bucket is not None:
             cpu_s_per_row = (time.thread_time() - started_at) / count
             self._token_bucket.rate_per_s = 1 / max(self._settings.every_s, cpu_s_per_row / MAX_CPU_SHARE)
         if closed_windows:
             self._save()
+
+    def _use_detector(self, version: int) -> DriftDetector:
+        """Return the version's detector. A new one displaces that of the version that was served longest ago."""
+        detector = self._detectors.get(version) or self._new_detector()
+        others = [item for item in self._detectors.items() if item[0] != version]
+        self._detectors = dict([*others, (version, detector)][-MAX_KEPT_VERSIONS:])  # other threads read the old one
+        return detector
 
     def _save(self) -> None:
         records = {version: detector.record for version, detector in self._detectors.items()}

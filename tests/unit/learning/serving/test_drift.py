@@ -1,5 +1,7 @@
 """The drift detector, on signals that are correlated, cyclic, slow or faulty. A window is 500 rows, a second apart."""
 
+import tracemalloc
+
 import msgspec
 import numpy as np
 import pytest
@@ -7,9 +9,9 @@ from bench.loop import signals
 from bench.loop.alarms import ks_alarms, our_alarms
 from bench.loop.signals import DAY, HOUR, WEEK
 
-from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
+from fog_common.wire.serving.deployment import ServedColumn, Signature, SoundInput, TensorSpec
 from fog_common.wire.serving.monitoring import DriftState
-from fog_learning.serving.drift_features import features_of
+from fog_learning.serving.drift_features import features_of, kind_of
 from fog_learning.serving.drift_statistics import DriftDetector, DriftRecord
 
 SIX_HOURS = 43
@@ -56,9 +58,10 @@ def frames(random, windows):
     return random.random((500 * windows, 1, 4, 4)) + np.linspace(0.5, 0, 4)[:, None]
 
 
-def features(x):
+def features(x, declared_shape=None, **fields):
     """Return the features of a model whose output says nothing."""
-    signature = Signature((TensorSpec("x", "FP64", (-1, *x.shape[1:])),), (TensorSpec("y", "FP64", (-1,)),))
+    spec = TensorSpec("x", "FP64", declared_shape or (-1, *x.shape[1:]))
+    signature = Signature((spec,), (TensorSpec("y", "FP64", (-1,)),), **fields)
     return features_of(signature, {"x": x}, np.zeros(len(x)))
 
 
@@ -196,6 +199,23 @@ def test_a_sensor_that_sticks_at_a_usual_value_is_named_until_that_is_accepted(r
     assert "d" not in watch(detector, {"level": np.zeros(500 * 60)})
 
 
+def test_a_rest_that_was_accepted_early_may_come_again_at_its_whole_length(random):
+    detector = trained(noise(random, SIX_HOURS))
+    assert watch(detector, {"level": np.zeros(500 * 6)}).endswith("d")
+    detector.accept()
+    for _ in range(2):
+        assert "d" not in watch(detector, {"level": np.zeros(500 * 40)}) + watch(detector, noise(random, 20))
+    assert watch(detector, {"level": np.zeros(500 * 120)}).endswith("d")
+
+
+def test_accepting_a_change_does_not_hide_that_the_camera_is_frozen(random):
+    detector, frozen = trained(features(frames(random, 20))), features(frames(random, 1)[[0] * 500])
+    assert watch(detector, frozen) + watch(detector, frozen) + watch(detector, frozen) == "ldd"
+    assert detector.record.drift_state.cause == "changed"
+    detector.accept()
+    assert [watch(detector, frozen) for _ in range(45)][-1] == "d" and detector.record.drift_state.cause == "frozen"
+
+
 def test_a_slow_value_may_rest_for_hours_but_not_for_a_day():
     detector = trained({"heat": np.sin(np.arange(500 * SIX_HOURS) / 5000)})
     states = watch(detector, {"heat": np.full(500 * 60, np.sin(SIX_HOURS / 10))})
@@ -251,3 +271,47 @@ def test_drift_features_of_a_table_are_the_score_and_all_columns_but_times():
         signature, {"numbers": np.array([[1.0, 9], [2, 9]]), "words": np.array([["a"], ["b"]], object)}, np.zeros(2)
     )
     assert [*found] == ["score", "heat", "tool"] and found["heat"].tolist() == [1, 2] and len(set(found["tool"])) == 2
+
+
+@pytest.mark.parametrize("declared", [(-1, 3, -1, -1), (-1, -1, -1, 3), (-1, -1, -1, -1)])
+def test_pictures_of_all_sizes_have_the_same_features(declared):
+    shapes = [[side if size < 0 else size for size in declared] for side in (1, 4, 9)]
+    assert len({tuple(features(np.ones(shape), declared)) for shape in shapes}) == 1
+
+
+def test_a_window_with_a_height_of_one_is_no_picture():
+    assert [*features(np.ones((1, 2, 1, 50)))] == ["y", "x[0]", "x[1]", "spread of x[0]", "spread of x[1]"]
+
+
+def test_a_large_photo_is_measured_in_less_memory_than_it_takes():
+    photo = np.zeros((1, 1500, 2000, 3), np.uint8)
+    photo[:, :750] = 200
+    tracemalloc.start()
+    try:
+        found = features(photo)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < photo.nbytes
+    assert [found[name][0] for name in ("x[0]", "contrast of x", "top of x")] == pytest.approx([100] * 3)
+
+
+def test_a_recording_gives_its_loudness_and_not_its_single_samples():
+    found = features(np.tile([0.5, -0.5], (1, 8000)), sound=SoundInput(16_000, 16_000))
+    assert {name: values[0] for name, values in found.items()} == {"y": 0, "x": 0, "spread of x": 0.5}
+
+
+def test_an_output_with_the_name_of_a_column_is_watched_beside_it():
+    found = features(np.array([[1.0, 2]]), features=("x", "y"))
+    assert {name: values[0] for name, values in found.items()} == {"y (output)": 0, "x": 1, "y": 2}
+    assert [kind_of(name) for name in found] == ["derived", "reading", "reading"]
+
+
+def test_named_columns_on_an_axis_of_any_length_count_as_one():
+    assert [*features(np.ones((1, 2)), (-1, -1), features=("a", "b"))] == ["y", "x", "spread of x"]
+
+
+def test_an_answer_without_any_word_is_a_category_of_its_own():
+    signature = Signature((TensorSpec("x", "FP64", (1,)),), (TensorSpec("found", "BYTES", (1, -1)),))
+    empty, dent = (features_of(signature, {"x": np.ones(1)}, np.array([words], object)) for words in ([], ["dent"]))
+    assert empty["found"].shape == (1,) and empty["found"] != dent["found"]
