@@ -233,6 +233,7 @@ class CaptureStore:
                 for key_or_id in ids
             )
             if count:
+                holdout_table.rename_after_erasing(database)
                 for snapshot in self._training_snapshots():
                     snapshot.unlink()
             return count

@@ -1,9 +1,11 @@
 """Decides which captured inputs are held out, so that near copies lie on one side and count once. It does no I/O.
 
-An input without near copies stands alone, and its hash decides. A stream is cut into steps: a step begins with its
-anchor, and lasts while the inputs are near copies of that. So a step is a fraction of a second while something moves,
-and a whole night while a machine is idle. Of every ten steps, two are held out, one on either side of them is left
-unused as a gap, and six train. Such a run of steps is a stretch, and a held-out stretch is one example for the gate.
+An input without near copies stands alone, and its hash decides. Near copies that come at other times follow the first.
+
+A stream is cut into steps: a step begins with its anchor, and lasts while the inputs are near copies of that. So a step
+is a fraction of a second while something moves, and a whole night while a machine is idle. Of every ten steps, two are
+held out, one on either side of them is left unused as a gap, and six train. Such a run of steps is a stretch, and a
+held-out stretch is one example for the gate.
 """
 
 from __future__ import annotations
@@ -83,7 +85,7 @@ def place_streams(placements: Sequence[Placement], likeness: Likeness) -> None:
             placement.stretch = previous.stretch if is_same_stretch else placement.digest
             _set_step(placement, previous.step + 1)
         elif previous is not None or row in has_successor or likeness.same_scene[row].any():
-            _set_step(placement, FIRST_HELD_OUT_STEP if is_drawn(placement.digest) else FIRST_TRAINING_STEP)
+            _set_step(placement, FIRST_HELD_OUT_STEP if is_drawn(placement.stretch) else FIRST_TRAINING_STEP)
     # Where streams meet or a scene returns, the steps leave no gap.
     for row, found in enumerate(neighbours):
         for earlier in found:
@@ -91,6 +93,27 @@ def place_streams(placements: Sequence[Placement], likeness: Likeness) -> None:
             for one, other in (pair, pair[::-1]):
                 if one.side == "training" and other.side == "held_out":
                     one.side = "unused"
+
+
+def place_alone(placement: Placement, earlier_copies: Sequence[Placement]) -> None:
+    """Put an input that is in no stream with its first near copy that is used, or else where its hash says."""
+    # One close neighbour may be chance, which is too little to let a held-out row train.
+    if placement.side == "held_out" and not placement.is_labelled and len(earlier_copies) == 1:
+        placement.stretch = placement.digest
+        return
+    for copy in earlier_copies:
+        if copy.side is not None and copy.side != "unused":
+            placement.stretch = copy.stretch
+            _set_side(placement, copy.side)
+            return
+    if placement.side is None:
+        placement.side = "held_out" if placement.is_random and is_drawn(placement.digest) else "training"
+
+
+def keep_apart(placement: Placement, earlier_copies: Sequence[Placement]) -> None:
+    """Leave an input of a stream unused if an earlier near copy of it lies on the other side."""
+    if any({placement.side, copy.side} == {"training", "held_out"} for copy in earlier_copies):
+        placement.side = "unused"
 
 
 def _is_late_start(placement: Placement, previous: Placement) -> bool:
@@ -113,11 +136,14 @@ def _join(placement: Placement, other: Placement, is_revisit: bool) -> None:
 
 
 def _set_step(placement: Placement, step: int) -> None:
-    """Give an input its step's side. One with a label never changes sides, since it may have trained or counted."""
-    side = _side_of(step)
+    placement.step = step
+    _set_side(placement, _side_of(step))
+
+
+def _set_side(placement: Placement, side: Side) -> None:
+    """Give an input a side. One with a label never changes sides, since it may have trained or counted."""
     would_change_sides = placement.is_labelled and placement.side not in (None, side)
     would_bias = side == "held_out" and not placement.is_random
-    placement.step = step
     placement.side = "unused" if would_change_sides or would_bias else side
 
 

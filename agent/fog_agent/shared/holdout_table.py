@@ -10,23 +10,28 @@ triggers keep the table in step, and the rows that it lacks are entered when the
 from __future__ import annotations
 
 import math
+import secrets
 import sqlite3
+from collections.abc import Set
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 from blake3 import blake3
 from msgspec.structs import astuple
 
-from fog_agent.shared.holdout_stretches import Placement, is_drawn, place_streams
+from fog_agent.shared.holdout_stretches import Placement, keep_apart, place_alone, place_streams
 from fog_learning.serving.inference.messages import InferTensor
 
 if TYPE_CHECKING:
-    from fog_agent.shared.near_copies import Sketch
+    from fog_agent.shared.near_copies import Array, Sketch
 
 BLOCK_ROWS: Final = 384
 CONTEXT_ROWS: Final = 128
 """How many earlier inputs are looked at again with each block."""
 SAMPLE_ROWS: Final = 256
+MAX_OUTLINES: Final = 10_000
+"""Among how many of the newest inputs a near copy is found that is in no stream. A stream's step counts as one."""
+MAX_COPIES: Final = 4
 MAX_REVIEWED_ROWS: Final = 4096
 MAX_REVIEWED_ROWS_IF_CROWDED: Final = 20_000
 _NEW_REVISION: Final = "BEGIN UPDATE holdout_revision SET revision = random(); END"
@@ -96,6 +101,20 @@ def enter_rows_of_earlier_releases(database: sqlite3.Connection) -> None:
     )
 
 
+def rename_after_erasing(database: sqlite3.Connection) -> None:
+    """Give random names to the stretches and anchors that are named by the digest of an input that is gone."""
+    gone = database.execute(
+        "SELECT stretch FROM holdout UNION SELECT anchor FROM holdout EXCEPT SELECT digest FROM holdout"
+    )
+    names = {digest: secrets.randbits(56) for (digest,) in gone}
+    renamed = [
+        (names.get(stretch, stretch), names.get(anchor, anchor), seq)
+        for seq, stretch, anchor in database.execute("SELECT seq, stretch, anchor FROM holdout")
+        if stretch in names or anchor in names
+    ]
+    database.executemany("UPDATE holdout SET stretch = ?, anchor = ? WHERE seq = ?", renamed)
+
+
 def is_placing_due(database: sqlite3.Connection, every_row: bool) -> bool:
     """Whether a pending row has a label, or the pending rows fill a block. With `every_row`, whether there is any."""
     rows, labelled = database.execute("SELECT count(*), count(label_order) FROM holdout WHERE pending").fetchone()
@@ -107,6 +126,7 @@ class BlockPlacer:
 
     def __init__(self) -> None:
         self._sketches: dict[int, Sketch] = {}
+        self._outlines: dict[int, Array] = {}
 
     def place_next_block(self, database: sqlite3.Connection) -> bool:
         """Place the oldest pending rows, and return whether more are pending."""
@@ -135,7 +155,21 @@ class BlockPlacer:
 
         sketches = {digest: self._sketch(database, row[0], digest) for digest, row in rows.items()}
         placements = {digest: Placement(*row[1:]) for digest, row in rows.items()}
+        singles = {row[1]: placements[row[1]] for row in block if placements[row[1]].step is None}
+        found = self._find_copies(database, singles.keys(), sketches, last_seq) if singles else {}
+        copies = {
+            digest: [placements.get(copy) or _read_placement(database, copy) for copy in found.get(digest, ())]
+            for digest in singles
+        }
+        # An input takes the stretch of its first copy now, in case it turns out to begin a stream.
+        for digest, placement in singles.items():
+            placement.stretch = copies[digest][0].stretch if copies[digest] else placement.stretch
         is_crowded = _place(placements, sketches, list(sequence), {row[1] for row in sample})
+        for digest, placement in singles.items():
+            if placement.step is None:
+                place_alone(placement, copies[digest])
+            else:
+                keep_apart(placement, copies[digest])
         for digest in sequence:
             _save(database, placements[digest], rows[digest])
         database.execute("UPDATE holdout SET pending = 0 WHERE pending AND seq <= ?", (last_seq,))
@@ -149,6 +183,32 @@ class BlockPlacer:
             database.execute("UPDATE holdout SET pending = 1")
             return True
         return False
+
+    def _find_copies(
+        self, database: sqlite3.Connection, digests: Set[int], sketches: dict[int, Sketch], last_seq: int
+    ) -> dict[int, list[int]]:
+        """Return the first few near copies that came before each of these inputs, the oldest first."""
+        from fog_agent.shared.scattered_copies import earlier_copies, outline_of
+
+        anchors = database.execute(
+            "SELECT digest, min(seq) FROM holdout INDEXED BY holdout_anchors WHERE anchor = digest AND seq <= ? "
+            "GROUP BY digest ORDER BY 2 DESC LIMIT ?",
+            (last_seq, MAX_OUTLINES),
+        ).fetchall()
+        known = self._outlines
+        self._outlines = {
+            digest: known[digest]
+            if digest in known
+            else outline_of(sketches.get(digest) or self._sketch(database, seq, digest))
+            for digest, seq in reversed(anchors)
+        }
+        copies = {}
+        for shape in {self._outlines[digest].shape for digest in digests & self._outlines.keys()}:
+            stored = [digest for digest, outline in self._outlines.items() if outline.shape == shape]
+            rows = [row for row, digest in enumerate(stored) if digest in digests]
+            for row, found in earlier_copies([self._outlines[digest] for digest in stored], rows):
+                copies[stored[row]] = [stored[index] for index in found[:MAX_COPIES]]
+        return copies
 
     def _sketch(self, database: sqlite3.Connection, seq: int, digest: int) -> Sketch:
         from fog_agent.shared.near_copies import sketch_of  # the daemon opens stores too, and does without numpy
@@ -173,7 +233,7 @@ def _is_review_due(first_seq: int, last_seq: int, is_crowded: bool) -> bool:
 def _place(
     placements: dict[int, Placement], sketches: dict[int, Sketch], sequence: list[int], sample: set[int]
 ) -> bool:
-    """Give each input of the sequence a side, and return `Likeness.is_crowded`."""
+    """Place the inputs of the sequence that belong to streams, and return `Likeness.is_crowded`."""
     from fog_agent.shared.near_copies import Likeness
 
     is_crowded = False
@@ -185,11 +245,11 @@ def _place(
         likeness = Likeness([sketches[digest] for digest in digests], count, sampled or list(range(len(digests))))
         place_streams([placements[digest] for digest in digests], likeness)
         is_crowded |= likeness.is_crowded
-    for digest in sequence:
-        placement = placements[digest]
-        if placement.side is None:
-            placement.side = "held_out" if placement.is_random and is_drawn(digest) else "training"
     return is_crowded
+
+
+def _read_placement(database: sqlite3.Connection, digest: int) -> Placement:
+    return Placement(*database.execute(f"{_SELECT_PLACEMENT} WHERE digest = ? LIMIT 1", (digest,)).fetchone()[1:])
 
 
 def _save(database: sqlite3.Connection, placement: Placement, stored: tuple[object, ...]) -> None:

@@ -123,7 +123,7 @@ class Likeness:
         cells = np.stack([sketch.cells for sketch in sketches])
         contrasts = np.array([sketch.contrast for sketch in sketches])
         self.is_picture = bool(contrasts.any())
-        points = _standardised(cells, count, sample)
+        points = standardised(cells, count, sample)
         self._distances, self._near, self._in_stream = _compare(points, count, sample)
         self.is_crowded = _is_crowded(points[sample])
         """Whether much of the sample is alike, and so may be one scene that was not recognised at first."""
@@ -145,7 +145,7 @@ class Likeness:
         """Whether a window goes on with the signal of the one before, as a vibration does at another phase."""
         envelopes = [sketch.envelope for sketch in sketches if sketch.envelope is not None]
         if len(envelopes) == len(sketches) and len({envelope.shape for envelope in envelopes}) == 1:
-            _, near, in_stream = _compare(_standardised(np.stack(envelopes), count, sample), count, sample)
+            _, near, in_stream = _compare(standardised(np.stack(envelopes), count, sample), count, sample)
             self.follows_on[1:] = near.diagonal(-1)[: count - 1] & in_stream[1:] & in_stream[:-1]
 
     def resembles(self, row: int, earlier: int) -> bool:
@@ -168,7 +168,7 @@ class Likeness:
         return sorted(found, reverse=True)
 
 
-def _standardised(cells: Array, count: int, sample: Sequence[int]) -> Array:
+def standardised(cells: Array, count: int, sample: Sequence[int]) -> Array:
     """Return a point for each row, in which all channels weigh the same."""
     if cells.shape[2] == 1 and count > 2:
         # A column that rises with nearly every row is a counter or a clock, and says nothing about the scene.
@@ -244,7 +244,21 @@ def _stream_rows(near: Array, still: Array, sample: Sequence[int], has_many_valu
     copies_in_stream, _ = _RowsAround(still[:, :count] & in_stream).count(-MAX_LAG, MAX_LAG)
     in_stream |= (copies_in_stream > 0) & (still_chance < 0.2)
     runs = np.cumsum([True, *~near.diagonal(-1)[: count - 1]])
+    if not has_many_values and _is_smooth(near[:, :count]):
+        in_stream |= np.bincount(runs)[runs] > 1
     return np.isin(runs, runs[in_stream])
+
+
+def _is_smooth(near: Array) -> bool:
+    """Whether nearly all rows resemble the one before them, and clearly fewer resemble those a little earlier.
+
+    With one column, any two rows are alike so often that only the sequence as a whole can show a stream.
+    """
+    if len(near) < 3 * MAX_LAG:
+        return False
+    next_share = near.diagonal(-1).mean()
+    later_share = near.diagonal(-2 * MAX_LAG).mean()
+    return bool(next_share > 0.7 and next_share - later_share > 3 / np.sqrt(len(near)))
 
 
 def _take_turns(is_alike: Array, chance: Array, turns: int) -> Array:

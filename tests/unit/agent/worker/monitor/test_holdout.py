@@ -108,6 +108,39 @@ def test_most_copies_decide_the_label_and_the_first_label_breaks_a_tie(store, rn
         assert (store.state(1).judged, store.state(1).accuracy) == (50, agreed == "a")
 
 
+@pytest.mark.parametrize("copies", [5, 20])
+@pytest.mark.parametrize("shape", [(4,), (100,), (1, 20, 20)])
+def test_near_copies_that_are_scattered_count_once_and_lie_on_one_side(tmp_path, rng, shape, copies):
+    scenes = rng.permutation(np.repeat(np.arange(50), copies))
+    inputs = rng.normal(size=(50, *shape))
+    if len(shape) == 3:
+        inputs[..., :8] = 0  # an empty margin
+    store = capture(tmp_path, inputs[scenes] + rng.normal(0, 0.01, (len(scenes), *shape)), 250)
+    votes = Counter(scenes[[int(key) for key in store.held_out_labels()]])
+    assert set(votes.values()) == {1} and not votes.keys() & set(scenes[indices(store, "training")])
+    assert len(store.rows("training")) > len(scenes) / 2
+
+
+def test_a_near_copy_is_found_long_after_its_original_and_after_a_restart(store, rng):
+    inputs = rng.normal(size=(800, 8))
+    add(store, inputs)
+    examples = store.state(1).held_out
+    restarted = CaptureStore(store.state_dir, store.model)
+    add(restarted, inputs[:100] + rng.normal(0, 0.01, (100, 8)))
+    assert restarted.state(1).held_out == examples
+
+
+def test_an_erased_input_leaves_no_digest_and_its_stretch_stays_one_example(tmp_path, rng):
+    store = capture(tmp_path, scenes_of(rng, [5] * 40, 0.05).inputs)
+    examples = store.state(1).held_out
+    with contextlib.closing(sqlite3.connect(store.file)) as database:
+        named = dict(database.execute("SELECT key, digest FROM rows JOIN holdout USING (seq) WHERE anchor = digest"))
+        assert store.erase(list(named)) == len(named) > 0
+        content = "".join(database.iterdump())
+    assert not any(str(digest) in content for digest in named.values())
+    assert store.state(1).held_out == examples > 0
+
+
 INDEPENDENT = {
     "one column": lambda rng: rng.normal(size=(600, 1)),
     "a serial number": lambda rng: np.arange(600)[:, None] + 0.5,
@@ -163,6 +196,13 @@ def test_a_signal_that_never_jumps_is_held_out_in_stretches(tmp_path, rng):
     store = capture(tmp_path, traffic.inputs)
     assert leak_share(traffic, indices(store, "held_out"), indices(store, "training")) == 0
     assert 15 < store.state(1).held_out < 45
+
+
+def test_a_single_reading_that_wanders_is_held_out_in_stretches(tmp_path, rng):
+    traffic = wandering(rng, 1000, 10, 1)
+    store = capture(tmp_path, traffic.inputs, 250)
+    assert leak_share(traffic, indices(store, "held_out"), indices(store, "training")) < 0.1
+    assert 10 < store.state(1).held_out < 50
 
 
 def test_a_picture_that_never_changes_is_one_example(tmp_path, rng):
