@@ -200,6 +200,10 @@ class Rollout(Struct):
     """For how long the next test on labels has been due."""
     label_progress: NonNegativeInt = 0
     """A number that changes whenever a canary gets a label or compares a row."""
+    fewest_uncompared: NonNegativeInt | None = None
+    """While the gate waits for canaries to compare their rows, the fewest rows that have been left so far."""
+    uncompared_s: NonNegativeFloat = 0.0
+    """For how long that number has not fallen. Labels that arrive meanwhile must not prolong the wait."""
 
     @property
     def stable_version(self) -> int:
@@ -617,15 +621,22 @@ class Rollout(Struct):
         if progress != self.label_progress:
             self.label_progress = progress
             self.quiet_s = 0.0
+        reporting = sum(monitor.label_counts is not None for monitor in monitors.values())
+        unreported = max(len(states), self._canary_count(reports)) - reporting
         if self.tested_nodes:
             # Labels may never stop arriving, so a later test does not wait for the last few rows.
             is_unfinished = total.pending > total.rows * MAX_PENDING_SHARE
         else:
             self.label_counts = total
-            reporting = sum(monitor.label_counts is not None for monitor in monitors.values())
-            is_unfinished = total.pending > 0 or reporting < max(len(states), self._canary_count(reports))
+            is_unfinished = total.pending > 0 or unreported > 0
         self.labels_needed = 0
-        if is_unfinished and self.quiet_s < self.policy.load_timeout_s:
+        uncompared = total.pending + MAX_COMPARED_ROWS * unreported if is_unfinished else None
+        if uncompared is None or self.fewest_uncompared is None or uncompared < self.fewest_uncompared:
+            self.fewest_uncompared = uncompared
+            self.uncompared_s = 0.0
+        elif not self.awaited_nodes(reports):  # a node that is still loading has its own timeout
+            self.uncompared_s += elapsed_s
+        if is_unfinished and max(self.quiet_s, self.uncompared_s) < self.policy.load_timeout_s:
             return
         share = held_out_share(
             monitor.capture for node, monitor in monitors.items() if monitor.capture and (node in nodes or not nodes)

@@ -104,7 +104,10 @@ def failed_gates(policy: RolloutPolicy, counts: ShadowCounts) -> list[GateResult
 
 def sign_test(wins: int, losses: int) -> float:
     """Return the probability of at least `wins` wins in fair coin tosses (the exact, one-sided McNemar test)."""
-    return min(1.0, next(islice(_tail_probabilities(wins + losses), losses, None)))
+    possible = _possible_losses(wins + losses)
+    if losses not in possible:
+        return float(losses > wins)
+    return min(1.0, next(islice(_tail_probabilities(wins + losses), losses - possible.start, None)))
 
 
 def chance_of_passing(tosses: int, level: float) -> float:
@@ -112,11 +115,18 @@ def chance_of_passing(tosses: int, level: float) -> float:
     return max(takewhile(lambda tail: tail <= level, _tail_probabilities(tosses)), default=0.0)
 
 
+def _possible_losses(tosses: int) -> range:
+    """Return the losses within 40 standard deviations of the mean. The chance of others is too small for a float."""
+    reach = math.ceil(20 * math.sqrt(tosses))
+    return range(max(0, tosses // 2 - reach), min(tosses, tosses // 2 + reach) + 1)
+
+
 def _tail_probabilities(tosses: int) -> Iterator[float]:
-    """Yield the probabilities of at most 0, 1, 2, … losses in fair coin tosses."""
+    """Yield the probability of at most so many losses in fair coin tosses, for each of `_possible_losses`."""
     log_scale = math.lgamma(tosses + 1) - tosses * math.log(2)
     return accumulate(
-        math.exp(log_scale - math.lgamma(losses + 1) - math.lgamma(tosses - losses + 1)) for losses in range(tosses + 1)
+        math.exp(log_scale - math.lgamma(losses + 1) - math.lgamma(tosses - losses + 1))
+        for losses in _possible_losses(tosses)
     )
 
 

@@ -12,6 +12,7 @@ gate would pick its lucky moments, and the charges would be too low.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from statistics import NormalDist
@@ -130,14 +131,15 @@ def find_worse_nodes(nodes: Mapping[str, NodeLabels]) -> dict[str, LabelCounts]:
     """
     nodes_by_disagreements = Counter(node.counts.only_old + node.counts.only_new for node in nodes.values())
 
-    def is_worse(counts: LabelCounts) -> bool:
-        p_value = sign_test(counts.only_old, counts.only_new)
-        if p_value > WORSE_NODE_LEVEL:
-            return False
+    def may_be_chance(p_value: float) -> bool:
         chances = (count * chance_of_passing(tosses, p_value) for tosses, count in nodes_by_disagreements.items())
-        return p_value * len(nodes) <= WORSE_NODE_LEVEL or sum(chances) <= WORSE_NODE_LEVEL
+        return p_value * len(nodes) > WORSE_NODE_LEVEL and sum(chances) > WORSE_NODE_LEVEL
 
-    return {name: node.counts for name, node in sorted(nodes.items()) if is_worse(node.counts)}
+    scores = {name: (node.counts.only_old, node.counts.only_new) for name, node in sorted(nodes.items())}
+    p_values = {(old, new): sign_test(old, new) for old, new in set(scores.values()) if old > new}
+    suspect = sorted({p_value for p_value in p_values.values() if p_value <= WORSE_NODE_LEVEL})
+    clear = set(suspect[: bisect_left(suspect, True, key=may_be_chance)])
+    return {name: nodes[name].counts for name, score in scores.items() if p_values.get(score) in clear}
 
 
 def held_out_share(captures: Iterable[CaptureState]) -> float:

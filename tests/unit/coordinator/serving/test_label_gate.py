@@ -12,7 +12,7 @@ from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.serving.monitoring import CaptureState, LabelCounts, MonitorState
 from fog_coordinator.serving.rollout_text import rollout_line
 from fog_coordinator.state.serving.rollout import RETEST_DELAY_S, NodeReport, Rollout
-from fog_coordinator.state.serving.rollout_gates import chance_of_passing, label_gate_results
+from fog_coordinator.state.serving.rollout_gates import chance_of_passing, label_gate_results, sign_test
 from fog_coordinator.state.serving.rollout_labels import MAX_TESTS, LabelTests, NodeLabels, find_worse_nodes
 
 AHEAD = LabelCounts(100, 75, 5, 10)
@@ -61,6 +61,27 @@ def test_the_gate_has_three_outcomes_and_its_table_agrees(counts, verdict, said)
     assert rollout.label_verdict == verdict
     assert said in rollout_line("m", rollout)
     assert all(result.passed for result in label_gate_results(LabelGate(), counts)) == (verdict == "passed")
+
+
+@pytest.mark.parametrize("broken", [None, LabelCounts(pending=500)])
+def test_labels_that_keep_arriving_do_not_prolong_the_wait_for_a_node_that_never_finishes(broken):
+    rollout = start()
+    for labels in range(500, 510):
+        assert not rollout.tested_nodes or labels > 505
+        rollout = step(rollout, AHEAD, broken, labels=labels)
+    assert rollout.label_tests[2].counts.rows == AHEAD.rows
+
+
+def test_a_slow_node_is_waited_for_while_it_makes_progress():
+    rollout = start()
+    for rows in range(20):
+        rollout = step(rollout, AHEAD, LabelCounts(rows, rows, pending=20 - rows))
+    assert not rollout.tested_nodes
+
+
+@pytest.mark.parametrize("losses", [0, 1_000_000, 1_247_500, 1_250_000, 2_500_000])
+def test_the_sign_test_is_exact_for_a_very_large_fleet(losses):
+    assert sign_test(2_500_000 - losses, losses) == pytest.approx(binom.cdf(losses, 2_500_000, 0.5), rel=1e-6)
 
 
 def test_the_missing_examples_are_stated_as_labels_to_give():
