@@ -27,7 +27,7 @@ from fog_common.config import Document
 from fog_common.errors import JobFailed
 from fog_common.files.store import MemoryFileStore, load_file
 from fog_common.wire.api.jobs import JobStatus
-from fog_common.wire.api.requests import ReadJob, ReadLoops, ReadModel
+from fog_common.wire.api.requests import ReadJob, ReadLoops, ReadModel, ReadRollout
 from fog_common.wire.api.retraining import ACTIVE_CYCLE_PHASES, Cycle, LoopList
 from fog_common.wire.api.serving import ServingNodeInfo
 from fog_common.wire.api.states import ENDED_STATES
@@ -178,7 +178,10 @@ class ShiftScenario:
         return np.asarray(runtime_session(load_file(store, file)).run(None, {"input": images.astype(np.float32)})[0])
 
     def wait_for_cycle(self, cycle_number: int, on_phase: Callable[[Cycle], None] = lambda cycle: None) -> Cycle:
-        """Wait for the end of a cycle, counted from 1, and return it. `on_phase` is called once for each phase seen."""
+        """Wait for the end of a cycle, counted from 1, and return it. `on_phase` is called once for each phase seen.
+
+        Raise JobFailed if the gate waits for more labels or for a person, since neither will come.
+        """
         seen_phases = set()
 
         def has_ended(reply: LoopList) -> bool:
@@ -186,6 +189,8 @@ class ShiftScenario:
                 if cycle.phase not in seen_phases:
                     seen_phases.add(cycle.phase)
                     on_phase(cycle)
+                if cycle.phase == "gating" and (rollout := self.client.ask(ReadRollout(self.job))).stalled:
+                    raise JobFailed(f"no version was promoted, and the demo has no more labels to give: {rollout.line}")
             return bool(seen_phases.difference(ACTIVE_CYCLE_PHASES))
 
         return poll(self.client, ReadLoops(self.model), has_ended).loops[0].cycles[cycle_number - 1]
