@@ -16,7 +16,7 @@ from fog_learning.serving.inference.checks import is_classifier
 from fog_learning.serving.inference.scores import class_probabilities
 
 Array = np.ndarray[Any, Any]
-FeatureKind = Literal["reading", "derived", "probability", "brightness", "contrast"]
+FeatureKind = Literal["reading", "derived", "output", "probability", "brightness", "contrast"]
 """A `reading` comes straight from a sensor, so it can be stuck. `brightness` and `contrast` describe a picture."""
 
 MAX_COLUMNS: Final = 256
@@ -55,7 +55,7 @@ def features_of(signature: Signature, inputs: Mapping[str, Array], first_output:
         return _class_features(signature, first_output) | of_inputs
     of_output: dict[str, Array] = {
         # A forecast may have the name of the column that it forecasts.
-        Feature(f"{name} (output)" if name in of_inputs else name, "derived"): values
+        Feature(f"{name} (output)" if name in of_inputs else name, "output"): values
         for name, values in _column_features(signature.outputs[0], first_output, ()).items()
     }
     return of_output | of_inputs
@@ -78,7 +78,7 @@ def _input_features(signature: Signature, inputs: Mapping[str, Array]) -> dict[s
 def _class_features(signature: Signature, scores: Array) -> dict[str, Array]:
     probabilities = class_probabilities(scores, signature.probabilities)
     features: dict[str, Array] = {
-        "predicted class": scores.argmax(1),
+        Feature("predicted class", "output"): scores.argmax(1),
         Feature("top probability", "probability"): probabilities.max(1),
     }
     step = math.ceil(len(signature.classes) / MAX_CLASSES)

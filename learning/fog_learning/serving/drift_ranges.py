@@ -41,6 +41,8 @@ SETTLED_CROSSINGS: Final = 10
 """Until a statistic has crossed its centre this often, it learns each window within the bar at once."""
 MARGIN_PER_TREND: Final = 4.0
 """Until then, its margin is also this many times its trend. So a smooth rise, however steep, is no alarm."""
+SMOOTH_RANGE: Final = 1.5
+"""A statistic is smooth if its range asks for this many times the margin that its noise does."""
 CENTRE_WINDOWS: Final = 1200
 """The centre is the mean of about this many learned windows, a week at the default rate. So it follows the seasons."""
 CENTRE_ZONE: Final = 0.1
@@ -54,6 +56,8 @@ MILD_SCORE: Final = 1.5
 
 The score is twice this for a statistic that has not settled.
 """
+BRIEF_S: Final = 1800.0
+"""The same holds for an alarm of an output that is over within this time, since a rare class comes in bursts."""
 GLIDE_STRAIGHTNESS: Final = 0.9
 GLIDE_STEP: Final = 0.3
 """A statistic glides if most of its movement in a long span goes one way, and no step is a large share of that."""
@@ -114,7 +118,7 @@ class NormalRanges:
             array[...] = np.frombuffer(stored[name], "<f8").reshape(array.shape)
         return ranges
 
-    def margins(self, summary: WindowSummary) -> Array:
+    def margins(self, summary: WindowSummary, age_s: float) -> Array:
         """Return the margin of each statistic for both spans, by which this new window is judged."""
         windows, _, squared_steps, row_variances, crossings = self.totals
         fewest_rows = np.min(self.recent_rows, where=self.recent_rows > 0, initial=summary.rows)
@@ -126,8 +130,14 @@ class NormalRanges:
         for_noise = (MARGIN + EARLY_MARGIN / noise_crossings) * np.sqrt(variance / np.maximum(windows, 1) / _SPANS)
         width = self.normal[1] - self.normal[0] - self.accepted_width
         for_range = (MARGIN + EARLY_MARGIN / np.maximum(crossings, 1)) * ERROR_PER_RANGE * width
-        for_trend = MARGIN_PER_TREND * summary.trends * (crossings < SETTLED_CROSSINGS)
-        return summary.widen(np.maximum(np.maximum(for_noise, for_range), for_trend))
+        is_unsettled = crossings < SETTLED_CROSSINGS
+        for_trend = MARGIN_PER_TREND * summary.trends * is_unsettled
+        margins = summary.widen(np.maximum(np.maximum(for_noise, for_range), for_trend))
+        # While a smooth input still explores its range, it can flip the answer at once.
+        is_smooth = for_range[0] > SMOOTH_RANGE * for_noise[0]
+        if age_s < WEEK_S and (summary.is_input_level & is_unsettled & is_smooth).any():
+            margins[:, summary.is_output] = np.inf
+        return margins
 
     def add(self, summary: WindowSummary, margins: Array, age_s: float) -> Array:
         """Take a window, and return each statistic's score. Above 1, it is beyond the bar.
@@ -159,8 +169,7 @@ class NormalRanges:
         is_unsettled = self.totals[_CROSSINGS] < SETTLED_CROSSINGS
         is_within_bar = scores <= np.where(self.peak_score > 1, RECOVERED_SCORE, 1)
         is_over = is_within_bar & (is_back | is_unsettled | np.isinf(margins[0]))
-        mild_scores = np.where(is_unsettled, 2 * MILD_SCORE, MILD_SCORE) if age_s < LEARNING_S else 1
-        is_mild = self.peak_score <= mild_scores
+        is_mild = self._is_mild(is_unsettled, summary.is_output) if age_s < LEARNING_S else self.peak_score <= 1
         self._reject(is_over & ~is_mild)
         self._learn(is_over & is_mild)
         return scores
@@ -192,6 +201,12 @@ class NormalRanges:
 
     def _scores(self, smoothed: Array, margins: Array) -> Array:
         return np.asarray(np.maximum(_excess(smoothed, self.normal) / margins, 0).max(0))
+
+    def _is_mild(self, is_unsettled: Array, is_output: Array) -> Array:
+        """Whether each present excursion may be learned while the node learns, although it may have raised an alarm."""
+        is_brief = self.alarm_ages[1] - self.alarm_ages[0] < BRIEF_S
+        is_low = self.peak_score <= np.where(is_unsettled, 2 * MILD_SCORE, MILD_SCORE)
+        return np.asarray(is_low | (is_output & is_brief))
 
     def _recurs(self, smoothed: Array, margins: Array, age_s: float) -> Array:
         """Whether each statistic is where an excursion was at this time a day or a week ago."""

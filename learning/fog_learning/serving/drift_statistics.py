@@ -115,7 +115,7 @@ class DriftDetector:
         summary = WindowSummary(window, record.stillness, self._ranges.centre if self._ranges else None)
         if self._ranges is None:
             self._ranges = NormalRanges(summary.values, summary.is_settled)
-        margins = self._ranges.margins(summary)
+        margins = self._ranges.margins(summary, record.age_s)
         is_reference = record.reference_windows < self._reference_windows
         if is_reference:
             record.reference_windows += 1

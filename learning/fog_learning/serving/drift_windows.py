@@ -28,7 +28,7 @@ MIN_SHARE_VARIANCE: Final = 0.01
 """The least variance of the rows behind a share or a probability. A change of about a point is then no alarm."""
 MIN_PICTURE_CHANGE: Final = 0.01
 """A change of brightness or contrast below this share of the contrast is no alarm, however still the scene is."""
-BLACK_CONTRAST: Final = 0.1
+BLACK_CONTRAST: Final = 0.2
 """A frame counts as black, or blank, below this share of the usual contrast."""
 SPREAD_PER_LEVEL: Final = 0.25
 """The least margin of a spread, as a share of its level's margin. A smooth signal's spread is only its slope."""
@@ -124,6 +124,9 @@ class WindowSummary:
         """How far a level has moved from the first half of the window to the second, beyond chance."""
         chance_trends = CHANCE_TREND * 2 * np.sqrt(variances / rows)
         self.trends[: len(names)] = np.maximum(_trends(clipped, levels) - chance_trends, 0)
+        self.is_input_level = np.zeros(len(self.values), bool)
+        self.is_input_level[: len(names)] = np.isin(kinds, ("reading", "brightness"))
+        self.is_output = np.array([kind_of(feature) in ("output", "probability") for feature, _ in self.statistics])
 
     def widen(self, margins: Array) -> Array:
         """Return the margins, widened where a change of their size would not matter."""

@@ -38,6 +38,8 @@ The state of a record of format 1 is reported until its next window.
 """
 MAX_KEPT_VERSIONS: Final = 2
 """For how many versions the reference is kept, so that it is still there after a rollback."""
+MAX_BYTES_PER_WINDOW: Final = 200_000
+"""A larger file is not saved after each window, which spares an SD card."""
 MAX_CPU_SHARE: Final = 0.01
 """The share of a core that drift may use. Fewer rows are sampled if they are expensive, as large photos are."""
 
@@ -65,6 +67,8 @@ class DriftMonitor:
         self._token_bucket: TokenBucket | None = None
         self._detectors: dict[int, DriftDetector] = {}
         self._accepted = 0
+        self._file_bytes = 0
+        self._unsaved_windows = 0
         try:
             content = file.read_bytes()
             check_format(str(file), msgspec.json.decode(content, type=dict).get("format"), DRIFT_FORMAT)
@@ -92,7 +96,7 @@ class DriftMonitor:
         self._save()
 
     def add(self, now: float, version: int, rows: AnsweredRows) -> None:
-        """Feed a random sample of the rows to the version's detector, and save all detectors if a window is full.
+        """Feed a random sample of the rows to the version's detector, and save all detectors when that is due.
 
         The detector watches features of the model's inputs and of its first output, such as the predicted class.
         """
@@ -100,6 +104,7 @@ class DriftMonitor:
         if not count:
             return
         detector = self._use_detector(version)
+        previous_state = detector.record.drift_state.state
         started_at = time.thread_time()
         unix_time = now + time.time() - time.monotonic()
         closed_windows = []
@@ -110,7 +115,9 @@ class DriftMonitor:
         if self._token_bucket is not None:
             cpu_s_per_row = (time.thread_time() - started_at) / count
             self._token_bucket.rate_per_s = 1 / max(self._settings.every_s, cpu_s_per_row / MAX_CPU_SHARE)
-        if closed_windows:
+        self._unsaved_windows += len(closed_windows)
+        is_due = self._unsaved_windows * MAX_BYTES_PER_WINDOW >= self._file_bytes
+        if closed_windows and (is_due or detector.record.drift_state.state != previous_state):
             self._save()
 
     def _use_detector(self, version: int) -> DriftDetector:
@@ -122,8 +129,11 @@ class DriftMonitor:
 
     def _save(self) -> None:
         records = {version: detector.record for version, detector in self._detectors.items()}
-        with contextlib.suppress(OSError):  # the next window tries again
-            write_durably(self._file, msgspec.json.encode(_DriftFile(DRIFT_FORMAT, records, self._accepted)))
+        content = msgspec.json.encode(_DriftFile(DRIFT_FORMAT, records, self._accepted))
+        with contextlib.suppress(OSError):  # a later window tries again
+            write_durably(self._file, content)
+            self._file_bytes = len(content)
+            self._unsaved_windows = 0
 
     def _take_row_quota(self, now: float, rows: AnsweredRows) -> int:
         """Return how many of these rows may be sampled now.

@@ -97,6 +97,14 @@ def test_a_smooth_daily_cycle_is_no_alarm_even_on_the_first_day(first_hour):
     assert not our_alarms({"load": 20 + 15 * np.clip(2 * np.sin(hours * np.pi / 12), -1, 1) + hours / 100}).any()
 
 
+@pytest.mark.parametrize("steepness", [10, 1000])
+def test_the_first_change_of_class_in_a_smooth_daily_cycle_is_no_alarm(random, steepness):
+    x = np.sin(np.arange(DAY) / HOUR * np.pi / 12)[:, None] + random.normal(0, 0.01, (DAY, 1))
+    signature = Signature((TensorSpec("x", "FP64", (-1, 1)),), (TensorSpec("y", "FP64", (-1, 3)),), ("a", "b", "c"))
+    scores = steepness * np.hstack([-x - 0.5, 0 * x, x - 0.5])
+    assert not our_alarms(features_of(signature, {"x": x}, scores)).any()
+
+
 def test_a_calm_spell_of_a_slow_signal_does_not_stay_its_reference(random):
     hours = np.arange(2 * DAY) / HOUR
     weather = np.where(hours < 6, 0, 10 - 3 * np.cos(hours * np.pi / 12)) * np.clip((hours - 6) / 3, 0, 1)
@@ -304,7 +312,7 @@ def test_a_recording_gives_its_loudness_and_not_its_single_samples():
 def test_an_output_with_the_name_of_a_column_is_watched_beside_it():
     found = features(np.array([[1.0, 2]]), features=("x", "y"))
     assert {name: values[0] for name, values in found.items()} == {"y (output)": 0, "x": 1, "y": 2}
-    assert [kind_of(name) for name in found] == ["derived", "reading", "reading"]
+    assert [kind_of(name) for name in found] == ["output", "reading", "reading"]
 
 
 def test_named_columns_on_an_axis_of_any_length_count_as_one():

@@ -241,6 +241,14 @@ def test_the_stored_arrays_of_a_drift_reference_keep_their_names_and_damage_is_s
     assert node.state().drift.windows == 1
 
 
+def test_a_large_drift_reference_is_saved_seldom_but_at_once_for_an_alarm(tmp_path, monkeypatch):
+    monkeypatch.setattr("fog_agent.worker.monitor.drift_references.MAX_BYTES_PER_WINDOW", 1)
+    node = MonitoredNode(tmp_path, models=())
+    for rows, saved_windows in ((ROWS, 4), (ROWS, 4), (ROWS + 9, 12)):
+        node.answer(rows)
+        assert MonitoredNode(tmp_path, models=()).state().drift.windows == saved_windows
+
+
 def test_a_burst_of_requests_counts_as_one_row(tmp_path):
     node = MonitoredNode(tmp_path, models=(), every_s=1.0)
     for row in ROWS:
