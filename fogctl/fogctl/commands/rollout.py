@@ -115,7 +115,9 @@ def rollout(
     at_most: Annotated[
         float | None,
         typer.Option(
-            min=0.0, metavar="SECONDS", help="Stop waiting after this long (default: wait as long as requests arrive)."
+            min=0.0,
+            metavar="SECONDS",
+            help="Stop waiting after this long (default: wait as long as requests or labels arrive).",
         ),
     ] = None,
     gate: Annotated[

@@ -150,6 +150,13 @@ def test_the_command_explains_bad_options(world, monkeypatch):
     assert all(words in output for words, (_, output) in zip(expected, terminal.screens, strict=True))
 
 
+def test_the_command_gives_the_option_for_a_node_that_it_leaves_out(monkeypatch):
+    world = DriftWorld(monkeypatch).serve().report({"node-2": alarm("black")})
+    terminal = Terminal(monkeypatch, 200, world)
+    terminal.run_commands("drift m --accept", code=4)
+    assert "if that is normal there, add `--on node=node-2`" in terminal.screens[-1][1]
+
+
 def test_doctor_and_the_metrics_name_the_cause(world):
     learning = DriftState("learning", 5, 0.1, "heat", 0.0)
     world.report({"node-1": replace(alarm("stuck"), feature="heat\x1b[2J"), "node-2": learning, "node-3": DriftState()})
