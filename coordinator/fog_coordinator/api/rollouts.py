@@ -78,6 +78,9 @@ def _resolve_serving_job(core: Core, request: ReadRollout) -> Job:
         return jobs_by_model[request.model or next(iter(jobs_by_model))]
     if request.job or (jobs_by_model and not request.model):
         raise ConfigError(f"name the model that is served: {' or '.join(sorted(jobs_by_model))}")
+    for model, job in jobs_by_model.items():
+        if job.id == request.model:
+            raise ConfigError(f"{job.id} is a job; name the model that it serves, {model}")
     served_suffix = f" (served: {', '.join(sorted(jobs_by_model))})" if jobs_by_model else ""
     raise ConfigError(
         f"no job serves {request.model or 'a model'}{served_suffix}; "

@@ -40,8 +40,10 @@ def _phase_line(model: str, rollout: Rollout) -> str:
     if rollout.awaits_labels and rollout.tested_nodes:
         sooner = rollout.labels_until_test < rollout.labels_needed
         next_test = f" (it tests again after about {rollout.labels_until_test})" if sooner else ""
+        counts = rollout.label_counts
+        meaning = "shows no difference yet" if counts.only_new == counts.only_old else "may be chance"
         return (
-            f"{new} is not yet decided: {format_accuracies(rollout.label_counts)} may be chance; "
+            f"{new} is not yet decided: {format_accuracies(counts)} {meaning}; "
             f"the gate needs {format_more_labels(rollout.labels_needed)}{next_test}"
         )
     exceptions = f", except on {format_list(failed, 3)}" if (failed := rollout.not_rolled_back) else ""

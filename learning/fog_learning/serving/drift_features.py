@@ -120,9 +120,10 @@ def _picture_features(spec: TensorSpec, pictures: Array) -> dict[str, Array]:
         }
     features: dict[str, Array] = {Feature(f"contrast of {spec.name}", "contrast"): contrast}
     for channel, values in enumerate(brightness.T):
-        features[Feature(f"{spec.name}[{channel}]" if channels > 1 else spec.name, "brightness")] = values
+        name = f"{spec.name}[{channel}]" if channels > 1 else spec.name
+        features[Feature(f"brightness of {name}", "brightness")] = values
     for edge, values in edges.items():
-        features[Feature(f"{edge} of {spec.name}", "brightness")] = values
+        features[Feature(f"brightness at the {edge} of {spec.name}", "brightness")] = values
     return features
 
 

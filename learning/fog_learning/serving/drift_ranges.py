@@ -185,6 +185,14 @@ class NormalRanges:
         self.centre = np.where(is_alarmed, self._short_values(), self.centre)
         self.accepting_windows[0] = LONG_SPAN
 
+    def is_above_range(self, values: Array) -> Array:
+        return np.asarray(values > self.normal[1, 0])
+
+    def restart_spans(self) -> None:
+        """Forget the recent windows, which show a fault that is over."""
+        self.recent[:] = self.centre
+        self.recent_rows[:] = 0
+
     def _short_values(self) -> Array:
         return np.asarray(np.sort(self.recent[-SHORT_SPAN:], 0)[SHORT_SPAN // 2])
 

@@ -96,7 +96,7 @@ class DriftDetector:
         if self._ranges is not None:
             self._ranges.accept()
             record.ranges = self._ranges.to_bytes()
-        # A frozen camera or a stuck sensor first shows as a change. Whoever accepts that has not accepted the fault.
+        # Whoever accepts a change has not accepted a fault that is only beginning.
         if record.drift_state.cause != "changed":
             record.stillness.allow_present_rests()
         record.quiet_windows = 0
@@ -115,6 +115,8 @@ class DriftDetector:
         summary = WindowSummary(window, record.stillness, self._ranges.centre if self._ranges else None)
         if self._ranges is None:
             self._ranges = NormalRanges(summary.values, summary.is_settled)
+        if _is_fault_over(record.drift_state, summary, self._ranges):
+            self._ranges.restart_spans()
         margins = self._ranges.margins(summary, record.age_s)
         is_reference = record.reference_windows < self._reference_windows
         if is_reference:
@@ -183,14 +185,27 @@ class DriftDetector:
         return np.array(reference + [0] * (len(window) - len(reference))), window
 
 
+def _is_fault_over(state: DriftState, summary: WindowSummary, ranges: NormalRanges) -> bool:
+    """Whether the alarm is for a fault with a name, of which this window shows nothing."""
+    if state.cause in (None, "changed") or (state.score or 0) <= 1:
+        return False
+    unusual = (summary.statistics[index] for index in np.flatnonzero(ranges.is_above_range(summary.values)))
+    return all(statistic.cause == "changed" for statistic in (*unusual, *summary.stopped))
+
+
 def _most_telling(summary: WindowSummary, scores: Array) -> Statistic:
     """Return the statistic to report. A fault with a name explains the other changes, so it comes first."""
-    statistics = summary.statistics
-    causes: tuple[DriftCause, ...] = ("changed", "stuck", "frozen", "black")
-    beyond = np.flatnonzero(scores > 1).tolist() or [int(scores.argmax())]
-    chosen: Statistic = statistics[
-        max(beyond, key=lambda index: (causes.index(statistics[index].cause), scores[index]))
+    ranked = [summary.statistics[int(index)] for index in np.argsort(-scores, kind="stable")]
+    beyond = ranked[: np.count_nonzero(scores > 1)]
+    if not beyond:
+        return ranked[0]
+    # Standing still changes the spread before it has lasted long enough for an alarm of its own.
+    changed = {statistic.feature for statistic in beyond}
+    stopped = [
+        statistic for statistic in summary.stopped if statistic.cause == "frozen" or statistic.feature in changed
     ]
+    causes: tuple[DriftCause, ...] = ("black", "frozen", "stuck", "changed")
+    chosen = min([*beyond, *stopped], key=lambda statistic: causes.index(statistic.cause))
     black = Statistic(chosen.feature, "black")
     # A camera that has been black from the start is noticed only because its picture never changes.
-    return black if chosen.cause == "frozen" and summary.values[statistics.index(black)] == 1 else chosen
+    return black if chosen.cause == "frozen" and summary.values[summary.statistics.index(black)] == 1 else chosen

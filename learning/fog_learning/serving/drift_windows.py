@@ -105,8 +105,12 @@ class WindowSummary:
         durations = np.log(np.maximum(stillness.still_windows / np.where(is_calm, CALM_REST_WINDOWS, 1), 1))
         stuck_margins = np.where(is_coarse, np.inf, math.log(STUCK_FACTOR))
         causes: dict[str, DriftCause] = {"reading": "stuck", "contrast": "frozen"}
+        has_stopped = (np.array(stillness.still_windows) > 0) & ~is_coarse & ~is_calm
+        self.stopped: list[Statistic] = []
+        """The pictures and the jittering readings that have stood still throughout this window."""
         for kind, cause in causes.items():
             chosen = np.flatnonzero(kinds == kind)
+            self.stopped += [Statistic(names[index], cause) for index in chosen if has_stopped[index]]
             self._add([names[index] for index in chosen], cause, durations[chosen], 0, stuck_margins[chosen], True)
         for index in np.flatnonzero(kinds == "contrast"):
             is_black = table[index] <= BLACK_CONTRAST * usual_levels[index]

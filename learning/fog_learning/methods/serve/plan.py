@@ -65,7 +65,7 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     atol: Annotated[float, Meta(ge=0, le=1e30)] = 1e-4
     """The absolute tolerance, in the unit of the output."""
     drift: Drift = Drift()
-    """How each node compares its requests with the first ones that it answered with this version."""
+    """How each node learns what is normal in its requests, and notices drift."""
     sources: Annotated[tuple[Id, ...], Meta(max_length=MAX_SOURCES)] = ()
     """The cameras and sensors that feed the model, by their names under `sources` in the agents' configuration. Each
     node reads those of them that it has, and a node that has none does not join the job.

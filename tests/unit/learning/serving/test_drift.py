@@ -193,6 +193,16 @@ def test_a_black_or_frozen_camera_is_named(random, rows, cause, channels_last):
     assert watch(detector, seen(changed)).endswith("dd") and detector.record.drift_state.cause == cause
 
 
+def test_a_frozen_camera_is_named_from_the_start_of_the_alarm_to_its_prompt_end(random):
+    detector = trained(features(frames(random, SIX_HOURS)))
+    for frozen_windows in (4, 12, 4):
+        causes, frozen = "", np.repeat(frames(random, 1)[:1], 500, 0)
+        for window in [frozen] * frozen_windows + [frames(random, 1) for _ in range(14)]:
+            detector.add(features(window))
+            causes += (detector.record.drift_state.cause or ".")[0]
+        assert causes == "." + "f" * (frozen_windows + 1) + "." * 12
+
+
 @pytest.mark.parametrize(("brightness", "cause"), [(0, "black"), (1, "frozen")])
 def test_a_camera_that_was_never_live_is_named_too(random, brightness, cause):
     detector = DriftDetector(500, 4)
@@ -216,12 +226,14 @@ def test_a_rest_that_was_accepted_early_may_come_again_at_its_whole_length(rando
     assert watch(detector, {"level": np.zeros(500 * 120)}).endswith("d")
 
 
-def test_accepting_a_change_does_not_hide_that_the_camera_is_frozen(random):
-    detector, frozen = trained(features(frames(random, 20))), features(frames(random, 1)[[0] * 500])
-    assert watch(detector, frozen) + watch(detector, frozen) + watch(detector, frozen) == "ldd"
-    assert detector.record.drift_state.cause == "changed"
+def test_accepting_a_change_does_not_hide_a_sensor_that_is_getting_stuck(random):
+    def readings(windows, shift):
+        return {"load": random.normal(shift, size=500 * windows), "heat": np.full(500 * windows, 0.5)}
+
+    detector = trained(readings(SIX_HOURS, 0) | {"heat": np.sin(np.arange(500 * SIX_HOURS) / 500)})
+    assert watch(detector, readings(2, 5)) == "ld" and detector.record.drift_state.cause == "changed"
     detector.accept()
-    assert [watch(detector, frozen) for _ in range(45)][-1] == "d" and detector.record.drift_state.cause == "frozen"
+    assert watch(detector, readings(40, 5)).endswith("d") and detector.record.drift_state.cause == "stuck"
 
 
 def test_a_slow_value_may_rest_for_hours_but_not_for_a_day():
@@ -301,7 +313,8 @@ def test_a_large_photo_is_measured_in_less_memory_than_it_takes():
     finally:
         tracemalloc.stop()
     assert peak_bytes < photo.nbytes
-    assert [found[name][0] for name in ("x[0]", "contrast of x", "top of x")] == pytest.approx([100] * 3)
+    names = ("brightness of x[0]", "contrast of x", "brightness at the top of x")
+    assert [found[name][0] for name in names] == pytest.approx([100] * 3)
 
 
 def test_a_recording_gives_its_loudness_and_not_its_single_samples():
