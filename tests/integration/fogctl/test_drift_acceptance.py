@@ -146,7 +146,8 @@ def test_the_command_explains_bad_options(world, monkeypatch):
     terminal.run_commands(
         "drift m --accept --forget", "drift m:1", "drift m --on site=home", "drift m --on node=pi", "drift x", code=2
     )
-    expected = ("only one of", "without a version", "expected names", "unknown node", "no job serves x")
+    terminal.run_commands("drift s", code=2)
+    expected = ("only one of", "without a version", "expected names", "unknown node", "no job serves x", "s is a job")
     assert all(words in output for words, (_, output) in zip(expected, terminal.screens, strict=True))
 
 
