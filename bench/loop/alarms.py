@@ -51,6 +51,8 @@ CHANGES: Final = {
     "demand up by half": Case(signals.higher_demand(1.5), 3 * WEEK, 2 * DAY),
     "demand up by a quarter": Case(signals.higher_demand(1.25), 3 * WEEK, 2 * DAY),
     "ramp": Case(signals.ramp, 6 * HOUR, DAY),
+    "slow line, all black": Case(signals.changed_digits("black", 1), HOUR, HOUR, every_s=10),
+    "slow line, all shifted": Case(signals.changed_digits("shifted", 1), HOUR, HOUR, every_s=10),
     "slow line, all upside down": Case(signals.changed_digits("upside down", 1), HOUR, HOUR, every_s=10),
 }
 

@@ -21,24 +21,41 @@ import psutil
 from bench.serving.clients import build_http_request, http_loop
 from bench.serving.served import IMAGES, IN_FLIGHT, ServedModel
 from foglearn.fleet.local_fleet import LocalFleet
-from foglearn.job_polling import brief_status
 
-REPEATS: Final = 30
+FLEETS: Final = 8
+"""Two equal workers can differ by some per cent for as long as they live, so each fleet starts new ones."""
+REPEATS: Final = 4
 SAMPLE_S: Final = 2.0
 """The length of one sample. It covers two ticks of the worker's monitor, which does drift detection and capture."""
-VARIANTS: Final = {"off": None, "off_again": None, "default": (1.0, 10), "busy": (0.1, 600)}
+VARIANTS: Final = {"off": None, "off_again": None, "drift": (1.0, 0), "default": (1.0, 10), "busy": (0.1, 600)}
 """For each variant, the seconds between two examples that count for drift, and the examples captured in a minute.
 
-None switches both features off.
+None switches both features off, and 0 examples only the capture.
 """
 
 
 def measure(folder: Path) -> Iterator[dict[str, Any]]:
     """Yield a result for each variant. `cost` is its extra CPU time per request, as a fraction of the baseline's."""
+    fleets = [dict(_measure_fleet(folder / str(number))) for number in range(FLEETS)]
+    for name in fleets[0]:
+        # The axes are the fleet, the worker (baseline or variant), and the values of `_measure_sample`.
+        means = np.array([fleet[name] for fleet in fleets])
+        costs = means[:, 1, 0] / means[:, 0, 0] - 1
+        yield {
+            "variant": name,
+            "cost": round(costs.mean(), 4),
+            "two_standard_errors": round(2 * costs.std(ddof=1) / FLEETS**0.5, 4),
+            **dict(zip(("cpu_us", "requests_per_s", "p99_ms"), means.mean(0).T.round(1).tolist(), strict=True)),
+        }
+
+
+def _measure_fleet(folder: Path) -> Iterator[tuple[str, Any]]:
+    """Yield each variant's name, and the mean sample of the baseline and of the variant."""
+    folder.mkdir()
     with LocalFleet(folder, len(VARIANTS), start_agents=False) as fleet, fleet.client(120.0) as client:
         for node, rates in zip(fleet.agents, VARIANTS.values(), strict=True):
             policy = {}
-            if rates:
+            if rates and rates[1]:
                 _, rows_per_minute = rates
                 policy["capture"] = {"models": [f"on-{node}"], "rows_per_minute": rows_per_minute}
             fleet.start_agent(node, policy=policy)
@@ -54,18 +71,8 @@ def measure(folder: Path) -> Iterator[dict[str, Any]]:
         baseline = served.pop("off")
         for name, variant in served.items():
             with ThreadPoolExecutor(2) as pool:
-                # The axes are the repeat, the worker (baseline or variant), and the values of `_measure_sample`.
-                samples = np.array([[*pool.map(_measure_sample, (baseline, variant))] for _ in range(REPEATS)])
-            baseline_cpu_us, variant_cpu_us = samples[:, 0, 0], samples[:, 1, 0]
-            costs = variant_cpu_us / baseline_cpu_us - 1
-            capture = brief_status(client, variant.job).serving.nodes[0].capture
-            yield {
-                "variant": name,
-                "cost": round(costs.mean(), 4),
-                "two_standard_errors": round(2 * costs.std(ddof=1) / REPEATS**0.5, 4),
-                **dict(zip(("cpu_us", "requests_per_s", "p99_ms"), samples.mean(0).T.round(1).tolist(), strict=True)),
-                "captured": capture.rows if capture else None,
-            }
+                samples = [[*pool.map(_measure_sample, (baseline, variant))] for _ in range(REPEATS)]
+            yield name, np.mean(samples, 0)
 
 
 def _measure_sample(served: ServedModel) -> tuple[float, float, float]:

@@ -1,6 +1,6 @@
 # Retrains the model of digits.yaml while it is served: `fogctl loop start examples/loop/loop.yaml`.
 # The serving nodes need `policy: {capture: {models: [digits]}}`; see `fogctl docs loop`.
-# 500 labels are enough to train. To show a gain of ten points, the gate needs about 1 200 in all, and 4 000 for five.
+# 500 labels are enough to train. To show a gain of ten points, the gate needs about 1 200 in all, and 2 500 for five.
 # It keeps the new version meanwhile, and `fogctl loop status` says how many more labels it needs.
 model: digits
 trigger: {labels: 500, accuracy_below: 0.9}
