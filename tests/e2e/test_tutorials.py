@@ -61,10 +61,11 @@ def test_the_tutorial_on_alarms_leads_to_events_of_a_sensor_and_of_a_camera(read
     reader.wait_for_demo('pi-1/my-pump/pump/events .*"anomaly": false')
 
     reader.follow(*page[camera_start:])
-    for _ in range(3):
-        assert '"class": "rusty"' in reader.wait_for_demo("pi-1/parts/belt/events")
-    reader.run("python examples/belt.py good 1")
-    assert '"class": "good"' in reader.wait_for_demo("pi-1/parts/belt/events")
+    reader.run("python examples/belt.py rusty 7")  # the tutorial has sent three
+    reader.run("python examples/belt.py good 10")
+    for kind in ("rusty", "good"):  # the drawings are random, and the model errs on a few
+        events = [reader.wait_for_demo("pi-1/parts/belt/events") for _ in range(10)]
+        assert sum(f'"class": "{kind}"' in event for event in events) >= 6
 
     jobs = {block.title: block.text for block in page}
     assert jobs["my-pump.yaml"] in reader.output("fogctl data record pump")
