@@ -7,6 +7,7 @@ import sqlite3
 import threading
 import time
 from collections import Counter
+from random import Random
 from types import SimpleNamespace
 
 import numpy as np
@@ -59,7 +60,9 @@ def test_nothing_is_kept_without_consent(tmp_path):
     assert not (tmp_path / "captured").exists() and node.state().capture is None and node.state().drift.windows == 4
 
 
-def test_half_of_the_captured_rows_are_the_least_confident_and_excluded_from_accuracy(tmp_path):
+def test_half_of_the_captured_rows_are_the_least_confident_and_excluded_from_accuracy(tmp_path, monkeypatch):
+    # In some draws, two of the rows happen to look like neighbours in a stream, and then count once.
+    monkeypatch.setattr("fog_agent.worker.monitor.sampling.Random", lambda: Random(0))
     (node := MonitoredNode(tmp_path, rows_per_minute=200)).answer(ROWS, "a")
     rows = node.store.rows()
     unsure = [row.confidence for row in rows if row.use == "unsure"]
