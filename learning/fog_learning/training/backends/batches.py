@@ -13,7 +13,8 @@ from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.datasets import NodeRows
 from fog_learning.training.backends.device import Device
-from fog_learning.training.backends.row_sources import BatchSource, Examples, Index, RowSource
+from fog_learning.training.backends.file_rows import Index
+from fog_learning.training.backends.row_sources import BatchSource, Examples, RowSource
 
 ALL_SLOTS: Final = -1
 """Used in place of a slot number for the row order that all slots share."""

@@ -16,11 +16,12 @@ from fog_learning.data import Dataset
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.models.layers import Shape
 from fog_learning.training.backends.device import Device
-from fog_learning.training.backends.row_sources import Examples, FileRows, Index
+from fog_learning.training.backends.file_rows import Index
+from fog_learning.training.backends.row_sources import Examples, TensorRows
 
 
 class NodeRows:
-    """Gives access to rows by slot, and forwards each call to the FileRows of the data set that the slot uses.
+    """Gives access to rows by slot, and forwards each call to the TensorRows of the data set that the slot uses.
 
     `roster_size` is the number of slots in the job. `read_dataset` loads the data set that a `data` section of the
     job's file names, with the job's row limits applied. With `holds_out_rows`, each slot sets rows aside if the job
@@ -36,8 +37,8 @@ class NodeRows:
         holds_out_rows: bool = True,
     ) -> None:
 
-        def rows(data: Data) -> FileRows:
-            return FileRows(replace(job, data=data), roster_size, device, lambda: read_dataset(data), holds_out_rows)
+        def rows(data: Data) -> TensorRows:
+            return TensorRows(replace(job, data=data), roster_size, device, lambda: read_dataset(data), holds_out_rows)
 
         self.main = rows(job.data)
         """The rows of the job's main data set, `data.name`."""
@@ -48,10 +49,10 @@ class NodeRows:
         }
         self._rows_by_slot = {slot: self._rows_by_dataset[data.name] for slot, data in enumerate(view_sections)}
 
-    def for_slot(self, slot: int) -> FileRows:
+    def for_slot(self, slot: int) -> TensorRows:
         return self._rows_by_slot.get(slot, self.main)
 
-    def slots_by_dataset(self, slots: Collection[int]) -> dict[str, tuple[FileRows, set[int]]]:
+    def slots_by_dataset(self, slots: Collection[int]) -> dict[str, tuple[TensorRows, set[int]]]:
         """Map each data set in use to its rows and to those of `slots` that use it.
 
         The main data set comes first, under the name ''. It is the only entry if `slots` is empty.

@@ -35,12 +35,13 @@ from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import MODEL_GROUP_PARAM, job_for_group
 from fog_learning.training.backends.batches import Batches
 from fog_learning.training.backends.captured_rows import captured_dataset, read_captured_only, read_matching_version
+from fog_learning.training.backends.data_checks import PreflightFindings
 from fog_learning.training.backends.datasets import NodeRows
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.frozen import NO_FROZEN_BASE, drop_tensors
 from fog_learning.training.backends.model_outline import ReadDataset, job_dataset
 from fog_learning.training.backends.models import Models
-from fog_learning.training.backends.preflight import PreflightFindings, run_preflight
+from fog_learning.training.backends.preflight import run_preflight
 from fog_learning.training.backends.pretrained_rows import wrap_reader_for_pretrained
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.backends.unfreezing import run_aligned

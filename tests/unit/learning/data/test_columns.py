@@ -23,8 +23,8 @@ from fog_learning.data.scaling import derive_model_inputs
 from fog_learning.data.tables.columns import column_kinds, merge_vocabularies, with_encoded_columns
 from fog_learning.data.tables.encoding import encode_raw_rows
 from fog_learning.job.sections import Data, JobFile
+from fog_learning.training.backends.data_checks import column_problems
 from fog_learning.training.backends.model_outline import full_dataset
-from fog_learning.training.backends.preflight import column_problems
 from fog_learning.validation.job_reader import job_from
 from support.rooms import JOB, LOCAL_JOB, write_rooms
 
