@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.costs.demands import TRAINING_STEP_COST, value_bytes
+from fog_learning.core.costs.sums import sums_steps
 from fog_learning.core.method import Method
 from fog_learning.core.op import Workload
 from fog_learning.core.registry import method_of, plan_of
@@ -161,6 +162,8 @@ def torch_backend(
         costs = nominal_costs(job, 0)
     elif job.learner is not UNSET:
         backend, costs = _learner_backend(job, slots, roster_size, allow_models, weights, try_export)
+    elif job.fits_from_sums:
+        backend, costs = _sums_backend(job, slots, roster_size, weights=weights, inherited=inherited)
     else:
         backend, costs = _model_backend(
             job, slots, roster_size, allow_models=allow_models, weights=weights, inherited=inherited
@@ -187,6 +190,16 @@ def _model_backend(
         # The 0 is a fixed number of steps, which `local_epochs` overrides.
         costs = replace(costs, steps_of=lambda slot: job.train.steps_for(len(backend.rows.train(slot)), 0))
     return backend, costs
+
+
+def _sums_backend(
+    job: JobFile, slots: dict[str, int], roster_size: int, **backend_options: Any
+) -> tuple[Backend, OpCosts]:
+    from fog_learning.training.backends.sums import SumsBackend
+
+    backend = SumsBackend(job, slots, roster_size, evaluates=True, **backend_options)
+    costs = model_costs(job, backend.spec, backend.rows.test_count(), roster_size)
+    return backend, replace(costs, steps_of=lambda slot: sums_steps(job, backend.spec, backend.count_rows(slot)))
 
 
 def _learner_backend(

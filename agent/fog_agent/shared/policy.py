@@ -255,6 +255,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
                 "this node trains only with secure aggregation; add `privacy: {secure_aggregation: "
                 f"true}}` to the job ({CONFIG_HINT})"
             )
+        sums_classes = model.get("name") == "ridge" and spec.get("loss", "cross_entropy") == "cross_entropy"
+        if "class_counts" in self.withhold and trains and sums_classes and not privacy.get("secure_aggregation"):
+            return (
+                "this node withholds its class counts, which the sums of ridge would show; "
+                f"add `privacy: {{secure_aggregation: true}}` to the job ({CONFIG_HINT})"
+            )
         if not self.privacy_budgets or desired.deployment is not None:  # only a serving job has a deployment
             return None
         main_dataset = data.get("name", "digits")

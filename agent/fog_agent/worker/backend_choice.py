@@ -131,6 +131,8 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
         needs_dry_run = desired.inputs is None  # the model's inputs are known once the job has begun
         return open_backend("learner", job, local_slots, slot_count, roles=roles, trial=needs_dry_run, **options)
+    if job.fits_from_sums and setup.backend == "torch":
+        return open_backend("sums", job, local_slots, slot_count, providers=setup.providers, **options)
     if desired.torch_free and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.training.backends.numpy import PlainBackend
 

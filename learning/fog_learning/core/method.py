@@ -404,13 +404,13 @@ class Method(Struct, frozen=True):
         return tuple(dict.fromkeys(primary_metrics))
 
     def headline_of(self, job: JobFile) -> tuple[PrimaryMetric, ...]:
-        """Return the primary metrics of one job. Under differential privacy, training metrics are left out."""
+        """Return the primary metrics of one job. Differential privacy and models from sums have no training loss."""
         primary_metrics: dict[str, PrimaryMetric] = {}
         for declared_metric in self.headline:
             metrics = evaluation_metrics_of(job) if declared_metric == EVALUATION_METRICS else (declared_metric,)
             for primary_metric in metrics:
                 primary_metrics.setdefault(primary_metric.name, primary_metric)
-        if not job.privacy.dp:
+        if not (job.privacy.dp or job.fits_from_sums):
             return tuple(primary_metrics.values())
         return tuple(
             metric
@@ -423,7 +423,8 @@ class Method(Struct, frozen=True):
 
         Such a task knows a user's own torch model only from the tensors in the file `model.weights`.
         """
-        if job.learner is not UNSET:  # a Learner runs in a process of its own, whose preflight names what it lacks
+        # A Learner runs in a process of its own, whose preflight names what it lacks.
+        if job.learner is not UNSET or job.fits_from_sums:
             return [role.name for role in self.roles]
         if is_custom_model(job.model) and not job.model.get("weights"):
             return []

@@ -1,6 +1,6 @@
 """Validates a job file that asks for anomaly detection with `loss: reconstruction`.
 
-Such a job trains the model `autoencoder` without labels, and reports an example as an anomaly if its reconstruction
+Such a job trains `autoencoder` or `kmeans` without labels, and reports an example as an anomaly if its reconstruction
 error exceeds a threshold, which `evaluation.false_alarms` tunes. Each `Conflict` gives a setting that cannot be
 combined with it, the reason that the user is shown, and optionally the test that detects it. Without a test, any job
 that has the setting is refused.
@@ -17,6 +17,7 @@ from fog_learning.core.registry import method_of
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
 from fog_learning.features.personalisation import has_personalised_blocks
 from fog_learning.job.sections import JobFile
+from fog_learning.job.sums import KMEANS
 from fog_learning.models.groups import model_sections
 
 AUTOENCODER: Final = "autoencoder"
@@ -51,12 +52,12 @@ FEATURE: Final = Feature(
         ),
         Conflict(
             "model",
-            f"`loss: reconstruction` needs `model: {{name: {AUTOENCODER}}}`",
-            lambda job: job.model.get("name") != AUTOENCODER,
+            f"`loss: reconstruction` needs `model: {{name: {AUTOENCODER}}}` or `model: {{name: {KMEANS}}}`",
+            lambda job: job.model.get("name") not in (AUTOENCODER, KMEANS),
         ),
         Conflict(
             "model.classes",
-            "an autoencoder has as many outputs as inputs; remove the key",
+            "a model that finds anomalies has no classes; remove the key",
             lambda job: "classes" in job.model,
         ),
         Conflict("model.exits", "early exit needs class probabilities; remove the key"),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common import config
 from fog_common.errors import ConfigError
@@ -17,6 +17,9 @@ from fog_common.wire.data.media import ImageInput, TokenCount
 from fog_common.wire.serving.deployment import StoredFile
 
 PRETRAINED: Final = "pretrained"
+SUMS_MODELS: Final = ("ridge", "kmeans")
+"""The models that are fixed by sums. They too can have a base, which then only computes their features."""
+PatchCount = Annotated[int, Meta(ge=1, le=64)]
 
 
 class PinnedBase(Struct, frozen=True):
@@ -28,6 +31,17 @@ class PinnedBase(Struct, frozen=True):
     """The number of features that the base computes for an example."""
     image: ImageInput | None = None
     """How an image becomes the base's input. A text model has none."""
+    grid: tuple[PatchCount, PatchCount] | UnsetType = UNSET
+    """The rows and columns of patches, if the base computes `width` features for each patch of an image."""
+
+
+def pinned_or_refuse(source: str, base: PinnedBase | None) -> PinnedBase:
+    """Return the base that was fixed when the job was submitted. Raise ConfigError before that."""
+    if base is None:
+        raise ConfigError(
+            f"model.source: {source} is only fetched when a job with it is submitted, planned or simulated"
+        )
+    return base
 
 
 class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
@@ -49,11 +63,7 @@ class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def pinned(self) -> PinnedBase:
         """The base model that was fixed when the job was submitted. It raises ConfigError before that."""
-        if self.base is None:
-            raise ConfigError(
-                f"model.source: {self.source} is only fetched when a job with it is submitted, planned or simulated"
-            )
-        return self.base
+        return pinned_or_refuse(self.source, self.base)
 
     @property
     def raw_shape(self) -> tuple[int, ...]:
@@ -67,7 +77,8 @@ class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def is_pretrained(model: Mapping[str, Any]) -> bool:
-    return model.get("name") == PRETRAINED
+    """Whether the model has a pretrained base, either to fine-tune or to compute features."""
+    return model.get("name") == PRETRAINED or (model.get("name") in SUMS_MODELS and bool(model.get("source")))
 
 
 def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:

@@ -36,9 +36,11 @@ from fog_learning.job.learner import LearnerSection
 from fog_learning.job.lr_schedule import Schedule, ScheduleKind
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.participation import Participation
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.privacy import Privacy as Privacy  # noqa: PLC0414
 from fog_learning.job.retraining import Retrain
 from fog_learning.job.strategy import StrategySection
+from fog_learning.job.sums import is_from_sums
 from fog_learning.job.table_format import TableFormat
 from fog_learning.job.views import FULL_VIEW, Transform, View
 from fog_learning.job.windows import Windows
@@ -688,7 +690,7 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     loss: Literal["cross_entropy", "mse", "reconstruction"] = "cross_entropy"
     """The loss for training and evaluation. `cross_entropy` is for classification, and the job reports accuracy. `mse`
     is for regression, and the job reports `rmse`, in the unit of the target, and `r2`. `reconstruction` trains the
-    model `autoencoder` without labels to find anomalies, and the job reports `mean_score` and `threshold`.
+    model `kmeans` or `autoencoder` without labels to find anomalies, and the job reports `mean_score` and `threshold`.
     """
     nodes: Nodes = Nodes()
     """The nodes that hold the job's data, one for each slot. They are chosen when the job is submitted."""
@@ -843,13 +845,23 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def finds_anomalies(self) -> bool:
-        """Whether the job trains an autoencoder, which reads no labels and learns to reproduce its inputs."""
+        """Whether the job reads no labels, and scores examples by how far they are from normal ones."""
         return self.loss == "reconstruction"
+
+    @property
+    def fits_from_sums(self) -> bool:
+        """Whether the model is fixed by sums over the examples, so that no node takes training steps or needs torch."""
+        return is_from_sums(self.model)
+
+    @property
+    def has_strategy(self) -> bool:
+        """Whether a Strategy makes the next model: the user's, or that of a model from sums."""
+        return self.strategy is not UNSET or self.fits_from_sums
 
     @property
     def states_model_shape(self) -> bool:
         """Whether the job states the shape of its model. A regression has one output unless it states more."""
-        has_input_shape = "input_shape" in self.model or self.model.get("name") == "pretrained"
+        has_input_shape = "input_shape" in self.model or is_pretrained(self.model)
         return has_input_shape and (self.regression or self.finds_anomalies or "classes" in self.model)
 
 

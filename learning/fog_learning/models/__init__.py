@@ -26,10 +26,12 @@ from fog_common.ids import is_id
 from fog_common.wire.api.models import ModelReference
 from fog_common.wire.files.modules import pinned_module
 from fog_learning.job.pretrained import PRETRAINED, Pretrained, is_pretrained, pretrained_of
+from fog_learning.job.sums import KMEANS, RIDGE, SumsParameters, is_from_sums
 from fog_learning.models.exits import EXIT_KEYS, parse_exit_keys, with_exits
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.specs import trained_spec
 from fog_learning.models.spec import Block, BlockFacts, ModelSpec
+from fog_learning.models.sums import kmeans_spec, ridge_spec
 from fog_learning.models.zoo import (
     AutoencoderParameters,
     CnnParameters,
@@ -75,7 +77,9 @@ MODELS: dict[str, ModelEntry] = {
 }
 
 NON_ZOO_MODELS: dict[str, ModelEntry] = {
-    PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec)
+    RIDGE: ModelEntry("classes, numbers or forecasts in one round", SumsParameters, ridge_spec, (9, 128)),
+    KMEANS: ModelEntry("finds anomalies and defects", SumsParameters, kmeans_spec, (9, 128), reconstructs=True),
+    PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec),
 }
 """What `model.name` may be besides the zoo."""
 
@@ -92,7 +96,7 @@ def is_custom_model(model: Mapping[str, Any]) -> bool:
 
 def needs_torch_to_export(model: Mapping[str, Any]) -> bool:
     """Whether only a node with torch can export the model of this section to ONNX."""
-    return is_custom_model(model) or is_pretrained(model)
+    return is_custom_model(model) or (is_pretrained(model) and not is_from_sums(model))
 
 
 def model_name(model: Mapping[str, Any]) -> str:
@@ -131,11 +135,11 @@ def resolve_model(
     outputs = declared_classes or classes
     if entry is not None and entry.reconstructs:
         outputs = 1  # a placeholder, because such a model needs no classes
-    if isinstance(parameters, Pretrained):
+    if entry is not None and is_pretrained(model):
         if outputs is None:
             raise ConfigError("the number of classes is not known here; set model.classes in the job file")
         # This describes the part that the job trains. The pretrained model decides the input shape.
-        return trained_spec(parameters, (), outputs)
+        return entry.make_spec(parameters, (), outputs)
     if shape is None or outputs is None:
         raise ConfigError(
             "the shape of the data is not known here; set model.input_shape and model.classes in the job file"

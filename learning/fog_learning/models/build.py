@@ -18,9 +18,21 @@ from fog_common.compat.backports import assert_never
 from fog_common.errors import ConfigError
 from fog_learning.models.custom_checks import prepare_custom_module
 from fog_learning.models.initial_weights import fill_initial_weights
-from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
+from fog_learning.models.layers import (
+    Conv,
+    Flatten,
+    GroupNorm,
+    Layer,
+    Linear,
+    MaxPool,
+    NearestCentre,
+    Relu,
+    Shape,
+    Spectral,
+)
 from fog_learning.models.pretrained.specs import is_full_pretrained_network
 from fog_learning.models.spec import ModelSpec
+from fog_learning.models.spectral import spectral_features
 from fog_learning.models.user_code import import_factory
 
 
@@ -50,6 +62,23 @@ class BranchedNetwork(nn.Module):
             if (head := self._heads.get(name)) is not None:
                 yield head.weight, self.get_submodule(head.spec.name)(value)
         yield 1.0, value
+
+
+class _SpectralFeatures(nn.Module):
+    """Computes the features with numpy, so no gradient passes through it."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        return torch.from_numpy(spectral_features(x.detach().cpu().numpy())).to(x)
+
+
+class _NearestCentre(nn.Module):
+    def __init__(self, centres: int, features: int, dtype: torch.dtype) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(centres, features, dtype=dtype))
+
+    def forward(self, x: Tensor) -> Tensor:
+        points = x.reshape(len(x), x.shape[1], -1).transpose(1, 2)
+        return torch.cdist(points, self.weight).amin(2).square() / x.shape[1]
 
 
 def build_module(
@@ -124,6 +153,10 @@ def _build_layer(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
             return nn.ReLU()
         case Flatten():
             return nn.Flatten()
+        case Spectral():
+            return _SpectralFeatures()
+        case NearestCentre():
+            return _NearestCentre(layer.centres, shape[0], dtype)
         case _:
             assert_never(layer)
 

@@ -17,6 +17,7 @@ from math import prod
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
+from fog_learning.models.spectral_layout import MIN_LENGTH, spectral_width
 
 Shape = tuple[int, ...]
 
@@ -124,7 +125,43 @@ class Flatten(Struct, frozen=True, tag="flatten"):
         return 0
 
 
-Layer = Linear | Conv | MaxPool | GroupNorm | Relu | Flatten
+class Spectral(Struct, frozen=True, tag="spectral"):
+    """Fixed features of a signal, as `spectral.py` defines them."""
+
+    name: str = "spectral"
+
+    def output(self, shape: Shape) -> Shape:
+        if len(shape) != 2 or shape[1] < MIN_LENGTH:
+            raise ConfigError(
+                f"spectral features need sounds or windows (data.windows) of at least {MIN_LENGTH} rows, "
+                f"not examples of shape {shape}"
+            )
+        return (spectral_width(*shape),)
+
+    def parameters(self, shape: Shape) -> dict[str, Shape]:
+        return {}
+
+    def flops(self, shape: Shape) -> int:
+        return 5 * prod(shape) * shape[1].bit_length()  # those of a fast Fourier transform
+
+
+class NearestCentre(Struct, frozen=True, tag="nearest_centre"):
+    """The mean squared difference to the nearest centre, for a flat input or for each position of an image."""
+
+    name: str
+    centres: int
+
+    def output(self, shape: Shape) -> Shape:
+        return (prod(shape[1:]),)
+
+    def parameters(self, shape: Shape) -> dict[str, Shape]:
+        return {"weight": (self.centres, shape[0])}
+
+    def flops(self, shape: Shape) -> int:
+        return 2 * self.centres * prod(shape)
+
+
+Layer = Linear | Conv | MaxPool | GroupNorm | Relu | Flatten | Spectral | NearestCentre
 
 
 def _window_output_shape(shape: Shape, kernel: int, stride: int, padding: int, layer_description: str) -> Shape:

@@ -140,7 +140,7 @@ class ServerStrategy(Struct):
     @classmethod
     def for_job(cls, job: JobFile, plan: OptimizerSettings) -> ServerStrategy | UnsetType:
         """Return the job's server step, or UNSET if the mean is the next model. `plan` is its `method` section."""
-        if job.strategy is not UNSET:
+        if job.has_strategy:
             return cls()
         settings = {name: getattr(plan, name) for name in OptimizerSettings.__struct_fields__}
         return UNSET if plan.server_optimizer == "none" else cls(OptimizerSettings(**settings))

@@ -238,7 +238,7 @@ def _build_head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
 
 
 def _effective_mode(job: JobFile, plan: Plan) -> Literal["vertical", "d2d", "auto"]:
-    return "vertical" if plan.mode == "auto" and job.topology == "auto" else plan.mode
+    return "vertical" if plan.mode == "auto" and (job.topology == "auto" or job.fits_from_sums) else plan.mode
 
 
 def planner_count(job: JobFile, plan: Plan) -> int:

@@ -148,9 +148,9 @@ def build(job: JobFile, plan: StarSettings, peer: Peer, ops: TrainerOps | UnsetT
             compressed=CompressedStarServerChannel.from_job(job, plan.initial_local_steps),
             secure=SecureServerChannel.from_job(job),
             adaptation=job.adaptation or UNSET,
-            loss_is_optional=True if job.learner or job.privacy.dp else UNSET,
+            loss_is_optional=True if job.learner or job.privacy.dp or job.fits_from_sums else UNSET,
             first_weights=FirstWeightsRequest.from_job(job),
-            custom_strategy=UNSET if job.strategy is UNSET else True,
+            custom_strategy=True if job.has_strategy else UNSET,
             step_chooser=StepChooser.from_job(job),
             contributions=ContributionEstimator.from_job(job),
         )

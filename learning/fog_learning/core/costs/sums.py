@@ -1,0 +1,44 @@
+"""Estimates the traffic, memory and work of a model from sums (`ridge` or `kmeans`)."""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import Final
+
+from fog_learning.job.pretrained import pretrained_of
+from fog_learning.job.sections import JobFile
+from fog_learning.job.sums import RIDGE
+from fog_learning.models import ModelSpec
+from fog_learning.models.sums import CENTRES, feature_count, has_patches
+
+READER_BYTES: Final = 60_000_000
+"""The memory of the libraries that read data, and of one batch."""
+RUNTIME_BYTES: Final = 120_000_000
+"""The memory of ONNX Runtime and of one example's activations in a pretrained base."""
+SUM_COPIES: Final = 12
+"""How often a worker holds the exchanged values, in messages, full matrices and their decomposition."""
+
+
+def exchanged_values(spec: ModelSpec) -> int:
+    """Return about how many values a call or an update has: the weights, and the sums beside them."""
+    width = feature_count(spec)
+    groups = spec.classes if spec.name == RIDGE else spec.parameter_shapes()[CENTRES][0]
+    products = 0 if has_patches(spec) else width * (width + 1) // 2
+    return spec.parameters + products + (groups + 1) * (width + 2)
+
+
+def working_bytes(job: JobFile, spec: ModelSpec, reads_examples: bool) -> int:
+    """Return a worker's memory beyond the interpreter."""
+    memory_bytes = SUM_COPIES * 8 * exchanged_values(spec)
+    if not reads_examples:
+        return memory_bytes
+    pretrained = pretrained_of(job.model)
+    if pretrained is not None and pretrained.base is not None:
+        memory_bytes += RUNTIME_BYTES + pretrained.base.file.size_bytes
+    return memory_bytes + READER_BYTES
+
+
+def sums_steps(job: JobFile, spec: ModelSpec, rows: int) -> int:
+    """Return the number of training steps that would take as long as summing this many rows."""
+    flops_per_row = spec.flops + feature_count(spec) ** 2
+    return ceil(rows * flops_per_row / (3 * job.train.batch_size * spec.flops))

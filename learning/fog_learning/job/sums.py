@@ -1,0 +1,49 @@
+"""The section `model` of a job whose model is fixed by sums over the examples, without gradient descent.
+
+The docstrings of the fields are shown to users in the reference.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import Meta, Struct
+
+from fog_common import config
+from fog_common.wire.data.media import TokenCount
+from fog_learning.job.pretrained import SUMS_MODELS, PinnedBase
+
+RIDGE, KMEANS = SUMS_MODELS
+ROUNDS: Final = {RIDGE: 1, KMEANS: 8}
+"""The number of rounds in which each model is fitted. Stored jobs hold it as `train.rounds`."""
+MIN_EXAMPLES: Final = 5
+"""The fewest examples of one class, or around one centre, whose sum a node sends without a mask."""
+
+
+class SumsParameters(Struct, frozen=True, forbid_unknown_fields=True):
+    features: Literal["auto", "values", "spectral"] = "auto"
+    """What the model sees of an example. `values` is each column of a row, or each value of a window. `spectral` is the
+    level and the energy by frequency of each channel of a window or a sound. `auto` takes `spectral` for sounds and for
+    windows of at least 16 rows, and `values` for forecasts and everything else.
+    """
+    source: Annotated[str, Meta(max_length=255)] = ""
+    """A pretrained model that computes the features of photos or texts instead, such as `facebook/dinov2-small`. It is
+    written as for the model `pretrained`, and the nodes run it with ONNX Runtime.
+    """
+    precision: Literal["float32", "int8"] = "float32"
+    """With `source`, the type of the pretrained model's weights. `int8` makes its file about a third as large."""
+    max_tokens: TokenCount = 128
+    """With a text model as `source`, the number of tokens after which a text is cut."""
+    base: PinnedBase | None = None
+    """Do not set this yourself. When the job is submitted, it records what `source` refers to."""
+
+
+def is_from_sums(model: Mapping[str, Any]) -> bool:
+    return model.get("name") in SUMS_MODELS
+
+
+def sums_parameters(model: Mapping[str, Any]) -> SumsParameters:
+    """Parse the section of a model from sums. A malformed one raises ConfigError."""
+    keys = {key: model[key] for key in SumsParameters.__struct_fields__ if key in model}
+    return config.convert(keys, SumsParameters, key="model")

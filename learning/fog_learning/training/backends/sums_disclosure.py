@@ -1,0 +1,55 @@
+"""Decides which examples enter the sums that a node sends without a mask, and words the warnings about it.
+
+The sum over a class with one example is that example's features. With fewer examples than features, the products of
+the features show the space that the examples span.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from fog_common.disclosure import public
+from fog_learning.job.sums import MIN_EXAMPLES
+
+Array = np.ndarray[Any, Any]
+MASK_HINT: Final = "set `privacy: {secure_aggregation: true}`"
+MAX_NAMED_CLASSES: Final = 5
+
+
+def rows_in_large_classes(y: Array, min_examples: int) -> Array:
+    """Return the numbers of the rows whose class has at least `min_examples`. A regression counts as one class."""
+    classes = _classes(y)
+    return np.flatnonzero(np.bincount(classes)[classes] >= min_examples)
+
+
+def exposure_warnings(parts: Sequence[Array], feature_count: int, class_names: Sequence[str] | None) -> Iterator[str]:
+    """Yield the warnings of a node that sends its sums without a mask.
+
+    Args:
+        parts: The targets of the node's own examples, and of those that it has captured.
+        class_names: It is None if the job has no classes, and empty if they are only numbered.
+    """
+    small_classes = sorted(
+        {number for y in parts for number, count in enumerate(np.bincount(_classes(y))) if 0 < count < MIN_EXAMPLES}
+    )
+    reason = f"fewer than {MIN_EXAMPLES} examples here, which their sum would reveal; add examples, or {MASK_HINT}"
+    if small_classes and class_names is None:
+        yield public(f"this node's examples are left out, because there are {reason}")
+    elif small_classes and class_names is not None:
+        names = [class_names[number] if number < len(class_names) else str(number) for number in small_classes]
+        listing = ", ".join(names[:MAX_NAMED_CLASSES]) + (" and others" if len(names) > MAX_NAMED_CLASSES else "")
+        subject = f"class {listing} is left out, because it has" if len(names) == 1 else ""
+        yield public(f"{subject or f'the classes {listing} are left out, because each has'} {reason}")
+    used_count = sum(len(rows_in_large_classes(y, MIN_EXAMPLES)) for y in parts)
+    if 0 < used_count < feature_count:
+        yield public(
+            f"this node has fewer examples than the {feature_count} features, so its sums reveal much about them "
+            f"to the server; to hide them, {MASK_HINT}"
+        )
+
+
+def _classes(y: Array) -> Array:
+    return np.zeros(len(y), np.int64) if y.dtype.kind == "f" else y

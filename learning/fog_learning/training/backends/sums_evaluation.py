@@ -1,0 +1,53 @@
+"""Evaluates a model from sums with numpy, with the same metrics as the models that torch trains."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from msgspec import UNSET
+
+from fog_common.runtime.machine import Metrics
+from fog_learning.core.anomaly_scores import MEAN_SCORE, scores_partial_result
+from fog_learning.core.evaluation_sums import EXAMPLES, regression_partial_result
+from fog_learning.job.sections import JobFile
+from fog_learning.models.spec import ModelSpec
+from fog_learning.models.sums_outputs import anomaly_scores, features_of, outputs_of
+from fog_learning.training.backends.array_rows import ArrayExamples
+from fog_learning.training.metrics import class_counts, to_op_metrics
+
+Array = np.ndarray[Any, Any]
+
+
+def evaluate_rows(job: JobFile, spec: ModelSpec, weights: Mapping[str, Array], rows: ArrayExamples) -> Metrics:
+    """Return a partial result that `evaluation_sums` can combine with those of other nodes."""
+    if not len(rows):
+        return {EXAMPLES: 0.0}
+    batches = (
+        (outputs_of(weights, features_of(spec, rows.scaled_inputs(index))), rows.scaled_targets(index))
+        for index in rows.batch_indices()
+    )
+    if job.finds_anomalies:
+        metrics = scores_partial_result([score for outputs, _ in batches for score in anomaly_scores(outputs).tolist()])
+        metrics["loss"] = metrics[MEAN_SCORE]
+    elif job.regression:
+        scaled_errors = sum(np.square(outputs - targets).sum(0) for outputs, targets in batches) / len(rows)
+        errors = scaled_errors * np.square(rows.target_scale.divide)
+        y = rows.y.reshape(len(rows), -1)
+        metrics = regression_partial_result(errors.tolist(), y.mean(0).tolist(), y.var(0).tolist())
+        metrics["loss"] = float(np.mean(scaled_errors))
+    else:
+        results = [(outputs.argmax(1), _cross_entropy_sum(outputs, targets)) for outputs, targets in batches]
+        predicted = np.concatenate([classes for classes, _ in results])
+        metrics = {
+            "accuracy": float(np.mean(predicted == rows.y)),
+            "loss": sum(loss for _, loss in results) / len(rows),
+        }
+        if job.evaluation.metrics is not UNSET:
+            metrics |= to_op_metrics(class_counts(rows.y, predicted), training=False)
+    return metrics | {EXAMPLES: float(len(rows))}
+
+
+def _cross_entropy_sum(scores: Array, labels: Array) -> float:
+    return float((np.logaddexp.reduce(scores, 1) - scores[np.arange(len(labels)), labels]).sum())
