@@ -39,6 +39,7 @@ from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.flower import describe_strategy
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
+from fog_learning.job.sums import KMEANS, is_from_sums
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
@@ -264,7 +265,8 @@ def missing_scale_error(path: str, card: ModelCard) -> ConfigError:
 def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     """Return the model that a result describes, and its inputs.
 
-    A pretrained model includes its frozen base, even if the job trained only on the base's features.
+    A pretrained model includes its frozen base, even if the job trained only on the base's features. The spec of a
+    model from sums describes only what follows its base, while the inputs are those of the base.
     """
     spec = resolve_model(card.model, inputs.shape, card.outputs)
     if (section := pretrained_of(card.model)) is None:
@@ -273,7 +275,7 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     text: TextInput | msgspec.UnsetType = msgspec.UNSET
     if not section.pinned.image:  # `pinned` is the base model as fixed at submission, which takes images or text
         text = TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
-    full_spec = full_network_spec(section, spec.classes)
+    full_spec = spec if is_from_sums(card.model) else full_network_spec(section, spec.classes)
     image = section.pinned.image
     if image and inputs.image:  # the bits come from the data, and not from the base
         image = replace(image, bits=inputs.image.bits)
@@ -317,11 +319,13 @@ def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | No
     """Return the score above which an example is an anomaly, or None if the model does not detect anomalies.
 
     Raises:
-        ConfigError: The job found no threshold, or the model is not an autoencoder.
+        ConfigError: The job found no threshold, or the model does not go with the loss.
     """
     if card.loss != "reconstruction":
+        if spec.name == KMEANS:
+            raise ConfigError(f"{path}: its model {KMEANS} finds anomalies, but its loss is {card.loss}")
         return None
-    if spec.name != "autoencoder":
+    if spec.name not in ("autoencoder", KMEANS):
         raise ConfigError(f"{path}: its loss is reconstruction, but its model {spec.name} is no autoencoder")
     if card.threshold is msgspec.UNSET:
         raise ConfigError(

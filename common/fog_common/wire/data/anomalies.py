@@ -11,6 +11,12 @@ from fog_common.wire.types import NonNegativeFloat, Ratio, Round
 SCORE_OUTPUT: Final = "score"
 ANOMALY_OUTPUT: Final = "anomaly"
 """This name and the one above are the two outputs of the exported model. Each has one value per example."""
+BOX_OUTPUT: Final = "box"
+"""A model that judges the patches of a photo also says where the worst ones are: left, top, right and bottom, from 0 to
+1. The graph gives fractions of its input. Whoever fits a photo to that input converts them to fractions of the photo.
+"""
+PATCH_SCORES_OUTPUT: Final = "patch_scores"
+"""The score of each patch of the model's input, as (rows, columns)."""
 
 
 class Threshold(Struct, frozen=True):

@@ -39,11 +39,15 @@ from fog_learning.core.model_card import (
     source_inputs,
 )
 from fog_learning.data.requests.column_order import numeric_column_scale
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.registry_model import card_learner
+from fog_learning.job.sums import KMEANS, is_from_sums
 from fog_learning.models import is_custom_model, resolve_model
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.specs import is_full_pretrained_network
 from fog_learning.models.spec import ModelSpec
+from fog_learning.models.sums import has_patches
+from fog_learning.serving.export.centres import write_distance_score, write_worst_region
 from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, batched_value_info
 from fog_learning.serving.export.heads import build_side_heads
 from fog_learning.serving.export.scale import write_output, write_scaled_input
@@ -51,12 +55,10 @@ from fog_learning.serving.export.zoo import joint_flops, write_blocks, write_joi
 from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, TrainingTable
 
 
-def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape, threshold: float) -> None:
-    """End an autoencoder's graph with an anomaly score for each row, and whether that exceeds the threshold.
+def _write_reconstruction_score(writer: GraphWriter, scaled: str, reconstructed: str, shape: Shape) -> None:
+    """Add an autoencoder's score of each row, which is the largest mean squared error of any column.
 
-    The score is the largest mean squared error of any column. `scaled` names the model's (batch, *shape) inputs and
-    `reconstructed` its outputs. The graph loses its cut points, because the score needs the inputs, which would have to
-    cross every cut.
+    `scaled` names the model's (batch, *shape) inputs and `reconstructed` its outputs.
     """
     by_column_shape = (shape[0], prod(shape[1:]))
     operands = [
@@ -70,6 +72,18 @@ def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, s
         "ReduceMean", [value, writer.constant("_score.places", [2], np.int64)], "_score.columns", keepdims=0
     )
     writer.node("ReduceMax", [value, writer.constant("_score.axis", [1], np.int64)], SCORE_OUTPUT, keepdims=0)
+
+
+def _write_anomaly_outputs(writer: GraphWriter, scaled: str, value: str, spec: ModelSpec, threshold: float) -> None:
+    """End the graph with an anomaly score for each row, whether that exceeds the threshold, and where in a photo.
+
+    `scaled` names the model's inputs and `value` its outputs. The graph loses its cut points, because an autoencoder's
+    score needs the inputs, which would have to cross every cut, and `kmeans` has only one block.
+    """
+    if spec.name == KMEANS:
+        write_distance_score(writer, value, spec.classes)
+    else:
+        _write_reconstruction_score(writer, scaled, value, spec.input_shape)
     is_normal = writer.node(
         "LessOrEqual", [SCORE_OUTPUT, writer.constant("_score.threshold", threshold, np.float64)], "_score.normal"
     )
@@ -81,9 +95,13 @@ def write_anomaly_scores(writer: GraphWriter, scaled: str, reconstructed: str, s
             batched_value_info(ANOMALY_OUTPUT, TensorProto.BOOL, ()),
         ]
     )
+    if has_patches(spec):
+        write_worst_region(writer, value, spec.input_shape[1:])
     writer.cut_points.clear()
 
 
+FEATURES_INPUT: Final = "features"
+"""The input of a model from sums that is written without its pretrained base."""
 ERROR_SUBJECT: Final = "the file"
 """How error messages refer to the result."""
 ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
@@ -96,12 +114,20 @@ the output and the FLOPs of one row.
 JointWriter = Callable[[GraphWriter, list[str], ModelSpec, Mapping[str, Inputs], Buffer], tuple[str, int]]
 """Like ModuleWriter for several sources. It takes a list of names, and each source's inputs after the spec."""
 
+BaseWriter = Callable[[GraphWriter, Inputs], tuple[str, int]]
+"""Adds the graph's input and the pretrained base of a model from sums.
+
+It takes the writer and the description of the raw rows. It returns the name of the float32 features, which are (batch,
+width) or (batch, width, rows, columns), and the FLOPs of one row.
+"""
+
 
 def build_result_model(
     content: Buffer,
     card: ModelCard | None = None,
     write_module: ModuleWriter | None = None,
     write_multi_source: JointWriter | None = None,
+    write_base: BaseWriter | None = None,
 ) -> BlockModel:
     """Build the ONNX model of a result.
 
@@ -110,6 +136,8 @@ def build_result_model(
         card: A model card to use instead of the file's.
         write_module: Converts a custom or pretrained module, which needs torch.
         write_multi_source: Converts a custom module with several sources.
+        write_base: Adds the pretrained base of a model from sums. Without it, the graph has only what follows the base,
+            and takes FEATURES_INPUT. Its outputs and metadata are those of the whole model either way.
 
     Raises:
         ConfigError: The file is not a result, blocks are missing, or the card does not match the weights.
@@ -144,17 +172,14 @@ def build_result_model(
     else:
         features = inputs.features
         spec, inputs = served_model(card, inputs)
-        value = scaled = write_scaled_input(writer, INPUT, _input_scales(card, inputs), card.scale == "per_node")
-        if spec.input_shape != inputs.shape:
-            raise ConfigError(
-                f"{ERROR_SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}"
-            )
+        scaled, base_flops = _write_model_input(writer, card, inputs, spec, write_base)
+        value = scaled
         if not spec.factory:  # built-in layers, which need no torch code to construct them
             check_no_missing_blocks(ERROR_SUBJECT, card, spec, arrays)
             check_shapes(ERROR_SUBJECT, spec, spec.parameter_shapes(), arrays)
             weights = _cast_to_float32(arrays)
             value = write_blocks(writer, value, spec, weights)
-            flops = sum(block.flops for block in spec.facts())  # the facts are each block's sizes and costs
+            flops = base_flops + sum(block.flops for block in spec.facts())  # each block's sizes and costs
             heads = build_side_heads(spec, writer.cut_points, weights)
         elif write_module is None:
             kind = "a network of transformers" if is_full_pretrained_network(spec) else "a custom module"
@@ -174,7 +199,7 @@ def build_result_model(
     if threshold is None:
         write_output(writer, value, inputs, spec.classes)
     else:
-        write_anomaly_scores(writer, scaled, value, inputs.shape, threshold)
+        _write_anomaly_outputs(writer, scaled, value, spec, threshold)
     if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
     media = () if sources else (("image", inputs.image), ("text", inputs.text))
@@ -187,6 +212,23 @@ def build_result_model(
         if description:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
     return BlockModel(writer.proto, writer.cut_points, flops, writer.block_flops, heads)
+
+
+def _write_model_input(
+    writer: GraphWriter, card: ModelCard, inputs: Inputs, spec: ModelSpec, write_base: BaseWriter | None
+) -> tuple[str, int]:
+    """Add everything before the first block of `spec`. Return the name of that block's input, and the FLOPs so far."""
+    if is_from_sums(card.model) and is_pretrained(card.model):
+        if write_base is not None:
+            return write_base(writer, inputs)
+        writer.graph.input.append(batched_value_info(FEATURES_INPUT, TensorProto.FLOAT, spec.input_shape))
+        return FEATURES_INPUT, 0
+    scaled = write_scaled_input(writer, INPUT, _input_scales(card, inputs), card.scale == "per_node")
+    if spec.input_shape != inputs.shape:
+        raise ConfigError(
+            f"{ERROR_SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}"
+        )
+    return scaled, 0
 
 
 def _training_table(card: ModelCard, inputs: Inputs) -> TrainingTable | None:

@@ -17,9 +17,21 @@ import numpy as np
 
 from fog_common.compat.backports import assert_never
 from fog_learning.core.arrays import Array
-from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
+from fog_learning.models.layers import (
+    Conv,
+    Flatten,
+    GroupNorm,
+    Layer,
+    Linear,
+    MaxPool,
+    NearestCentre,
+    Relu,
+    Shape,
+    Spectral,
+)
 from fog_learning.models.sources import JointSpec
 from fog_learning.models.spec import ModelSpec
+from fog_learning.serving.export.centres import write_nearest_centre
 from fog_learning.serving.export.graph import GraphWriter
 
 
@@ -112,5 +124,11 @@ def _write_layer(
             return writer.node("Relu", [value], name)
         case Flatten():
             return writer.node("Flatten", [value], name) if len(shape) > 1 else value
+        case Spectral():
+            from fog_learning.serving.export.spectral import write_spectral
+
+            return write_spectral(writer, value, shape, name)
+        case NearestCentre():
+            return write_nearest_centre(writer, value, shape, name, weights[f"{name}.weight"])
         case _:
             assert_never(layer)
