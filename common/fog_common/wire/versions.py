@@ -25,6 +25,8 @@ MIN_VERSION_FOR_DRIFT_ACCEPTANCE: Final = "0.3.0"
 """The oldest agent that knows `Deployment.drift_acceptance`. An older one would refuse a sealed job that has it."""
 MIN_VERSION_FOR_DISTINCT_EXAMPLES: Final = "0.3.0"
 """The oldest agent that counts the copies of an input once for the gate on labels."""
+MIN_VERSION_FOR_SUMS: Final = "0.3.0"
+"""The oldest agent that knows the models `ridge` and `kmeans`."""
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 
@@ -74,6 +76,16 @@ def source_refusal(agent_version: str) -> str | None:
     """Return why an agent of that version cannot read cameras and sensors, or None if it can."""
     if is_before(agent_version, MIN_VERSION_FOR_SOURCES):
         return f"{_describe_versions(agent_version)}; sources need {MIN_VERSION_FOR_SOURCES} or later: upgrade the node"
+    return None
+
+
+def sums_refusal(agent_version: str) -> str | None:
+    """Return why an agent of that version cannot fit a model from sums, or None if it can."""
+    if is_before(agent_version, MIN_VERSION_FOR_SUMS):
+        return (
+            f"{_describe_versions(agent_version)}; ridge and kmeans need {MIN_VERSION_FOR_SUMS} or later: "
+            "upgrade the node"
+        )
     return None
 
 

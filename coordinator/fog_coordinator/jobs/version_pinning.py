@@ -82,8 +82,9 @@ def _pin_parent(file: JobFile, models: ModelRegistry) -> JobFile:
             f"model: {version.ref} is {parent_model}, and this job trains {job_model}; "
             "copy the section from the job that has made it"
         )
-    outputs = {"classes": card.outputs} if card.outputs else {}
-    model = file.model if file.learner else {**outputs, **file.model, "weights": version.ref}
+    outputs = {"classes": card.outputs} if card.outputs and not file.finds_anomalies else {}
+    first_weights = {} if file.fits_from_sums else {"weights": version.ref}  # a model from sums is fitted afresh
+    model = file.model if file.learner else {**outputs, **file.model, **first_weights}
     return replace(file, model=model, retrain=replace(file.retrain, model=version.ref, source=version.source))
 
 

@@ -22,7 +22,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.access_control import Right
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED_STATES
 from fog_common.wire.control.messages import Profile, WorkerState
-from fog_common.wire.versions import sealing_refusal, string_serving_refusal
+from fog_common.wire.versions import sealing_refusal, string_serving_refusal, sums_refusal
 from fog_coordinator.placement.disk_space import free_disk_bytes, root_disk_bytes
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import worker_bytes
@@ -40,6 +40,7 @@ from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, NodeConstraints, Nodes, PlacementSection
+from fog_learning.job.sums import is_from_sums
 from fog_learning.models.groups import job_for_group
 
 
@@ -91,8 +92,8 @@ RefusalKind = Literal[
 ]
 """The cause of a refusal.
 
-"unheard" is a known node that has not reported yet, "record" concerns its rights or certificate, "scale" a missing
-input normalisation, "source" a camera, a sensor or a broker for events, and "refused" its worker's own refusal.
+"unheard" is a known node that has not reported yet, "record" concerns its rights, certificate or release, "scale" a
+missing input normalisation, "source" a camera, a sensor or a broker for events, and "refused" its worker's own refusal.
 """
 TaskBinding = Literal["slot", "free", "tree"]
 """What ties a task to a node: a data slot (a share of the training data), nothing, or a place in the aggregation tree.
@@ -243,6 +244,8 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
         return incompatibility
     if not node.profile.torch and role not in job.torch_free_roles:
         return Refusal("torch", f"has no torch, which {role} needs")
+    if is_from_sums(job.spec.get("model", {})) and (reason := sums_refusal(node.profile.version)):
+        return Refusal("record", reason)
     if role == job.root_role and (disk_refusal := _disk_refusal(node, job)) is not None:
         return disk_refusal
     if job.evaluator_role and role == job.evaluator_role and node.node not in job.roster:  # the nodes with data

@@ -28,6 +28,7 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.data.notes import NOTE_PREFIX
 from fog_common.wire.text import group_nodes_by_text
+from fog_learning.job.sums import is_from_sums
 from fogctl.commands.serving import COMMAND_NAME
 from fogctl.commands.ui import WriteOption, require_web_packages, start_web_server
 from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
@@ -143,8 +144,8 @@ def demo(
         spec = read_job_spec(job or default_job, name=name, overrides=sets, seed=seed)
         spec = without_labels(spec)  # the demo's nodes have no labels by which a job could select them
         refuse_registry_models(spec)
-        # A job with a `learner`, the user's own training code, does not need torch.
-        require_extra("demo", "sqlalchemy", "numpy" if spec.get("learner") else "torch", purpose="the demo")
+        needs_torch = not (spec.get("learner") or is_from_sums(spec["model"]))
+        require_extra("demo", "sqlalchemy", "torch" if needs_torch else "numpy", purpose="the demo")
         agent_count = agents or spec["nodes"]["count"] or 4
         with (
             interrupt_on_signals(),
