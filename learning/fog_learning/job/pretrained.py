@@ -20,6 +20,8 @@ PRETRAINED: Final = "pretrained"
 SUMS_MODELS: Final = ("ridge", "kmeans")
 """The models that are fixed by sums. They too can have a base, which then only computes their features."""
 PatchCount = Annotated[int, Meta(ge=1, le=64)]
+POOLED_OUTPUT, PATCHES_OUTPUT = "base/pooled", "base/patches"
+"""The tensors of a frozen base's graph that hold the features of an example, and those of each of its patches."""
 
 
 class PinnedBase(Struct, frozen=True):
@@ -33,6 +35,15 @@ class PinnedBase(Struct, frozen=True):
     """How an image becomes the base's input. A text model has none."""
     grid: tuple[PatchCount, PatchCount] | UnsetType = UNSET
     """The rows and columns of patches, if the base computes `width` features for each patch of an image."""
+
+    @property
+    def feature_shape(self) -> tuple[int, ...]:
+        return (self.width, *(self.grid or ()))
+
+    @property
+    def output_name(self) -> str:
+        """The tensor of a frozen base's graph that holds these features."""
+        return PATCHES_OUTPUT if self.grid else POOLED_OUTPUT
 
 
 def pinned_or_refuse(source: str, base: PinnedBase | None) -> PinnedBase:
@@ -94,3 +105,9 @@ def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:
     return config.convert(
         {key: model[key] for key in Pretrained.__struct_fields__ if key in model}, Pretrained, key="model"
     )
+
+
+def frozen_base_of(model: Mapping[str, Any]) -> Pretrained | None:
+    """Return what `pretrained_of` does for a model from sums, whose base is an ONNX graph, and None for any other."""
+    card = model.get("card") or {}
+    return pretrained_of(model) if card.get("model", model).get("name") in SUMS_MODELS else None

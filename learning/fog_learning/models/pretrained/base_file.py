@@ -3,15 +3,19 @@
 A job that fine-tunes a Hugging Face model sends it to the nodes as this one file. It is a safetensors file with the
 checkpoint's tensors under their original names. One extra tensor holds a `BaseDescription` as JSON. This module does
 not import torch.
+
+A frozen base, which only computes the features of a model from sums, has an ONNX graph in place of the checkpoint's
+tensors (see `frozen_graph`).
 """
 
 from __future__ import annotations
 
 import mmap
 import os
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from blake3 import blake3
@@ -23,7 +27,7 @@ from fog_common.wire import tensors
 from fog_common.wire.api.models import Provenance
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import StoredFile
-from fog_learning.job.pretrained import Pretrained
+from fog_learning.job.pretrained import PatchCount, Pretrained
 
 DESCRIPTION_TENSOR: Final = "foglearn.pretrained.1"
 """The name of the extra tensor, ending in the format version. A tokenizer would not fit into the file's header."""
@@ -37,6 +41,18 @@ class Preprocessing(Struct, frozen=True):
     divide: tuple[float, ...]
     bgr: bool = False
     """The order of the channels is reversed first."""
+
+
+class GraphDescription(Struct, frozen=True):
+    """What the ONNX graph of a frozen base takes and gives."""
+
+    input_shape: tuple[int, ...]
+    """The shape of one example's pixels or token ids."""
+    precision: Literal["float32", "int8"]
+    flops: Annotated[int, Meta(ge=0)]
+    """The floating-point operations for one example."""
+    patches: tuple[Annotated[int, Meta(ge=1, le=1 << 16)], PatchCount, PatchCount] | None = None
+    """The width, rows and columns of the features of an image's patches, if the network has such."""
 
 
 class BaseDescription(Struct, frozen=True):
@@ -53,8 +69,10 @@ class BaseDescription(Struct, frozen=True):
     """Where the checkpoint came from, and its licence.
 
     It is only set in a file that is made for the coordinator's model registry. A simulation's file has none, so that
-    any machine can produce the same bytes again.
+    any machine can produce the same bytes again. A frozen base always has it, so that it is exported only once.
     """
+    graph: GraphDescription | UnsetType = UNSET
+    """It is set in a frozen base only."""
 
 
 def base_cache() -> FolderFileStore:
@@ -106,6 +124,18 @@ def find_base(section: Pretrained, files: Mapping[str, str]) -> Path:
         f"the pretrained base {section.source} is not on this machine; "
         f"{remedy}, or in Python pass weights={{{name!r}: PATH}}"
     )
+
+
+def store_base(write: Callable[[Path], object]) -> StoredFile:
+    """Put the file that `write` makes at the given path into `base_cache`."""
+    cache = base_cache()
+    cache.folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=cache.folder) as scratch:
+        temporary_file = Path(scratch, "base")
+        write(temporary_file)
+        stored = hash_file(temporary_file)
+        temporary_file.replace(cache.path(stored.digest))
+    return stored
 
 
 def read_description(file: Path, title: str) -> BaseDescription:

@@ -68,23 +68,27 @@ class Backbone(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         if self._preprocessing is None:
-            features = self._text_features(x.long())
-        else:
-            features = self._image_features(x.flip(1) if self._preprocessing.bgr else x)
-        return FEATURE_NORM * nn.functional.normalize(features)
+            return FEATURE_NORM * nn.functional.normalize(self._text_features(x.long()))
+        return self.pool(self.encode_images(x))
 
     def feature_width(self, shape: tuple[int, ...]) -> int:
         """Run a dummy example of this shape, and count its features. 5 serves as a pixel and as a token id."""
         with torch.no_grad():
             return int(self(torch.full((1, *shape), 5)).shape[1])
 
-    def _image_features(self, pixels: Tensor) -> Tensor:
-        """Return the pooled output, or else the class token or the mean of the last feature map."""
-        output = self.model(pixel_values=(pixels - self.shift) / self.divide, return_dict=True)
-        if (pooled := output.get("pooler_output")) is not None:
-            return pooled.flatten(1)
-        hidden_state = output.last_hidden_state
-        return hidden_state[:, 0] if hidden_state.dim() == 3 else hidden_state.mean((2, 3))
+    def encode_images(self, pixels: Tensor, **options: Any) -> Any:
+        """Return all outputs of an image model. `options` are arguments of the model of transformers."""
+        if self._preprocessing is not None and self._preprocessing.bgr:
+            pixels = pixels.flip(1)
+        return self.model(pixel_values=(pixels - self.shift) / self.divide, return_dict=True, **options)
+
+    @staticmethod
+    def pool(output: Any) -> Tensor:
+        """Return an image's features: the pooled output, or else the class token or the mean of the last map."""
+        if (pooled := output.get("pooler_output")) is None:
+            hidden_state = output.last_hidden_state
+            pooled = hidden_state[:, 0] if hidden_state.dim() == 3 else hidden_state.mean((2, 3))
+        return FEATURE_NORM * nn.functional.normalize(pooled.flatten(1))
 
     def _text_features(self, ids: Tensor) -> Tensor:
         """Return the mean of the hidden states over the tokens. Padding is marked by a negative id."""

@@ -6,7 +6,7 @@ This runs on the machine that submits the job, and imports torch and transformer
 
 from __future__ import annotations
 
-import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,7 +21,7 @@ from transformers.utils.constants import IMAGENET_DEFAULT_MEAN, IMAGENET_DEFAULT
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import Provenance
 from fog_common.wire.serving.deployment import StoredFile
-from fog_learning.models.pretrained.base_file import DESCRIPTION_TENSOR, BaseDescription, base_cache, hash_file
+from fog_learning.models.pretrained.base_file import DESCRIPTION_TENSOR, BaseDescription, base_cache, store_base
 from fog_learning.models.pretrained.hub import HubCheckpoint
 from fog_learning.models.pretrained.network import Backbone, safe_config, takes_images, translate_transformers_errors
 from fog_learning.models.pretrained.preprocessing import infer_preprocessing
@@ -44,6 +44,17 @@ def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | Un
     Raises:
         ConfigError: The model cannot be used. The message names it as `title`.
     """
+    description, state, _ = open_checkpoint(checkpoint, title)
+    description = replace(description, provenance=provenance)
+    state[DESCRIPTION_TENSOR] = torch.frombuffer(
+        bytearray(msgspec.json.encode(description, order="sorted")), dtype=torch.uint8
+    )
+    with translate_transformers_errors(f"the folder {base_cache().folder}"):
+        return store_base(partial(save_file, state))
+
+
+def open_checkpoint(checkpoint: HubCheckpoint, title: str) -> tuple[BaseDescription, dict[str, torch.Tensor], Backbone]:
+    """Return a model's description, its tensors and the tested network. Raise ConfigError as `pack_base` does."""
     with translate_transformers_errors(title):
         is_image_model = takes_images(checkpoint.config)
         config = safe_config(checkpoint.config)  # without keys that could make transformers fetch or open files
@@ -52,20 +63,8 @@ def pack_base(checkpoint: HubCheckpoint, title: str, provenance: Provenance | Un
         description = _describe_image_model(checkpoint) if is_image_model else _describe_text_model(checkpoint, config)
         state = {name: tensor for file in files for name, tensor in load_file(file).items()}
         shape = description.preprocessing.image.shape if description.preprocessing else (8,)  # or 8 token ids
-        width = _measure_feature_width(Backbone(description, state), shape)
-        description = replace(description, width=width, provenance=provenance)
-    state[DESCRIPTION_TENSOR] = torch.frombuffer(
-        bytearray(msgspec.json.encode(description, order="sorted")), dtype=torch.uint8
-    )
-    cache = base_cache()
-    with translate_transformers_errors(f"the folder {cache.folder}"):
-        cache.folder.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=cache.folder) as scratch:
-            temporary_file = Path(scratch, "base")
-            save_file(state, temporary_file)
-            stored = hash_file(temporary_file)
-            temporary_file.replace(cache.path(stored.digest))
-    return stored
+        backbone = Backbone(description, state)
+        return replace(description, width=_measure_feature_width(backbone, shape)), state, backbone
 
 
 def _measure_feature_width(backbone: Backbone, shape: tuple[int, ...]) -> int:
