@@ -41,6 +41,8 @@ class Result:
     Attributes:
         job: The job's name.
         metrics: The metrics of this model.
+        baseline: How it compares with trivial predictions, such as the commonest class; None if they could not be
+            measured. `baseline.beaten` says whether it is better than all of `baseline.predictions`.
         digest: The digest of the weights; '' if the nodes share none.
         version: NAME:N of the job's last model in the model registry; '' if it is not there.
         privacy: The job's privacy protections, with `epsilon_spent` and `delta` for differential privacy; None if it
@@ -63,6 +65,7 @@ class Result:
         self._files = {digest: read(digest) for digest in set(digests) if digest}
         self.job = body.job
         self.metrics = body.numbers
+        self.baseline = body.baseline or None
         self.digest = body.digest
         self.version = body.status.version
         self.problems = body.status.problems
@@ -167,6 +170,8 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
         "weights": str(weights_path) if content is not None else None,
         "weights_bytes": len(content) if content is not None else 0,
     }
+    if body.baseline:
+        summary["baseline"] = reply_to_json(body.baseline)
     status = body.status
     if status.by_node and not body.round:
         summary["by_node"] = reply_to_json(status.by_node)

@@ -15,6 +15,7 @@ from fog_coordinator.api.primary_metrics import best_round
 from fog_coordinator.api.serving_status import serving_info
 from fog_coordinator.core import Core
 from fog_coordinator.registry.model_card import build_model_card
+from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.job import Job
 from fog_learning.core.source_contributions import without_breakdowns
 
@@ -39,6 +40,7 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
         job=job.id,
         state=job.state,
         numbers=without_breakdowns(metrics),
+        baseline=baseline_of(metrics, job.inputs),
         rounds=history.newest_round,
         digest=job.kept_digests[round_] if round_ else job.digest,
         round=round_,

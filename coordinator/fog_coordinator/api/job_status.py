@@ -64,6 +64,7 @@ from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
 from fog_coordinator.serving.sources import unread_source_warnings
 from fog_coordinator.state.jobs.assignments import Assignment
+from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_notes import note_lines
@@ -242,6 +243,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         own_models=personalised_models(job),
         pairs=slot_pairs(entry),  # a value for each pair of slots, such as their similarity
         class_metrics=class_metrics(job),
+        baseline=baseline_of(job.metrics, job.inputs),
         peer_models=averaged_peers,
         spec=job.spec,
         budgets=tuple(usage.to_api() for usage in budget_usages(core, job, now)),

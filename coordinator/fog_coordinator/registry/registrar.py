@@ -30,6 +30,7 @@ from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.security.audit import AuditTrail
 from fog_coordinator.security.operators import Operators
 from fog_coordinator.state.effects import EffectQueue
+from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.job_table import JobEntry, JobTable
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.source_contributions import without_breakdowns
@@ -248,6 +249,7 @@ def _version_from_result(entry: JobEntry, source: StoredFile) -> ModelVersion:
         seed=entry.file.seed,
         rounds=entry.history.newest_round,
         metrics=primary_metrics | metrics,
+        baseline=baseline_of(job.metrics, job.inputs),
         card=build_model_card(entry),
         parent=retrain.model if retrain else UNSET,
         reason=printable(retrain.reason, 500) if retrain else UNSET,

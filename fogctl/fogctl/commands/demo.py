@@ -449,6 +449,8 @@ def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
     ]
     status_json = reply_to_json(status)
     optional_keys = ("by_node", "own_models", "pairs", "class_metrics")
+    # A Learner's metric may have the name `baseline`, and then keeps it.
+    has_baseline = status.baseline and "baseline" not in reported_metrics
     return {
         "job": status.job,
         **{name: status.metrics.get(name) for name in reported_metrics},
@@ -461,6 +463,7 @@ def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
         "energy_j": status_json["energy_j"],
         "sources": status_json["sources"],
         **{key: status_json[key] for key in optional_keys if status_json.get(key)},
+        **({"baseline": status_json["baseline"]} if has_baseline else {}),
         "broker": broker,
         "history": history,
     }

@@ -374,6 +374,7 @@ def _tree_lines(simulation: Simulation, job: str) -> list[str]:
 
 def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus, real_s: float) -> SimResult:
     """Summarise a run with --local, which has metrics but no costs. `real_s` is the real time that it took."""
+    from fogctl.show.baselines import baseline_lines
     from fogctl.show.classes import class_metric_lines
     from fogctl.show.heat_map import heat_map_lines
     from fogctl.show.watch import model_quality_rows
@@ -391,13 +392,20 @@ def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus
     data["history"] = [{"round": entry.round, **entry.numbers} for entry in status.history]  # `numbers` are metrics
     if status.class_metrics:
         data["class_metrics"] = reply_to_json(status.class_metrics)
+    if status.baseline:
+        data.setdefault("baseline", reply_to_json(status.baseline))  # a Learner's metric may have this name
     rows = [
         *model_quality_rows(status, details=False),
         ("rounds", f"{status.round} of {status.rounds}"),
         ("real time", format_duration(real_s)),
     ]
     # `status.pairs` has a value, such as a similarity, for each pair of nodes.
-    lines = [*align_columns(rows), *heat_map_lines(status.pairs), *class_metric_lines(status.class_metrics)]
+    lines = [
+        *align_columns(rows),
+        *baseline_lines(status.baseline),
+        *heat_map_lines(status.pairs),
+        *class_metric_lines(status.class_metrics),
+    ]
     return SimResult(data, lines, {"job seed": str(setting.spec["seed"]), **_metric_cells(status)})
 
 

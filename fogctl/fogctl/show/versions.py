@@ -21,6 +21,7 @@ from fog_common.wire.files.projects import pinned_project
 from fog_common.wire.serving.deployment import Export, Signature, TensorSpec
 from fog_common.wire.text import format_list, printable
 from fog_learning.data.requests.served_columns import describe_column_order, format_names
+from fogctl.show.baselines import baseline_rows
 from fogctl.show.output import (
     align_columns,
     error_bar_rows,
@@ -113,6 +114,7 @@ def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
     yield "data", version.data
     yield "metrics", ", ".join(format_named_metrics(version.metrics))
     yield from error_bar_rows(version.metrics)
+    yield from baseline_rows(version.baseline)
     if version.card is not None:
         yield from _card_facts(version.card)
     if (export := next(iter(version.exports.values()), None)) is not None:

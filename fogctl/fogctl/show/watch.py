@@ -18,6 +18,7 @@ from fog_common.wire.api.plans import PlanReport, StepBytes
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ENDED_STATES, FAILED, FINISHED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
 from fog_common.wire.text import mask_paths_and_numbers
+from fogctl.show.baselines import baseline_lines
 from fogctl.show.classes import class_metric_lines
 from fogctl.show.heat_map import heat_map_lines
 from fogctl.show.history import SINGLE_PEER_NOTE, extra_learner_metrics
@@ -374,6 +375,7 @@ def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[st
     """Return the final summary of a job, with `extra_rows` added to its table."""
     return [
         *align_columns([*summary_rows(status, details), *extra_rows]),
+        *baseline_lines(status.baseline),
         *heat_map_lines(status.pairs),  # a value for each pair of nodes, if the method reports one
         *class_metric_lines(status.class_metrics),
     ]

@@ -7,7 +7,7 @@ those examples: `loss`, `accuracy`, and for each target k of a regression `error
 If the job chooses its metrics (`job_metrics`), a partial result may also hold sums named `count/NAME`, and a Learner (a
 user's own training code) may name its means freely. The partial result of an autoencoder holds `mean_score` and a
 histogram (`anomaly_scores`). Under differential privacy it holds only a noisy accuracy (`noisy_accuracy`). A name with
-a `/` is a breakdown, such as the value for one class or target.
+a `/` is a breakdown, such as the value for one class or target. The breakdowns of `baselines` are optional.
 
 Partial results come from other nodes, so they are validated before they are pooled.
 """
@@ -30,6 +30,14 @@ from fog_learning.core.anomaly_scores import (
     is_histogram_consistent,
     sum_histograms,
     without_histogram,
+)
+from fog_learning.core.baselines import (
+    baselines_of,
+    class_baseline,
+    pool_baselines,
+    regression_baselines,
+    valid_baselines,
+    without_baselines,
 )
 from fog_learning.core.class_counts import (
     COUNT_PREFIX,
@@ -115,7 +123,7 @@ def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | Unset
     if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(
         map(is_number_in_range, known_values.values())
     ):
-        return known_values
+        return known_values | valid_baselines(partial_result) if known_values else {}
     return {}
 
 
@@ -177,7 +185,7 @@ def _pool_by_name(partial_results: Iterable[Metrics]) -> Metrics:
 def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     """Combine partial results into one for all their rows, or return {} if none is valid.
 
-    Results whose set of names differs from the most common one are left out.
+    Results whose set of names differs from the most common one are left out. Baselines do not count for that.
     """
     valid_results = [result for result in partial_results if _is_valid_partial_result(result)]
     if not valid_results:
@@ -185,12 +193,14 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     most_common_names, _ = Counter(map(_sorted_names, valid_results)).most_common(1)[0]
     valid_results = [result for result in valid_results if _sorted_names(result) == most_common_names]
     # Results with an implausible value, such as NaN, are used only if there are no others.
-    plausible_results = [result for result in valid_results if all(map(is_number_in_range, result.values()))]
+    plausible_results = [
+        result for result in valid_results if all(map(is_number_in_range, without_baselines(result).values()))
+    ]
     valid_results = plausible_results or valid_results
     total_examples = math.fsum(result[EXAMPLES] for result in valid_results)
     total = {
         name: _mean_by_examples(valid_results, [result[name] for result in valid_results], total_examples)
-        for name in without_histogram(valid_results[0])
+        for name in without_baselines(without_histogram(valid_results[0]))
         if name != EXAMPLES
     }
     # The pooled variance is the mean of the variances plus the variance of the means.
@@ -198,11 +208,12 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
         mean_name = TARGET_PREFIX + name.removeprefix(VARIANCE_PREFIX)
         squared_deviations = [(result[mean_name] - total[mean_name]) ** 2 for result in valid_results]
         total[name] += _mean_by_examples(valid_results, squared_deviations, total_examples)
-    return {**total, **sum_histograms(valid_results), EXAMPLES: total_examples}
+    baselines = pool_baselines(valid_results, [result[EXAMPLES] for result in valid_results])
+    return {**total, **sum_histograms(valid_results), **baselines, EXAMPLES: total_examples}
 
 
 def _sorted_names(partial_result: Metrics) -> tuple[str, ...]:
-    return tuple(sorted(without_histogram(partial_result)))
+    return tuple(sorted(without_baselines(without_histogram(partial_result))))
 
 
 def pool_into_subtotals(
@@ -244,7 +255,7 @@ def evaluation_metrics(partial_result: Metrics) -> Metrics:
     1 - squared error / variance, and is absent if no target varies.
 
     The counts, with the examples as one of them, are kept for `JobMetrics.for_round_record`, and a histogram of anomaly
-    scores is kept for `RoundLog.record_evaluation`.
+    scores is kept for `RoundLog.record_evaluation`. The best trivial baselines are added as breakdowns.
     """
     if is_valid_noisy_result(partial_result):
         return noisy_metrics(partial_result)
@@ -260,6 +271,10 @@ def evaluation_metrics(partial_result: Metrics) -> Metrics:
     }
     if errors:
         metrics["rmse"] = math.sqrt(sum(errors.values()) / len(errors))
+        mean_variance = sum(partial_result[VARIANCE_PREFIX + target] for target in errors) / len(errors)
+        metrics |= regression_baselines(partial_result, mean_variance)
+    elif "accuracy" in metrics:
+        metrics |= class_baseline(partial_result)
     r2_per_target = []
     for target, error in errors.items():
         variance = partial_result[VARIANCE_PREFIX + target]
@@ -277,7 +292,9 @@ def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMe
     """
     if job_metrics is UNSET:
         pooled_metrics = evaluation_metrics(pool_partial_results(partial_results.values()))
-        overall_metrics = without_breakdowns(pooled_metrics) | histogram_of(pooled_metrics)
+        overall_metrics = (
+            without_breakdowns(pooled_metrics) | histogram_of(pooled_metrics) | baselines_of(pooled_metrics)
+        )
         slot_values = ((slot, primary_metric_value(partial_result)) for slot, partial_result in partial_results.items())
     else:
         valid_results = {

@@ -15,6 +15,7 @@ from typing import Final
 from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Metrics
+from fog_learning.core.baselines import class_baseline_from_totals
 from fog_learning.core.class_counts import (
     COUNT_PREFIX,
     MAX_METRICS_PER_RESULT,
@@ -99,9 +100,29 @@ class JobMetrics(Struct, frozen=True):
         metrics = {name: value for name, value in configured_values.items() if value is not None}
         max_other_metrics = MAX_METRICS_PER_RESULT + 2  # two are derived
         metrics |= {name: values[name] for name in islice(dict.fromkeys(other_names), max_other_metrics)}
-        return metrics | {
+        breakdowns = {
             name: value for name, value in evaluation.items() if "/" in name and not name.startswith(COUNT_PREFIX)
         }
+        return metrics | breakdowns | self._baseline(evaluation, metrics)
+
+    def _baseline(self, evaluation: Metrics, recorded: Metrics) -> Metrics:
+        """Return what the commonest class achieves, or {} unless the class counts are those of the model's metric.
+
+        A job that is judged by another metric than the accuracy often has rare classes. A useful model may then be less
+        accurate than the commonest class, so the two are compared by `macro_f1`.
+        """
+        counts = extract_counts(evaluation)
+        totals = class_totals(counts)
+        metric = "accuracy" if self.primary_name(recorded) == "accuracy" else "macro_f1"
+        derived_value = self._derive_class_metrics(totals).get(metric)
+        # A Learner or a formula may give the name another meaning.
+        if derived_value is None or not math.isclose(recorded.get(metric, math.nan), derived_value, rel_tol=1e-6):
+            return {}
+        # A metric that the nodes return also covers those that withhold their class counts.
+        label_count = math.fsum(class_total.labels for class_total in totals.values())
+        if metric in evaluation and label_count != counts.get("examples"):
+            return {}
+        return class_baseline_from_totals(totals, metric)
 
     def formula_inputs(self, evaluation: Metrics) -> Metrics:
         """Return every value that a metric or formula can name.

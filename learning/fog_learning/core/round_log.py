@@ -16,6 +16,7 @@ from fog_common.compat.deprecation import alias_deprecated_names, keep_old_membe
 from fog_common.runtime.machine import CloseRound, Command, Finish, Metrics, Ref, ReportMetric, RoundRecord
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.anomaly_scores import with_threshold
+from fog_learning.core.baselines import baselines_of
 from fog_learning.core.class_counts import confusion_matrix_or_class_totals, extract_counts, with_count_prefix
 from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND, JobMetrics
 from fog_learning.core.source_contributions import without_breakdowns
@@ -211,7 +212,7 @@ class RoundLog(Struct):
                 # `formulas` is keyed by the names of the metrics that the job has chosen.
                 configured_values = {name: metrics[name] for name in self.metrics.formulas if name in metrics}
             # A message holds only MAX_ITEMS values, so the metrics that the job has chosen go first.
-            by_priority = configured_values | without_breakdowns(metrics)
+            by_priority = configured_values | without_breakdowns(metrics) | baselines_of(metrics)
             metrics = dict(islice(by_priority.items(), MAX_ITEMS - len(counts))) | counts
         return [Finish({"weights": weights}, metrics)]
 

@@ -26,6 +26,7 @@ from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Metrics
 from fog_common.system.heap import release_spare_buffer
 from fog_learning.core import arrays
+from fog_learning.core.baselines import without_baselines
 from fog_learning.core.class_counts import MAX_CLASSES
 from fog_learning.core.evaluation_sums import EXAMPLES, evaluation_metrics
 from fog_learning.core.registry import plan_of
@@ -40,6 +41,7 @@ from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.row_sources import Examples, RowSource
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.training.baselines import class_shares, forecast_errors
 from fog_learning.training.batch_size import evaluation_batch_size
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 from fog_learning.training.losses import LossFn
@@ -152,7 +154,7 @@ class SupervisedLearner(Learner):
         scores = self._backend.loss.compute_metrics(outputs, targets)
         if not self._backend.job.regression:
             return {**scores, **(_confusion_counts(outputs, targets) if outputs.shape[1] <= MAX_CLASSES else {})}
-        derived = evaluation_metrics(scores)
+        derived = without_baselines(evaluation_metrics(scores))
         return {"mse": derived["rmse"] ** 2, **(derived if self.context.central else {})}
 
     def num_examples(self) -> int:
@@ -563,14 +565,19 @@ def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str,
     if not len(rows):
         return {EXAMPLES: 0.0}
     loss, outputs, targets = _predict(backend, rows, weights)
-    return {**compute_metrics(backend, outputs, targets), "loss": loss, EXAMPLES: float(len(rows))}
+    metrics = compute_metrics(backend, outputs, targets)
+    if backend.job.regression:
+        metrics |= forecast_errors(backend.job, backend.rows.main.job_inputs, *rows.stored())
+    return {**metrics, "loss": loss, EXAMPLES: float(len(rows))}
 
 
 def compute_metrics(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> Metrics:
-    """Return the metrics of the job's loss, plus the confusion matrix if the job sets `evaluation.metrics`."""
+    """Return the metrics of the job's loss, plus a classifier's confusion matrix or the shares of its classes."""
     counts = {}
     if backend.job.evaluation.metrics is not UNSET:
         counts = to_op_metrics(_confusion_counts(outputs, targets), training=False)
+    elif backend.job.loss == "cross_entropy":
+        counts = class_shares(backend.job, targets.cpu().numpy(), outputs.shape[1])
     return {**backend.loss.compute_metrics(outputs, targets), **counts}
 
 

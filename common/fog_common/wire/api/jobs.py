@@ -17,6 +17,7 @@ from typing import Any, Final, Literal
 
 from msgspec import UNSET, Struct, UnsetType
 
+from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.class_metrics import ClassMetrics
 from fog_common.wire.api.contributions import ContributionReport
 from fog_common.wire.api.plans import PlanReport, RowMoveRefusal, StepBytes
@@ -358,6 +359,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """The job's messages are encrypted end to end."""
     class_metrics: ClassMetrics | UnsetType = UNSET
     """The metrics by class of an ended job whose evaluation counted classes."""
+    baseline: Baseline | UnsetType = UNSET
+    """How the model of an ended job compares with trivial predictions, if they could be measured."""
     peer_models: tuple[PeerModelInfo, ...] | UnsetType = UNSET
     """For an ended job whose result is the mean of its peers' models, each peer's part in it, in the order of the
     slots.
@@ -528,3 +531,5 @@ class JobResult(Struct, frozen=True, kw_only=True):
     """The earlier round to which these weights and metrics belong, or 0 for the last round."""
     overlaid: bool = False
     """The personalised models are partial, and these weights supply the tensors that they lack."""
+    baseline: Baseline | UnsetType = UNSET
+    """How the model of this round compares with trivial predictions, if they could be measured."""

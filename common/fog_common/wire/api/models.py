@@ -14,6 +14,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_common.ids import Id
+from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.files.modules import ShippedModule, pinned_module
 from fog_common.wire.serving.deployment import Export, Precision, StoredFile
@@ -131,6 +132,8 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     """The `learner` section (the part of a job file that names the user's training code) of each export that was made
     by other code or arguments than the card names.
     """
+    baseline: Baseline | UnsetType = UNSET
+    """How the job's model compared with trivial predictions."""
 
     @property
     def exporting_learner(self) -> dict[str, Any] | UnsetType:

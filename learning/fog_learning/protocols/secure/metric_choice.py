@@ -12,12 +12,18 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from fog_common.wire.types import MAX_ITEMS
+from fog_learning.core.baselines import CLASS_SHARE_PREFIX
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 
 TRAINING_PREFIX, EVALUATION_PREFIX = "t:", "e:"
 """Prefixes that tell a member's training metrics from its evaluation metrics."""
 CLASS_TABLES: Final = frozenset({"confusion", "classes"})
 """The names of the two tables of per-class counts: the confusion matrix, and the totals by class."""
+
+
+def is_by_class(name: str) -> bool:
+    """Whether a masked metric tells how many examples a class has: a table of counts, or the share of one class."""
+    return name in CLASS_TABLES or name.startswith(EVALUATION_PREFIX + CLASS_SHARE_PREFIX)
 
 
 class Contributor(NamedTuple):
@@ -40,9 +46,10 @@ def safe_metrics(groups: Sequence[Sequence[Contributor]]) -> tuple[str, ...]:
     """
     by_group = [Counter(name for member in group for name in sorted(member.metrics)) for group in groups]
     rare = {name for counts in by_group for name, count in counts.items() if count < MIN_GROUP_SIZE}
-    if not all(_hides_class_counts(group, CLASS_TABLES - rare) for group in groups):
-        rare |= CLASS_TABLES
     total_counts = sum(by_group, Counter[str]())
+    by_class = frozenset(filter(is_by_class, total_counts))
+    if not all(_hides_class_counts(group, by_class - rare) for group in groups):
+        rare |= by_class
     return tuple(name for name, _ in total_counts.most_common() if name not in rare)[:MAX_ITEMS]
 
 

@@ -16,6 +16,7 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import Scale
 from fog_learning.core.arrays import Array
+from fog_learning.core.baselines import without_baselines
 from fog_learning.core.evaluation_sums import evaluation_metrics, regression_partial_result
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles
 from fog_learning.serving.export.probe import ProbeSession
@@ -87,7 +88,7 @@ def evaluate_metrics(session: ProbeSession, rows: RawRows) -> dict[str, float]:
     mean_squared_errors = np.square(outputs - targets).mean(0).tolist()
     # rmse and r2 follow from each target's mean squared error, mean and variance.
     statistics = regression_partial_result(mean_squared_errors, targets.mean(0).tolist(), targets.var(0).tolist())
-    return evaluation_metrics(statistics)
+    return without_baselines(evaluation_metrics(statistics))
 
 
 def metric_degradation(before: dict[str, float], after: dict[str, float]) -> dict[str, float]:

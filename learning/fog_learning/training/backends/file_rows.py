@@ -102,6 +102,11 @@ class FileRows(ABC, Generic[Rows]):
         self._ids: dict[int, tuple[Index, Index]] = {}
         """For each slot whose rows have ids: the sorted ids of its training rows, and the matching row indices."""
 
+    @property
+    def job_inputs(self) -> Inputs | None:
+        """The inputs on which the nodes have agreed, or None before the job begins."""
+        return self._job_inputs
+
     def train(self, slot: int) -> Rows:
         return self._get_part("train", slot)
 

@@ -139,10 +139,10 @@ class SumsBackend(BackendDefaults):
         weights = model_of(received)
         require_matching_tensors(weights, Arrays(self._model.initial_weights()))
         if op == "evaluate":
-            return {}, evaluate_rows(self.job, self.spec, weights, self.rows.test())
+            return {}, evaluate_rows(self.job, self.spec, weights, self.rows.test(), self.rows.job_inputs)
         slot = int(params.get("slot", self._slots.get(task, 0)))
         if op == "evaluate_local":
-            return {}, evaluate_rows(self.job, self.spec, weights, self.rows.held_out(slot))
+            return {}, evaluate_rows(self.job, self.spec, weights, self.rows.held_out(slot), self.rows.job_inputs)
         examples = self.count_rows(slot)
         sums = self._model.local_sums(weights, int(params["round"]), self._batches(slot), self._min_examples)
         # The protocols compute a mean that is weighted by examples. Means of scaled values also fit under any mask.

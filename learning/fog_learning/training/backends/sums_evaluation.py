@@ -9,19 +9,26 @@ import numpy as np
 from msgspec import UNSET
 
 from fog_common.runtime.machine import Metrics
+from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.anomaly_scores import MEAN_SCORE, scores_partial_result
 from fog_learning.core.evaluation_sums import EXAMPLES, regression_partial_result
 from fog_learning.job.sections import JobFile
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums_outputs import anomaly_scores, features_of, outputs_of
 from fog_learning.training.backends.array_rows import ArrayExamples
+from fog_learning.training.baselines import class_shares, forecast_errors
 from fog_learning.training.metrics import class_counts, to_op_metrics
 
 Array = np.ndarray[Any, Any]
 
 
-def evaluate_rows(job: JobFile, spec: ModelSpec, weights: Mapping[str, Array], rows: ArrayExamples) -> Metrics:
-    """Return a partial result that `evaluation_sums` can combine with those of other nodes."""
+def evaluate_rows(
+    job: JobFile, spec: ModelSpec, weights: Mapping[str, Array], rows: ArrayExamples, inputs: Inputs | None = None
+) -> Metrics:
+    """Return a partial result that `evaluation_sums` can combine with those of other nodes.
+
+    The baselines of a forecast need `inputs`, on which the nodes have agreed.
+    """
     if not len(rows):
         return {EXAMPLES: 0.0}
     batches = (
@@ -37,6 +44,7 @@ def evaluate_rows(job: JobFile, spec: ModelSpec, weights: Mapping[str, Array], r
         y = rows.y.reshape(len(rows), -1)
         metrics = regression_partial_result(errors.tolist(), y.mean(0).tolist(), y.var(0).tolist())
         metrics["loss"] = float(np.mean(scaled_errors))
+        metrics |= forecast_errors(job, inputs, *rows.stored())
     else:
         results = [(outputs.argmax(1), _cross_entropy_sum(outputs, targets)) for outputs, targets in batches]
         predicted = np.concatenate([classes for classes, _ in results])
@@ -46,6 +54,8 @@ def evaluate_rows(job: JobFile, spec: ModelSpec, weights: Mapping[str, Array], r
         }
         if job.evaluation.metrics is not UNSET:
             metrics |= to_op_metrics(class_counts(rows.y, predicted), training=False)
+        else:
+            metrics |= class_shares(job, rows.y, spec.classes)
     return metrics | {EXAMPLES: float(len(rows))}
 
 

@@ -73,7 +73,8 @@ function placed({ tree, ...status }) {
 }
 
 function training(status) {
-  const { bytes, link_bytes: carried, energy_j: energy, privacy } = status;
+  const { baseline, bytes, link_bytes: carried, energy_j: energy, privacy } = status;
+  const trivial = baseline?.predictions[0];
   const amount = ({ budget }, value) => (budget.endsWith("bytes") ? size : budget.endsWith("joules") ? joules : duration)(value);
   const budgets = [
     ["Budget", (use) => `${use.budget.replace("_", " ")} ${use.node}`],
@@ -90,6 +91,7 @@ function training(status) {
   ];
   return html`
     ${privacy && notice(lineageText(privacy))}
+    ${baseline && !baseline.beaten && notice(`the model is no better than ${trivial.title}; try another model or more data`)}
     ${tiles([
       ...status.headline
         .slice(0, 3)
@@ -98,6 +100,7 @@ function training(status) {
           metric(status.metrics, each),
           errorBar(status.metrics, each.name) ? "95 % interval of the privacy noise" : each.title.slice(title(each).length).trim() || "latest",
         ]),
+      baseline && ["Baseline", metric({ [baseline.metric]: trivial.value }, { name: baseline.metric }), `${baseline.metric} with ${trivial.title}`],
       ["Round", `${status.round} of ${status.rounds}`, duration(status.wall_s)],
       ["Bytes", size(bytes.total), `${size(bytes.up)} up, ${size(bytes.d2d)} D2D`],
       carried && ["Sent on the links", size(carried.sent), `${size(carried.received)} received, ${size(carried.downloaded)} downloaded`],

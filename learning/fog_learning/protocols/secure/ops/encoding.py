@@ -25,6 +25,7 @@ import numpy as np
 from fog_common.errors import OpError
 from fog_learning.core.anomaly_scores import HIGHEST_BIN, LOWEST_BIN, SCORES_PREFIX
 from fog_learning.core.arrays import Array, Arrays, cast_to, to_float64
+from fog_learning.core.baselines import BASELINE_PREFIX, without_baselines
 from fog_learning.core.class_counts import COUNT_PREFIX, MAX_CLASSES, MAX_MATRIX_CLASSES, ClassTotals
 from fog_learning.core.evaluation_sums import EXAMPLES, TARGET_PREFIX, VARIANCE_PREFIX, is_number_in_range
 from fog_learning.privacy.noise import BLOCK_VALUES
@@ -190,9 +191,11 @@ def _metric_digits(update: LocalUpdate) -> dict[str, int]:
     digits = {}
     metrics = update.metrics
     test_rows = metrics.evaluation.get(EXAMPLES, 0.0)
+    # Digits are wide, so baselines go only with the evaluation of the result, beside which nothing is trained.
+    evaluation = without_baselines(metrics.evaluation) if update.examples else metrics.evaluation
     for prefix, values, rows in (
         (TRAINING_PREFIX, metrics.training, update.examples),
-        (EVALUATION_PREFIX, metrics.evaluation, int(test_rows) if is_number_in_range(test_rows) else 0),
+        (EVALUATION_PREFIX, evaluation, int(test_rows) if is_number_in_range(test_rows) else 0),
     ):
         exact = {name: Fraction(value) for name, value in values.items() if rows > 0 and is_number_in_range(value)}
         for name, value in exact.items():
@@ -206,11 +209,17 @@ def _metric_digits(update: LocalUpdate) -> dict[str, int]:
     return digits
 
 
+def _is_partial_baseline(name: str, digits: Mapping[str, int]) -> bool:
+    """Whether this is a baseline to which some members that have evaluated the model have added nothing."""
+    test_rows = digits.get(ROWS_PREFIX + EVALUATION_PREFIX + EXAMPLES)
+    return name.startswith(EVALUATION_PREFIX + BASELINE_PREFIX) and digits[ROWS_PREFIX + name] != test_rows
+
+
 def _metrics_from_digits(digits: Mapping[str, int]) -> SummedMetrics:
     exact = {
         name: Fraction(value, SUM_UNIT * (rows if _is_mean(name) else 1))
         for name, value in digits.items()
-        if (rows := digits.get(ROWS_PREFIX + name, 0)) > 0
+        if (rows := digits.get(ROWS_PREFIX + name, 0)) > 0 and not _is_partial_baseline(name, digits)
     }
     for name, value in exact.items():
         if name.startswith(EVALUATION_PREFIX + VARIANCE_PREFIX):

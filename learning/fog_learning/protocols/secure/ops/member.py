@@ -47,7 +47,7 @@ from fog_learning.protocols.secure.messages import (
     UnmaskRequest,
     share_threshold,
 )
-from fog_learning.protocols.secure.metric_choice import CLASS_TABLES
+from fog_learning.protocols.secure.metric_choice import is_by_class
 from fog_learning.protocols.secure.ops import shamir
 from fog_learning.protocols.secure.ops.encoding import FixedPointEncoding, metric_names
 from fog_learning.protocols.secure.ops.masks import GroupKeys, public_key
@@ -225,7 +225,7 @@ def _with_keys(
             signature=secrets.keys.sign(_bytes_to_sign(secrets.job, state.attempt, keys)),
         )
     metrics = metric_names(update)
-    has_class_metrics = not CLASS_TABLES.isdisjoint(metrics)  # a confusion matrix or totals by class
+    has_class_metrics = any(map(is_by_class, metrics))
     class_counts = examples.class_counts.get(slot, ()) if examples is not None and has_class_metrics else ()
     classes = tuple(label for label, count in enumerate(class_counts[:MAX_CLASSES]) if count)
     offer = KeyOffer(state.attempt, keys, metrics, update.model, classes)
