@@ -6,24 +6,33 @@ The model's `Signature` describes its inputs, and says whether it takes such med
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from math import prod
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
+from fog_learning.data.images.pixels import Region
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.checks import FILE_MAGIC_BYTES, ITEM_BYTES, MAX_MEDIA_ITEMS
-from fog_learning.serving.inference.media import file_rows
+from fog_learning.serving.inference.media import decode_files
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pack_texts
 
 MAX_REQUEST_VALUES: Final = 1 << 17
 MAX_REQUEST_TEXTS: Final = 4
 """These two limit the pixel values, audio samples or texts in one request, so that a slow node answers in time."""
+
+
+class Encoding(NamedTuple):
+    """The inputs of one request."""
+
+    inputs: list[InferTensor]
+    seen: Sequence[Region] = ()
+    """For images that were decoded here, the part of each that its row shows."""
 
 
 def media_array(rows: Any, signature: Signature) -> Array | None:
@@ -43,7 +52,7 @@ def media_array(rows: Any, signature: Signature) -> Array | None:
     return np.array(items, object) if items and all(isinstance(item, item_types) for item in items) else None
 
 
-def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[list[InferTensor]]]:
+def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[Encoding]]:
     """Split the examples into requests, and yield each request's possible encodings with the smallest first.
 
     Unless the model takes batches (`signature.batches`), each example is a request of its own. A file that cannot be
@@ -61,7 +70,7 @@ def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[l
     )
 
 
-def _request_encodings(examples: Array, offset: int, signature: Signature) -> Iterator[list[InferTensor]]:
+def _request_encodings(examples: Array, offset: int, signature: Signature) -> Iterator[Encoding]:
     """Yield the encodings of one request. `offset` is the index of its first example, for error messages.
 
     Files are offered as they are only if they are smaller than their decoded tensor. The fallback, also for files that
@@ -69,7 +78,7 @@ def _request_encodings(examples: Array, offset: int, signature: Signature) -> It
     """
     spec = signature.inputs[0]
     if not signature.takes_files:
-        yield [InferTensor(spec.name, "BYTES", (len(examples),), pack_texts(examples))]
+        yield Encoding([InferTensor(spec.name, "BYTES", (len(examples),), pack_texts(examples))])
         return
     decoded_bytes = len(examples) * prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
     sources = [source if isinstance(source, bytes) else Path(source).expanduser() for source in examples]
@@ -79,5 +88,6 @@ def _request_encodings(examples: Array, offset: int, signature: Signature) -> It
         if file_bytes < decoded_bytes:
             files = [source if isinstance(source, bytes) else source.read_bytes() for source in sources]
     if files and all(file.startswith(FILE_MAGIC_BYTES) for file in files):
-        yield [InferTensor(spec.name, "BYTES", (len(files),), pack_bytes(files))]
-    yield [array_tensor(spec, file_rows(sources, signature, offset))]  # the files, decoded into one array
+        yield Encoding([InferTensor(spec.name, "BYTES", (len(files),), pack_bytes(files))])
+    rows, seen = decode_files(sources, signature, offset)
+    yield Encoding([array_tensor(spec, rows)], seen)

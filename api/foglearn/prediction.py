@@ -28,11 +28,12 @@ from fog_learning.data.requests.served_columns import (
     shape_matches,
 )
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
+from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.checks import DTYPES, HOW_TO_DECLARE
 from fog_learning.serving.inference.input_warnings import warning_texts
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor, InputWarning
 from fog_learning.serving.inference.scores import class_probabilities
-from foglearn.media import media_array, media_requests
+from foglearn.media import Encoding, media_array, media_requests
 
 MAX_REQUEST_BYTES: Final = 1 << 19
 MAX_REQUEST_ROWS: Final = 256
@@ -276,17 +277,21 @@ def predict(
     if is_media:
         requests = media_requests(arrays[0], expected_signature)
     else:
-        requests = (iter([inputs]) for inputs in _split_into_requests(arrays, expected_signature))
+        requests = (iter([Encoding(inputs)]) for inputs in _split_into_requests(arrays, expected_signature))
     for index, encodings in enumerate(requests):
-        inputs = next(encodings)
+        inputs, seen = next(encodings)
         request_id = f"{id}-{index}" if id and index else id
         try:
-            replies.append(model.infer(inputs, request_id, deadline_s, version))
+            node, answer = model.infer(inputs, request_id, deadline_s, version)
         except ConfigError:
-            if (fallback_inputs := next(encodings, None)) is None:
+            if (fallback := next(encodings, None)) is None:
                 raise
-            replies.append(model.infer(fallback_inputs, request_id, deadline_s, version))
-        _, answer = replies[-1]
+            inputs, seen = fallback
+            node, answer = model.infer(inputs, request_id, deadline_s, version)
+        if seen:
+            placed = with_boxes_in_photos(model.signature_of(answer.version), answer.outputs, seen)
+            answer = replace(answer, outputs=placed)
+        replies.append((node, answer))
         warnings += [replace(warning, first_row=sent_rows + warning.first_row) for warning in answer.warnings or ()]
         sent_rows += inputs[0].shape[0] if inputs[0].shape else 1
         _, first_answer = replies[0]

@@ -101,7 +101,7 @@ def test_predicting_on_a_stream_gives_rows_until_the_caller_stops(server):
     with contextlib.closing(video_rows(with_login(server.address), image_signature(), 10)) as stream:
         rows = list(islice(stream, 3))
     assert 0 == rows[0][0] < rows[1][0] < rows[2][0]
-    assert all(has_colour(row, RED) for _, row in rows)
+    assert all(has_colour(row, RED) for _, row, _ in rows)
 
 
 @pytest.mark.parametrize("name", ["bottle-detection", "car-detection", "one-by-one-person-detection"])
@@ -110,4 +110,4 @@ def test_a_real_clip_gives_the_same_rows_over_rtsp_as_from_its_file(tmp_path, na
     with stand_in_camera(tmp_path, clip) as server, started_camera(**server.source) as camera:
         (example,) = camera.examples(image_signature(), TIMEOUT_S, 1)
         assert camera.health().faults == {}
-    assert any(np.array_equal(row, row_of(example)) for _, row in video_rows(str(clip), image_signature(), None))
+    assert any(np.array_equal(row, row_of(example)) for _, row, _ in video_rows(str(clip), image_signature(), None))

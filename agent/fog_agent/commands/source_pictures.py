@@ -10,9 +10,10 @@ from typing import Final
 
 from PIL import Image, ImageDraw, ImageFont, ImageOps
 
-from fog_agent.sources.image_rows import Region, region_box
+from fog_agent.sources.image_rows import region_box
 from fog_common.errors import ConfigError
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
+from fog_learning.data.images.pixels import Region
 
 _FORMATS: Final = ("JPEG", "PNG", "BMP", "GIF", "TIFF", "WEBP", "PPM")
 """Pillow goes by a file's content, and would pass PostScript on to another program."""

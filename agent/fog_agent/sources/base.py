@@ -7,6 +7,7 @@ from typing import NamedTuple, Protocol
 
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import SourceHealth
+from fog_learning.data.images.pixels import Region
 from fog_learning.serving.inference.messages import InferTensors
 
 
@@ -41,6 +42,8 @@ class Example(NamedTuple):
     inputs: InferTensors
     details: Mapping[str, str] = {}
     """Further fields for the event, such as the `file` of a photo."""
+    seen: Region | None = None
+    """The part of the whole photo or frame that the inputs show."""
 
 
 class Source(Protocol):

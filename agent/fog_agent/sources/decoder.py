@@ -50,7 +50,8 @@ def _take(request: Take, newest: NewestFrame, converter: FrameConverter) -> Take
         return Taken()
     image_input = request.declared_image or request.image
     if image_input is not None:
-        return Taken(converter.pixels(arrived.frame, image_input).tobytes(), arrived.time, arrived.arrived_at)
+        content = converter.pixels(arrived.frame, image_input).tobytes()
+        return Taken(content, arrived.time, arrived.arrived_at, seen=converter.seen(arrived.frame, image_input))
     image = converter.image(arrived.frame)
     return Taken(jpeg_bytes(image), arrived.time, arrived.arrived_at, image.size)
 

@@ -9,8 +9,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct
 
-from fog_agent.sources.image_rows import Region
 from fog_common.wire.data.media import DeclaredImage, ImageInput
+from fog_learning.data.images.pixels import Region
 
 VideoKind = Literal["rtsp", "device", "video"]
 OPEN_TIMEOUT_S: Final = 5.0
@@ -50,6 +50,8 @@ class Taken(Struct, frozen=True, tag=True):
     """By `time.monotonic`, which all processes of a machine share."""
     size: tuple[int, int] = (0, 0)
     """The width and height of a JPEG."""
+    seen: Region | None = None
+    """The part of the whole frame that fitted pixels show."""
 
 
 class Report(Struct, tag=True):

@@ -16,9 +16,9 @@ from av.video.reformatter import Interpolation, VideoReformatter
 from numpy.typing import NDArray
 from PIL import Image
 
-from fog_agent.sources.image_rows import WHOLE_IMAGE, Region, region_box
+from fog_agent.sources.image_rows import WHOLE_IMAGE, region_box, seen_region
 from fog_common.wire.data.media import ImageInput
-from fog_learning.data.images.pixels import OVERSAMPLING, fit_image
+from fog_learning.data.images.pixels import OVERSAMPLING, Region, fit_image
 
 # Bilinear and area filters blur enough to cost accuracy.
 # Without the last two flags, FFmpeg's colours are one or two levels too dark.
@@ -45,6 +45,11 @@ class FrameConverter:
         oversampling = max(OVERSAMPLING, _CHEAP_SIDE // max(target_height, target_width))
         scale = oversampling * (min(scales) if image_input.fit == "pad" else max(scales))
         return fit_image(self.image(frame, min(scale, _FULL_SCALE)), image_input)
+
+    def seen(self, frame: VideoFrame, image_input: ImageInput) -> Region:
+        """Return the part of the whole frame that `pixels` shows."""
+        left, top, right, bottom = region_box(self._region, *_upright_size(frame))
+        return seen_region(self._region, (right - left, bottom - top), image_input)
 
     def image(self, frame: VideoFrame, scale: Fraction = _FULL_SCALE) -> Image.Image:
         """Return the upright region, at `scale` times the camera's resolution."""

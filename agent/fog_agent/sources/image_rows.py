@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from numpy.typing import NDArray
 
+from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Signature
+from fog_learning.data.images.pixels import Region, fitted_region
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.media import scaled_pixels
@@ -16,8 +18,6 @@ from fog_learning.serving.inference.messages import InferTensors
 if TYPE_CHECKING:
     from PIL.Image import Image
 
-Region = tuple[float, float, float, float]
-"""The left, top, right and bottom edge, in fractions of the upright image."""
 WHOLE_IMAGE: Final[Region] = (0.0, 0.0, 1.0, 1.0)
 JPEG_QUALITY: Final = 92
 
@@ -29,6 +29,13 @@ def region_box(region: Region, width: int, height: int) -> tuple[int, int, int, 
     right = max(round(region[2] * width), left + 1)
     bottom = max(round(region[3] * height), top + 1)
     return left, top, right, bottom
+
+
+def seen_region(region: Region, size: tuple[int, int], image_input: ImageInput) -> Region:
+    """Return the part of the whole image that a model sees of a region. `size` is the region's width and height."""
+    left, top, right, bottom = fitted_region(size, image_input)
+    x, y, width, height = region[0], region[1], region[2] - region[0], region[3] - region[1]
+    return x + left * width, y + top * height, x + right * width, y + bottom * height
 
 
 def model_row(pixels: NDArray[Any], signature: Signature) -> NDArray[Any]:

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.base import Example, Photo
 from fog_agent.sources.folder_index import FolderIndex, file_stamp
-from fog_agent.sources.image_rows import WHOLE_IMAGE, jpeg_bytes, model_inputs, region_box
+from fog_agent.sources.image_rows import WHOLE_IMAGE, jpeg_bytes, model_inputs, region_box, seen_region
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth
 from fog_learning.data.errors import DataError
-from fog_learning.data.images.pixels import BadImage, decode_image, fit_image, load_upright, open_image
+from fog_learning.data.images.pixels import BadImage, decode_image_and_region, fit_image, load_upright, open_image
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -208,11 +208,12 @@ class PhotoFolder:
         image_input = signature.accepted_image
         assert image_input is not None
         if self._region == WHOLE_IMAGE:
-            pixels = decode_image(content, image_input)
+            pixels, seen = decode_image_and_region(content, image_input)
         else:
-            pixels = fit_image(self._region_image(content, image_input), image_input)
+            image = self._region_image(content, image_input)
+            pixels, seen = fit_image(image, image_input), seen_region(self._region, image.size, image_input)
         details = {"file": _printable(arrival.path)}
-        return Example(arrival.time, arrival.arrived_at, model_inputs(pixels, signature), details)
+        return Example(arrival.time, arrival.arrived_at, model_inputs(pixels, signature), details, seen)
 
     def _photo(self, arrival: _Arrival, content: bytes) -> Photo:
         image = self._region_image(content, None)

@@ -6,7 +6,7 @@ import logging
 import math
 import threading
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from numpy.typing import NDArray
 
@@ -16,6 +16,7 @@ from fog_agent.sources.decoder_messages import Report, VideoKind
 from fog_agent.sources.image_rows import model_row
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Signature
+from fog_learning.data.images.pixels import Region
 
 if TYPE_CHECKING:
     from av import VideoFrame
@@ -27,8 +28,16 @@ _ANY_RATE: Final = 1000.0
 _POLL_S: Final = 0.2
 
 
-def video_rows(location: str, signature: Signature, rate: float | None) -> Iterator[tuple[float, NDArray[Any]]]:
-    """Yield the seconds since the first frame and one row of the model's input, for `rate` frames a second or for all.
+class FrameRow(NamedTuple):
+    seconds: float
+    """Since the first frame."""
+    row: NDArray[Any]
+    seen: Region
+    """The part of the frame that the row shows."""
+
+
+def video_rows(location: str, signature: Signature, rate: float | None) -> Iterator[FrameRow]:
+    """Yield one row of the model's input for each frame, or for `rate` frames a second.
 
     A file is read once, as fast as possible. A camera gives its newest frame until the caller stops, and is connected
     again after an outage.
@@ -46,7 +55,8 @@ def video_rows(location: str, signature: Signature, rate: float | None) -> Itera
     converter = FrameConverter()
     frames = _file_frames(location, rate) if kind == "video" else _live_frames(kind, location, shown, rate)
     for seconds, frame in frames:
-        yield seconds, model_row(converter.pixels(frame, image_input), signature)
+        row = model_row(converter.pixels(frame, image_input), signature)
+        yield FrameRow(seconds, row, converter.seen(frame, image_input))
 
 
 def _describe(location: str) -> tuple[VideoKind, str]:

@@ -36,6 +36,7 @@ from fog_learning.data.requests.prediction_inputs import PredictionInputs, load_
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.job.table_format import TableFormat
+from fog_learning.serving.inference.flat_answers import rounded_box
 from fog_learning.serving.inference.scores import softmax
 from fogctl.prediction.video_source import refuse_videos
 
@@ -223,15 +224,19 @@ def row_answers(
     return _with_row_info(samples, predictions)
 
 
-def anomaly_answers(samples: PredictionInputs, scores: Array, anomalies: Array) -> dict[str, Any]:
+def anomaly_answers(
+    samples: PredictionInputs, scores: Array, anomalies: Array, boxes: Array | None = None
+) -> dict[str, Any]:
     """Do the same as `row_answers` for an anomaly detector.
 
-    Each answer has `score` and `anomaly`, and `anomalies` counts the rows that were flagged.
+    Each answer has `score` and `anomaly`, and `box` if there are `boxes`. `anomalies` counts the rows that were flagged.
     """
     answers = [
         {"row": row, "answer": "anomaly" if anomaly else "normal", "score": score, "anomaly": anomaly}
         for row, score, anomaly in zip(samples.names, scores.tolist(), anomalies.tolist(), strict=True)
     ]
+    if boxes is not None:
+        answers = [answer | {"box": rounded_box(box)} for answer, box in zip(answers, boxes.tolist(), strict=True)]
     return _with_row_info(samples, {"answers": answers, "anomalies": int(anomalies.sum())})
 
 

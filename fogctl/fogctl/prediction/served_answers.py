@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from fog_common.errors import ConfigError
-from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
+from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, BOX_OUTPUT, SCORE_OUTPUT
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.core.arrays import Array
@@ -27,7 +27,7 @@ from fog_learning.data.requests.served_columns import column_inputs, inputs_are_
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.checks import HOW_TO_DECLARE, is_media, request_problem
-from fog_learning.serving.inference.flat_answers import is_anomaly_detector
+from fog_learning.serving.inference.flat_answers import is_anomaly_detector, locates_anomalies
 from fog_learning.serving.inference.messages import InferRequest, unpack_bytes, unpack_texts
 from fogctl.prediction.media_rows import load_media_samples
 from fogctl.prediction.raw_rows import load_raw_rows, load_rows_by_input, takes_raw_rows
@@ -108,7 +108,9 @@ def served_answers(
         and is_anomaly_detector(prediction.signature)
         and len(prediction.output) == len(samples.names)
     ):
-        answers = anomaly_answers(samples, prediction.outputs[SCORE_OUTPUT], prediction.outputs[ANOMALY_OUTPUT])
+        outputs = prediction.outputs
+        boxes = outputs[BOX_OUTPUT] if locates_anomalies(prediction.signature) else None
+        answers = anomaly_answers(samples, outputs[SCORE_OUTPUT], outputs[ANOMALY_OUTPUT], boxes)
     else:
         answers = row_answers(samples, first_output, classes if model_classification else (), model_classification)
     if is_ragged:

@@ -16,10 +16,12 @@ from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.core.arrays import Array
 from fog_learning.serving.inference.arrays import array_tensor
+from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.flat_answers import FlatAnswer, flat_answers
 from fog_learning.serving.inference.messages import InferTensors
 
 if TYPE_CHECKING:
+    from fog_agent.sources.video_frames import FrameRow
     from fog_learning.serving.results.loaded import LoadedModel
     from fogctl.prediction.local_model import LocalModel
 
@@ -90,10 +92,10 @@ def frame_answers(
     if duration_s is not None and not source.video:
         frames = _ending_after(frames, duration_s)
     seconds = 0.0
-    for seconds, row in frames:
+    for seconds, row, seen in frames:
         if duration_s is not None and seconds >= duration_s:
             return
-        outputs = model.run(row.reshape(1, *row_shape))
+        outputs = with_boxes_in_photos(model.signature, model.run(row.reshape(1, *row_shape)), [seen])
         (answer,) = flat_answers(model.signature, outputs, max_values=MAX_FRAME_VALUES)
         yield {"time": round(seconds, 3), **answer}
     if source.video:
@@ -124,7 +126,7 @@ class _TimeIsUp(BaseException):
     """Ends the wait for a frame. Like KeyboardInterrupt, it passes the reader's handlers of errors."""
 
 
-def _ending_after(frames: Iterator[tuple[float, Array]], duration_s: float) -> Iterator[tuple[float, Array]]:
+def _ending_after(frames: Iterator[FrameRow], duration_s: float) -> Iterator[FrameRow]:
     """Stop `duration_s` after the first frame, even if the camera has fallen silent. Only for the main thread."""
 
     def end_waiting(*_: object) -> None:

@@ -6,6 +6,7 @@ model with several output tensors, the outputs are listed by name.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 from fog_common.wire.text import printable
@@ -35,11 +36,17 @@ def answer_lines(predictions: dict[str, Any]) -> list[Any]:
     if "accuracy" in predictions:
         score_columns = ("probability",)
     elif "anomalies" in predictions:
-        score_columns = ("score",)
+        has_boxes = any("box" in answer for answer in predictions["answers"])
+        score_columns = ("score", "where") if has_boxes else ("score",)
     if not _needs_output_table(predictions):
         return [*_answer_table(predictions, score_columns), *footer_lines]
     class_table = [*_answer_table(predictions, score_columns), ""] if score_columns else []
     return [*class_table, *_output_lines(predictions), *footer_lines]
+
+
+def box_text(box: Sequence[float]) -> str:
+    left, top, right, bottom = (f"{100 * edge:.0f}" for edge in box)
+    return f"{left}-{right} % from the left, {top}-{bottom} % from the top"
 
 
 def _answer_table(predictions: dict[str, Any], score_columns: tuple[str, ...]) -> list[str]:
@@ -80,6 +87,13 @@ def _output_lines(predictions: dict[str, Any]) -> list[str]:
 def _answer_cells(answer: dict[str, Any]) -> tuple[str, ...]:
     """Return the cells for an anomaly detector's answer (`score`), a classifier's (`scores`) or a regression's."""
     predicted = answer["answer"]
+    if "box" in answer:
+        return (
+            answer["row"],
+            predicted,
+            format_number(answer["score"]),
+            box_text(answer["box"]) if answer["anomaly"] else "",
+        )
     if "score" in answer:
         return answer["row"], predicted, format_number(answer["score"])
     if "scores" in answer:

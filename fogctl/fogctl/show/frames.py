@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from fog_common.cli import json_envelope
 from fog_common.wire.text import printable
+from fogctl.show.answers import box_text
 from fogctl.show.output import Output, align_columns, format_duration, format_number, write_line
 from fogctl.show.tensors import shape_of
 from fogctl.stopping import interrupt_on_signals
@@ -121,9 +122,16 @@ def _cells(answer: dict[str, Any]) -> list[str]:
     for key, value in _other_fields(answer).items():
         if verdict is not None and key in ("probability", "score") and isinstance(value, float):
             cells.insert(1, format_number(value))
+        elif key == "box" and _has_anomaly_box(answer):
+            cells += [box_text(value)] if answer["anomaly"] else []
         else:
             cells.append(_value_text(value) if key in ("value", "values") else f"{key}: {_value_text(value)}")
     return cells
+
+
+def _has_anomaly_box(answer: dict[str, Any]) -> bool:
+    box = answer["box"]
+    return answer.keys() == {"time", "score", "anomaly", "box"} and shape_of(box) == [4] and None not in box
 
 
 def _value_text(value: Any) -> str:

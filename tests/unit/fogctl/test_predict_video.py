@@ -87,7 +87,7 @@ def test_an_onnx_file_gets_the_pixels_in_its_declared_scale(capsys, tmp_path, vi
 
 def test_ctrl_c_ends_with_the_summary(capsys, monkeypatch, result):
     def rows(*_):
-        yield 0.0, DARK
+        yield 0.0, DARK, (0.0, 0.0, 1.0, 1.0)
         raise KeyboardInterrupt
 
     monkeypatch.setattr(ROWS, rows)
@@ -99,7 +99,7 @@ def test_ctrl_c_ends_with_the_summary(capsys, monkeypatch, result):
 
 def test_the_duration_ends_the_wait_for_a_camera_that_has_fallen_silent(capsys, monkeypatch, result):
     def rows(*_):
-        yield 0.0, DARK
+        yield 0.0, DARK, (0.0, 0.0, 1.0, 1.0)
         signal.pause()
 
     monkeypatch.setattr(ROWS, rows)

@@ -31,6 +31,7 @@ from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceKind, SourceState, source_mismatch
 from fog_common.wire.text import printable
+from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.input_warnings import warning_texts
 from fog_learning.serving.inference.messages import (
@@ -323,7 +324,8 @@ def _stacked_inputs(examples: Sequence[Example]) -> InferTensors:
 def _answers_of(request_id: str, examples: Sequence[Example], reply: InferAnswer, signature: Signature) -> list[Answer]:
     warnings = warning_texts(reply.warnings, signature, True) if reply.warnings else ()
     warning_field = {"warning": "\n".join(warnings)} if warnings else {}
-    rows = flat_answers(signature, reply.outputs, max_values=MAX_EVENT_VALUES)
+    outputs = with_boxes_in_photos(signature, reply.outputs, [example.seen for example in examples if example.seen])
+    rows = flat_answers(signature, outputs, max_values=MAX_EVENT_VALUES)
     return [
         Answer(
             request_id if len(examples) == 1 else row_id(request_id, row),

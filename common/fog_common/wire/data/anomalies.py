@@ -17,6 +17,8 @@ BOX_OUTPUT: Final = "box"
 """
 PATCH_SCORES_OUTPUT: Final = "patch_scores"
 """The score of each patch of the model's input, as (rows, columns)."""
+PATCHES_BOX_OUTPUT: Final = "patches_box"
+"""The box that all patches cover together. It is less than the photo after a crop, and more with black bars."""
 
 
 class Threshold(Struct, frozen=True):

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 Array = np.ndarray[Any, Any]
+Region = tuple[float, float, float, float]
+"""The left, top, right and bottom edge, in fractions of the upright image."""
 
 MAX_PIXELS: Final = 64_000_000
 """The limit on an image's decoded size. A large JPEG is decoded at a fraction of its full size."""
@@ -60,6 +62,14 @@ def decode_image(
 
     `formats` lists Pillow's names of the accepted formats. Raise `BadImage` if the image cannot be used.
     """
+    pixels, _ = decode_image_and_region(source, image_input, formats, max_pixels)
+    return pixels
+
+
+def decode_image_and_region(
+    source: Path | bytes, image_input: ImageInput, formats: Sequence[str] | None = None, max_pixels: int = MAX_PIXELS
+) -> tuple[Array, Region]:
+    """Do the same as `decode_image`, and also return the `fitted_region`."""
     if isinstance(source, bytes) and (shortage := memory_shortage(opening_bytes(source))):
         raise BadImage(f"has metadata or an animation that may take {shortage}; save it without them")
     with open_image(source, formats) as image:
@@ -67,7 +77,7 @@ def decode_image(
         if isinstance(source, bytes) and is_progressive and source.count(_JPEG_SCAN_MARKER) > MAX_JPEG_SCANS:
             raise BadImage(f"has more than {MAX_JPEG_SCANS} progressive scans; save it again")
         upright, _ = load_upright(image, image_input, max_pixels)
-        return fit_image(upright, image_input)
+        return fit_image(upright, image_input), fitted_region(upright.size, image_input)
 
 
 def load_upright(
@@ -244,25 +254,13 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
     if image.mode != mode:
         image = image.convert(mode)
     height, width = image_input.size
-    resized_height, resized_width = image_input.resize or image_input.size
+    resized_width, resized_height, left, top = _placement(image.size, image_input)
     resample = get_args(Resample).index(image_input.resample)  # the names are in the order of Pillow's numbers
-    if image_input.fit != "stretch":
-        # Keep the aspect ratio. To crop, the image must cover the target, and to pad, it must fit inside.
-        is_wider_than_target = image.width * resized_height > image.height * resized_width
-        keeps_height = is_wider_than_target if image_input.fit == "crop" else not is_wider_than_target
-        if keeps_height:
-            resized_width = max(1, resized_height * image.width // image.height)
-        else:
-            resized_height = max(1, resized_width * image.height // image.width)
     if image_input.fit == "pad":
         resized = image.resize((resized_width, resized_height), resample)
         image = Image.new(mode, (width, height))
-        image.paste(resized, ((width - resized_width) // 2, (height - resized_height) // 2))
+        image.paste(resized, (-left, -top))
     else:
-        # A model with a `DeclaredImage` is cropped as by torchvision's CenterCrop, which rounds the offset. Others are
-        # cropped as by the transformers library, which truncates it.
-        round_offset = round if isinstance(image_input, DeclaredImage) else int
-        left, top = round_offset((resized_width - width) / 2), round_offset((resized_height - height) / 2)
         box = (
             left * image.width / resized_width,
             top * image.height / resized_height,
@@ -273,3 +271,30 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
     if image_input.channels == 3:
         image = image.convert("RGB")
     return np.asarray(image).reshape(height, width, -1).transpose(2, 0, 1)
+
+
+def fitted_region(size: tuple[int, int], image_input: ImageInput) -> Region:
+    """Return the part of an image of this width and height that `fit_image` keeps. Black bars lie beyond 0 and 1."""
+    height, width = image_input.size
+    resized_width, resized_height, left, top = _placement(size, image_input)
+    return left / resized_width, top / resized_height, (left + width) / resized_width, (top + height) / resized_height
+
+
+def _placement(size: tuple[int, int], image_input: ImageInput) -> tuple[int, int, int, int]:
+    """Return the width and height to which an image is resized, and the left and top of the model's input in that."""
+    image_width, image_height = size
+    height, width = image_input.size
+    resized_height, resized_width = image_input.resize or image_input.size
+    if image_input.fit != "stretch":
+        # Keep the aspect ratio. To crop, the image must cover the target, and to pad, it must fit inside.
+        is_wider_than_target = image_width * resized_height > image_height * resized_width
+        keeps_height = is_wider_than_target if image_input.fit == "crop" else not is_wider_than_target
+        if keeps_height:
+            resized_width = max(1, resized_height * image_width // image_height)
+        else:
+            resized_height = max(1, resized_width * image_height // image_width)
+    # A model with a `DeclaredImage` is cropped as by torchvision's CenterCrop, which rounds the offset. Others are
+    # cropped as by the transformers library, which truncates it.
+    round_offset = round if isinstance(image_input, DeclaredImage) and image_input.fit != "pad" else int
+    left, top = round_offset((resized_width - width) / 2), round_offset((resized_height - height) / 2)
+    return resized_width, resized_height, left, top

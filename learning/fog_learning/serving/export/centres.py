@@ -11,7 +11,7 @@ from math import prod
 import numpy as np
 from onnx import TensorProto
 
-from fog_common.wire.data.anomalies import BOX_OUTPUT, PATCH_SCORES_OUTPUT, SCORE_OUTPUT
+from fog_common.wire.data.anomalies import BOX_OUTPUT, PATCH_SCORES_OUTPUT, PATCHES_BOX_OUTPUT, SCORE_OUTPUT
 from fog_learning.core.arrays import Array
 from fog_learning.models.layers import Shape
 from fog_learning.models.sums import WORST_PATCHES
@@ -53,7 +53,7 @@ def write_distance_score(writer: GraphWriter, distances: str, patches: int) -> N
 
 
 def write_worst_region(writer: GraphWriter, distances: str, grid: Shape) -> None:
-    """Add two outputs: the box around the worst region, in fractions of the model's input, and each patch's score."""
+    """Add the outputs that say where an anomaly is. Their boxes are in fractions of the model's input."""
     patch_axis = writer.constant("_box.axis", [1], np.int64)
     peak = writer.node("ReduceMax", [distances, patch_axis], "_box.peak")
     mean = writer.node("ReduceMean", [distances, patch_axis], "_box.mean")
@@ -81,9 +81,12 @@ def write_worst_region(writer: GraphWriter, distances: str, grid: Shape) -> None
     value = writer.node("Mul", [value, writer.constant("_box.directions", directions)], "_box.signed")
     writer.node("Add", [value, writer.constant("_box.origins", origins)], BOX_OUTPUT)
     writer.reshape(distances, grid, PATCH_SCORES_OUTPUT)
+    whole_input = writer.constant("_box.whole_input", [0, 0, 1, 1])
+    writer.node("Expand", [whole_input, writer.node("Shape", [BOX_OUTPUT], "_box.shape")], PATCHES_BOX_OUTPUT)
     writer.graph.output.extend(
         [
             batched_value_info(BOX_OUTPUT, TensorProto.FLOAT, (4,)),
             batched_value_info(PATCH_SCORES_OUTPUT, TensorProto.FLOAT, grid),
+            batched_value_info(PATCHES_BOX_OUTPUT, TensorProto.FLOAT, (4,)),
         ]
     )

@@ -33,6 +33,7 @@ from fog_learning.models.sources import JointSpec
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.export.centres import write_nearest_centre
 from fog_learning.serving.export.graph import GraphWriter
+from fog_learning.serving.export.spectral import write_spectral
 
 
 def write_blocks(
@@ -125,8 +126,6 @@ def _write_layer(
         case Flatten():
             return writer.node("Flatten", [value], name) if len(shape) > 1 else value
         case Spectral():
-            from fog_learning.serving.export.spectral import write_spectral
-
             return write_spectral(writer, value, shape, name)
         case NearestCentre():
             return write_nearest_centre(writer, value, shape, name, weights[f"{name}.weight"])

@@ -13,7 +13,13 @@ from typing import Any, Final
 
 from msgspec import UNSET
 
-from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
+from fog_common.wire.data.anomalies import (
+    ANOMALY_OUTPUT,
+    BOX_OUTPUT,
+    PATCH_SCORES_OUTPUT,
+    PATCHES_BOX_OUTPUT,
+    SCORE_OUTPUT,
+)
 from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
 from fog_learning.serving.inference.messages import InferTensor, InferTensors, unpack_texts
 
@@ -44,12 +50,25 @@ STRUCT_CODES: Final[dict[Datatype, str]] = {
     "FP32": "f",
     "FP64": "d",
 }
+BOX_DIGITS: Final = 4
 _TOO_LARGE: Final = object()
+_PLACE_OUTPUTS: Final = (BOX_OUTPUT, PATCH_SCORES_OUTPUT, PATCHES_BOX_OUTPUT)
 
 
 def is_anomaly_detector(signature: Signature) -> bool:
     outputs = [(spec.name, spec.datatype, spec.shape) for spec in signature.outputs]
-    return outputs == [(SCORE_OUTPUT, "FP64", (-1,)), (ANOMALY_OUTPUT, "BOOL", (-1,))]
+    has_verdict = outputs[:2] == [(SCORE_OUTPUT, "FP64", (-1,)), (ANOMALY_OUTPUT, "BOOL", (-1,))]
+    return has_verdict and tuple(name for name, _, _ in outputs[2:]) in ((), _PLACE_OUTPUTS)
+
+
+def locates_anomalies(signature: Signature) -> bool:
+    """Whether the model also says where in a photo the anomaly is."""
+    outputs = signature.outputs
+    return len(outputs) > 2 and is_anomaly_detector(signature) and outputs[2].shape == (-1, 4)
+
+
+def rounded_box(box: Iterable[float | None]) -> list[float | None]:
+    return [edge if edge is None else round(edge, BOX_DIGITS) for edge in box]
 
 
 def flat_answers(
@@ -57,9 +76,10 @@ def flat_answers(
 ) -> list[FlatAnswer]:
     """Return the fields for each row, or a single answer for all rows if the outputs are not by row.
 
-    A classifier gives `class`, and `probability` if it has scores. An anomaly detector gives `score` and `anomaly`. Any
-    other model gives `value` for one number or text, `values` for a list, or a field for each of several outputs. NaN
-    and infinity become None. Scores with NaN name no class, and count as an anomaly.
+    A classifier gives `class`, and `probability` if it has scores. An anomaly detector gives `score` and `anomaly`, and
+    `box` if it judges the patches of a photo, but not their scores. Any other model gives `value` for one number or
+    text, `values` for a list, or a field for each of several outputs. NaN and infinity become None. Scores with NaN name
+    no class, and count as an anomaly.
 
     Args:
         signature: That of the version that answered.
@@ -74,9 +94,10 @@ def flat_answers(
     elif rows is None or any(tensor.shape[:1] != (rows,) for tensor in outputs):
         rows = 1
     answers, class_outputs = _class_answers(signature, tensors, rows)
+    has_box = locates_anomalies(signature)
     specs = [
         spec
-        for spec in signature.outputs
+        for spec in (signature.outputs[:3] if has_box else signature.outputs)
         if spec.name not in class_outputs and spec.name not in length_outputs.values()
     ]
     for spec, name in zip(specs, _field_names(specs, bool(class_outputs)), strict=True):
@@ -96,6 +117,8 @@ def flat_answers(
     for answer in answers:
         if answer.get(ANOMALY_OUTPUT) is False and answer.get(SCORE_OUTPUT, 0) is None:
             answer[ANOMALY_OUTPUT] = True
+        if has_box and BOX_OUTPUT in answer:
+            answer[BOX_OUTPUT] = rounded_box(answer[BOX_OUTPUT])
     return answers
 
 

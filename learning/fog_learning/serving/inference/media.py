@@ -7,9 +7,9 @@ range of the pixel values), the mean and the std. Nodes use this module, and so 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from fog_common.wire.data.media import DeclaredImage
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.errors import DataError
-from fog_learning.data.images.pixels import BadImage, decode_image
+from fog_learning.data.images.pixels import BadImage, Region, decode_image_and_region
 from fog_learning.data.sound import BadSound, decode_sound
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.checks import DTYPES
@@ -30,9 +30,20 @@ MAX_SOUND_BYTES: Final = 1 << 30
 """The largest sound file that a client reads."""
 
 
-def media_rows(
+class DecodedRows(NamedTuple):
+    rows: NDArray[Any]
+    seen: Sequence[Region] = ()
+    """For images, the part of each that its row shows."""
+
+
+def media_rows(tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None) -> NDArray[Any]:
+    """Return only the rows of `decode_media`."""
+    return decode_media(tensor, signature, tokenizer).rows
+
+
+def decode_media(
     tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None, is_cancelled: Callable[[], bool] = bool
-) -> NDArray[Any]:
+) -> DecodedRows:
     """Decode the files or texts of a validated tensor into one row each.
 
     `is_cancelled` is called before each file, and never cancels by default, since `bool()` is False.
@@ -46,22 +57,29 @@ def media_rows(
         for number, text in enumerate(texts, 1):
             if not text.strip():
                 raise DataError(f"text {number} is empty")
-        return tokenizer(texts).astype(DTYPES[spec.datatype])
+        return DecodedRows(tokenizer(texts).astype(DTYPES[spec.datatype]))
     if not signature.takes_files:
         raise DataError("this node has no tokenizer for the model")
     rows = np.empty((count, *spec.shape[1:]), DTYPES[spec.datatype])
+    seen: list[Region] = []
     for index, content in enumerate(unpack_bytes(tensor.data, count)):
         if is_cancelled():
             raise DataError(f"the {noun}s were not decoded within the deadline")
         try:
-            rows[index] = _decode_file(content, signature, IMAGE_FORMATS, MAX_PIXELS)
+            rows[index], regions = _decode_file(content, signature, IMAGE_FORMATS, MAX_PIXELS)
         except (BadImage, BadSound) as error:
             subject = f"{noun} {index + 1}" if count > 1 else f"the {noun}"
             raise DataError(f"{subject} {error}") from None
-    return rows
+        seen += regions
+    return DecodedRows(rows, seen)
 
 
-def file_rows(sources: list[Path | bytes], signature: Signature, index_offset: int = 0) -> NDArray[Any]:
+def file_rows(sources: list[Path | bytes], signature: Signature) -> NDArray[Any]:
+    """Return only the rows of `decode_files`."""
+    return decode_files(sources, signature).rows
+
+
+def decode_files(sources: list[Path | bytes], signature: Signature, index_offset: int = 0) -> DecodedRows:
     """Decode the caller's own files into one row each. Raises DataError.
 
     Unlike in a request, images may be larger and in any format that Pillow reads. `index_offset` is the number of
@@ -69,13 +87,15 @@ def file_rows(sources: list[Path | bytes], signature: Signature, index_offset: i
     """
     spec = signature.inputs[0]
     rows = np.empty((len(sources), *spec.shape[1:]), DTYPES[spec.datatype])
+    seen: list[Region] = []
     for index, source in enumerate(sources):
         try:
-            rows[index] = _decode_file(source, signature)
+            rows[index], regions = _decode_file(source, signature)
         except (BadImage, BadSound) as error:
             subject = f"{signature.media_noun} {index_offset + index + 1}" if isinstance(source, bytes) else source
             raise DataError(f"{subject} {error}") from None
-    return rows
+        seen += regions
+    return DecodedRows(rows, seen)
 
 
 def read_sound_file(file: Path) -> bytes:
@@ -88,9 +108,10 @@ def read_sound_file(file: Path) -> bytes:
         raise BadSound(f"cannot be read: {error.strerror}") from None
 
 
-def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any) -> NDArray[Any]:
+def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any) -> DecodedRows:
     """Decode one file into a row. `image_limits` are the allowed formats and the most pixels, or empty for defaults."""
     spec = signature.inputs[0]
+    seen = []
     if sound := signature.sound:
         # Samples are decoded to the range -1 to 1, and the model's `scale` starts at -1 or at -32768.
         amplitude = -sound.scale[0]
@@ -100,10 +121,11 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
     else:
         image = signature.accepted_image  # a DeclaredImage if there is one, or else the plain image format
         assert image is not None
-        values = decode_image(source, image, *image_limits)
+        values, region = decode_image_and_region(source, image, *image_limits)
+        seen.append(region)
         if isinstance(image, DeclaredImage):
             values = scaled_pixels(values, image)
-    return values.reshape(spec.shape[1:])
+    return DecodedRows(values.reshape(spec.shape[1:]), seen)
 
 
 def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:

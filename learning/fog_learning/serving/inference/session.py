@@ -18,12 +18,14 @@ from numpy.typing import NDArray
 from fog_common.errors import OpError
 from fog_common.system.headroom import memory_shortage
 from fog_common.wire.serving.deployment import Release
+from fog_learning.data.images.pixels import Region
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.arrays import has_nan, tensor_array
+from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media, runs_row_by_row
 from fog_learning.serving.inference.input_review import InputReview
-from fog_learning.serving.inference.media import media_rows
+from fog_learning.serving.inference.media import decode_media
 from fog_learning.serving.inference.messages import (
     MAX_TENSOR_BYTES,
     InferRefusal,
@@ -39,6 +41,15 @@ CHUNK_OBJECT_BYTES: Final = 1000
 """The memory of the Python objects for the inputs and outputs of one chunk of rows."""
 SELF_TEST_STRING: Final = "1"
 """The string input of the self-test. It also suits a model that parses it as a number."""
+
+
+class MediaFeed(dict[str, NDArray[Any]]):
+    """A feed that was decoded from files or texts."""
+
+    def __init__(self, arrays: Feed, seen: Sequence[Region]) -> None:
+        super().__init__(arrays)
+        self.seen = seen
+        """For images, the part of each that its row shows."""
 
 
 class Terminable(Protocol):
@@ -111,16 +122,18 @@ class ModelSession:
             if self.review:
                 self.review.restore_words(feed)
             return feed
-        rows = media_rows(
+        rows, seen = decode_media(
             inputs[0], self.signature, self.tokenizer, is_cancelled=lambda: bool(options and options.terminate)
         )
-        return {self.signature.inputs[0].name: rows}
+        return MediaFeed({self.signature.inputs[0].name: rows}, seen)
 
-    def with_warnings(self, feed: Feed, result: InferTensors | InferRefusal) -> RunResult:
-        """Add the warnings that a feed from `make_feed` deserves, if any, to its outputs."""
-        if self.review is None or isinstance(result, InferRefusal):
+    def finish(self, feed: Feed, result: InferTensors | InferRefusal) -> RunResult:
+        """Complete the outputs for a feed from `make_feed`: place boxes in its photos, and add any warnings."""
+        if isinstance(result, InferRefusal):
             return result
-        warnings = self.review.warnings(feed)
+        if isinstance(feed, MediaFeed):
+            result = with_boxes_in_photos(self.signature, result, feed.seen)
+        warnings = self.review.warnings(feed) if self.review else ()
         return WarnedOutputs(result, warnings) if warnings else result
 
     def set_max_batch(self, rows: int) -> None:

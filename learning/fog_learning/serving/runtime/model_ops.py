@@ -119,7 +119,7 @@ def run_requests(session: ModelSession, requests: Sequence[InferTensors], option
         except DataError as error:
             refusals[index] = InferRefusal("bad_input", str(error))
     outputs = _run_batched(session, feeds, options) or [_run_single(session, feed, options) for feed in feeds]
-    results = list(map(session.with_warnings, feeds, outputs))
+    results = list(map(session.finish, feeds, outputs))
     for index, refusal in refusals.items():
         results.insert(index, refusal)
     return results

@@ -53,7 +53,7 @@ def counting_clip(path, frames=20, **options):
 def test_a_frame_gives_the_row_of_the_same_picture_in_a_file(tmp_path, name, size, options):
     signature = image_signature(ImageInput((32, 32)))
     clip = write_clip(tmp_path / name, [scene(*size)] * 3, **options)
-    _, row = next(video_rows(str(clip), signature, None))
+    _, row, _ = next(video_rows(str(clip), signature, None))
     assert row.dtype == np.float32
     assert np.abs(row - row_from_file(scene(*size), signature)).mean() < 2
 
@@ -68,7 +68,7 @@ def test_a_frame_gives_the_row_of_the_same_picture_in_a_file(tmp_path, name, siz
 )
 def test_a_frame_is_fitted_and_scaled_as_the_model_declares(tmp_path, image):
     signature = image_signature(image)
-    ((_, row),) = video_rows(str(write_clip(tmp_path / "clip.mp4", [scene()])), signature, None)
+    ((_, row, _),) = video_rows(str(write_clip(tmp_path / "clip.mp4", [scene()])), signature, None)
     expected = row_from_file(scene(), signature)
     assert row.shape == expected.shape
     assert np.abs(row - expected).mean() < 2
@@ -104,8 +104,8 @@ def test_a_region_smaller_than_a_pixel_has_one():
 )
 def test_a_file_is_read_once_at_the_rate_in_video_time(tmp_path, name, rate, frames):
     rows = list(video_rows(str(counting_clip(tmp_path / name)), image_signature(), rate))
-    assert [seconds for seconds, _ in rows] == pytest.approx([frame / 10 for frame in frames])
-    assert [round(row.mean() / 10) for _, row in rows] == list(frames)
+    assert [seconds for seconds, _, _ in rows] == pytest.approx([frame / 10 for frame in frames])
+    assert [round(row.mean() / 10) for _, row, _ in rows] == list(frames)
 
 
 def test_time_goes_on_in_joined_recordings_of_different_sizes(tmp_path):
@@ -113,13 +113,13 @@ def test_time_goes_on_in_joined_recordings_of_different_sizes(tmp_path):
     second = write_clip(tmp_path / "2.ts", [plain_image(BLUE, 128, 72)] * 5, fps=10)
     (tmp_path / "both.ts").write_bytes(first.read_bytes() + second.read_bytes())
     rows = list(video_rows(str(tmp_path / "both.ts"), image_signature(), None))
-    assert [seconds for seconds, _ in rows] == pytest.approx([frame / 10 for frame in range(10)])
-    assert [has_colour(row, BLUE) for _, row in rows] == [False] * 5 + [True] * 5
+    assert [seconds for seconds, _, _ in rows] == pytest.approx([frame / 10 for frame in range(10)])
+    assert [has_colour(row, BLUE) for _, row, _ in rows] == [False] * 5 + [True] * 5
 
 
 def test_a_stream_without_timestamps_gives_every_frame(tmp_path):
     rows = list(video_rows(str(counting_clip(tmp_path / "raw.h264")), image_signature(), None))
-    assert [seconds for seconds, _ in rows] == pytest.approx([frame / 10 for frame in range(20)])
+    assert [seconds for seconds, _, _ in rows] == pytest.approx([frame / 10 for frame in range(20)])
 
 
 def test_a_damaged_packet_is_named_and_the_rest_is_read(tmp_path, caplog):
@@ -128,7 +128,7 @@ def test_a_damaged_packet_is_named_and_the_rest_is_read(tmp_path, caplog):
         position = list(file.demux(video=0))[3].pos
     content = clip.read_bytes()
     clip.write_bytes(content[:position] + b"\xff" * 8 + content[position + 8 :])
-    seconds, row = list(video_rows(str(clip), image_signature(), None))[-1]
+    seconds, row, _ = list(video_rows(str(clip), image_signature(), None))[-1]
     assert (seconds, round(row.mean() / 10)) == (pytest.approx(1.9), 19)
     assert "is damaged in 1 of its packets" in caplog.text
 

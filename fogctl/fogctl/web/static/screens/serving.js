@@ -4,6 +4,7 @@ import { get, post, upload } from "../api.js";
 import { commandLine, count, figure, hasEnded, short } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Table, badge, empty, meter, nodeLink, notice, pending, select, sentence, tiles } from "../widgets.js";
+import { boxText, markedPhoto } from "./marked_photo.js";
 import { Sources } from "./sources.js";
 
 const MOST_BYTES = 32 * 2 ** 20;
@@ -66,6 +67,7 @@ function answers(found) {
     (!named.length || "accuracy" in found) && ["Answer", (row) => values(row.answer)],
     found.answers.some((row) => probability(row) != null) && ["Probability", (row) => meter(probability(row), figure(probability(row)))],
     "anomalies" in found && ["Score", (row) => figure(row.score), "number"],
+    found.answers.some((row) => row.box) && ["Where", (row) => (row.anomaly ? boxText(row.box) : ""), "text"],
     ...named.map(([name, all]) => [name, (row) => values(all.length === found.rows ? all[found.answers.indexOf(row)] : all), "text"]),
   ];
   const metrics = ["accuracy", "rmse"]
@@ -80,14 +82,14 @@ function answers(found) {
 
 function Trial({ model, nodes }) {
   const [node, setNode] = useState("");
-  const [{ name = "FILE", busy, found, error }, setState] = useState({});
+  const [{ name = "FILE", busy, found, sent, error }, setState] = useState({});
   async function send({ target }) {
     const [file] = target.files;
     if (!file) return;
     setState({ name: file.name, busy: true });
     try {
       if (file.size > MOST_BYTES) throw new Error(`${file.name} is larger than 32 MiB; use the command for it.`);
-      setState({ name: file.name, found: await upload("infer", { model, node, name: file.name }, file) });
+      setState({ name: file.name, sent: file, found: await upload("infer", { model, node, name: file.name }, file) });
     } catch (caught) {
       setState({ name: file.name, error: caught.message });
     }
@@ -99,7 +101,7 @@ function Trial({ model, nodes }) {
         <label>An image, a WAV file, a table, an array or a text file<input type="file" onChange=${send} /></label>
         <pre class="command">${commandLine(["infer", model, name, ...(node ? ["--node", node] : [])])}</pre>
       </div>
-      ${busy && pending({})}${notice(error, "bad")}${found && answers(found)}
+      ${busy && pending({})}${notice(error, "bad")}${found && answers(found)}${found && markedPhoto(sent, found)}
     <//>`;
 }
 

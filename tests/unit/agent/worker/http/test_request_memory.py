@@ -115,7 +115,7 @@ def test_of_a_batch_only_the_request_whose_texts_do_not_fit_is_refused():
         signature=Signature((spec,), (spec,)),
         make_feed=lambda request, options: feed_of(request),
         run=lambda feed, options: [feed["x"]],
-        with_warnings=lambda feed, outputs: outputs,
+        finish=lambda feed, outputs: outputs,
     )
     long, short = ((InferTensor("x", "BYTES", (1,), pack_texts([text])),) for text in ("a" * 1_000_000, "a"))
     refusal, answer = run_requests(session, [long, short], None)
