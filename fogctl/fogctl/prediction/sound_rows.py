@@ -5,8 +5,8 @@ The model takes a fixed number of audio samples (`SoundInput.length`), so the us
 
 from __future__ import annotations
 
+from io import BytesIO
 from pathlib import Path
-from typing import Final
 
 import numpy as np
 
@@ -14,25 +14,10 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.media import SoundInput
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.requests.prediction_inputs import PredictionInputs
+from fog_learning.data.sound import SOUND_SUFFIXES as SOUND_SUFFIXES  # noqa: PLC0414
 from fog_learning.data.sound import BadSound, read_wav
 from fog_learning.data.train_test import list_visible
 from fog_learning.serving.inference.media import read_sound_file
-
-SOUND_SUFFIXES: Final = (
-    ".wav",
-    ".wave",
-    ".flac",
-    ".mp3",
-    ".ogg",
-    ".oga",
-    ".opus",
-    ".m4a",
-    ".aac",
-    ".webm",
-    ".aif",
-    ".aiff",
-)
-"""Only WAV can be read. The other formats are listed so that they get an error that says so."""
 
 
 def load_sound_samples(path: Path, sound: SoundInput) -> PredictionInputs | None:
@@ -72,6 +57,6 @@ def _sound_samples(files: dict[str, Path], labels: tuple[str, ...], sound: Sound
 
 def _wav_duration_s(file: Path) -> float:
     try:
-        return read_wav(read_sound_file(file)).seconds
+        return read_wav(BytesIO(read_sound_file(file))).seconds
     except BadSound as error:
         raise ConfigError(f"{file} {error}") from None

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn, Scale
-from fog_common.wire.data.media import ImageInput, TextInput
+from fog_common.wire.data.media import ImageInput, SoundInput, TextInput
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.errors import AmbiguousDataError as AmbiguousDataError  # noqa: PLC0414
 from fog_learning.data.errors import DataError as DataError  # noqa: PLC0414
@@ -70,7 +70,7 @@ class LoadOptions:
     image_input: ImageInput | None = field(default=None, kw_only=True)
     """The image format that the model requires. It overrides the size and the fit (crop, pad or stretch) in `image`."""
     input_shape: tuple[int, ...] = field(default=(), kw_only=True)
-    """The job's `model.input_shape`, to which images are resized."""
+    """The job's `model.input_shape`, to which images are resized and recordings are cut."""
     read_mode: Literal["whole", "lazy", "headers"] = field(default="whole", kw_only=True)
     """How much is read at once. `whole` loads everything into memory. With `lazy`, images and large arrays may come as
     `LazyRows`, which are read on demand. With `headers` their content is not even checked, and only their shape is
@@ -148,7 +148,12 @@ class Dataset:
     conventions: TableConventions = field(default=TableConventions())
     """How the table's times and missing values were written, which the model remembers."""
     groups: Array | None = None
-    """The person, such as a subject or a writer, from whom each training row comes, or None if that is unknown."""
+    """The person, such as a subject or a writer, from whom each training row comes, or None if that is unknown.
+
+    With `sound`, it is the recording from which each clip was cut.
+    """
+    sound: SoundInput | None = None
+    """How the WAV files became clips, or None for other data."""
     input_shape: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:

@@ -20,7 +20,8 @@ from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.disclosure import RUN_CHECK_HINT, problem_of
 from fog_common.wire.data.contents import DatasetContents
 from fog_learning.data import LoadOptions
-from fog_learning.data.base import AmbiguousDataError, DataError
+from fog_learning.data.base import AmbiguousDataError, DataError, Dataset
+from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.images.folders import load_image_folders
 from fog_learning.data.images.rows import DEFAULT_SIZE, LARGE_IMAGE_PIXELS
 from fog_learning.data.loading import innermost_folder, load_dataset
@@ -44,7 +45,7 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
             options = LoadOptions(read_mode="headers")
         else:
             options = with_default_image_size(name, path, LoadOptions(read_mode="lazy"))
-        dataset = load_dataset(name, {name: path}, {}, options)
+        dataset = load_without_job(name, path, options)
     except DataError as error:
         is_ambiguous = isinstance(error, AmbiguousDataError)
         problem = problem_of(error).unsealed if headers_only else str(error)
@@ -68,6 +69,16 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
         dataset.features[:MAX_NAMES_SHOWN],
         dataset.notes,
     )
+
+
+def load_without_job(name: str, path: str, options: LoadOptions) -> Dataset:
+    """Load a data set to describe it. Recordings that are not sorted into classes are read as one class."""
+    try:
+        return load_dataset(name, {name: path}, {}, options)
+    except NoClassFolders:
+        dataset = load_dataset(name, {name: path}, {}, replace(options, labelled=False))
+        note = "the recordings are not in a folder for each class, so they serve only to find anomalies"
+        return replace(dataset, notes=(note, *dataset.notes))
 
 
 def with_default_image_size(name: str, path: str, options: LoadOptions) -> LoadOptions:

@@ -39,6 +39,10 @@ class AmbiguousDataError(DataError):
     """The files can be read in several ways, and the job must say which one is meant."""
 
 
+class NoClassFolders(AmbiguousDataError):
+    """The files are not sorted into classes, so only a job that needs no labels can use them."""
+
+
 def _printable(text: str) -> str:
     """Replace unprintable characters, since names from files may contain anything."""
     return "".join(character if character.isprintable() else "?" for character in text)

@@ -2,7 +2,7 @@
 
 A name is looked up in the `datasets:` mapping of the agent (the node's daemon), then in $FOGLEARN_DATA/NAME. `digits`
 and `diabetes` come with scikit-learn. A path may hold idx files (MNIST and its relatives), npz files, tables, or one
-folder of images per class. The file names decide which loader is used.
+folder of images or WAV files per class. The file names decide which loader is used.
 
 Rows are returned unscaled, because the normalisation is part of the model (see the module `scaling`). It is fixed for
 well-known data sets such as MNIST, and is measured on the training rows of all nodes for the others.
@@ -26,16 +26,24 @@ from fog_learning.data.array_files.idx import load_idx
 from fog_learning.data.array_files.npz import load_npz
 from fog_learning.data.array_files.sklearn_sets import load_diabetes, load_digits
 from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
-from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in, load_image_folders
+from fog_learning.data.class_folders import FileKind
+from fog_learning.data.images.folders import IMAGES, load_image_folders
 from fog_learning.data.known import find_known_dataset
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.series.windows import load_windows
+from fog_learning.data.sounds.folders import (
+    RECORDINGS,
+    SAMPLE_RATE,
+    holds_mostly_recordings,
+    holds_recordings,
+    is_sound_shape,
+    load_sound_folders,
+)
 from fog_learning.data.tables.dataset import load_table_dataset
 from fog_learning.data.tables.label_warnings import likely_label_mistakes
 from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
 from fog_learning.data.train_test import list_visible, placeholder_labels
 
-_READERS = (load_idx, load_npz, load_table_dataset, load_image_folders)
 _BUILT_IN_LOADERS: Final[dict[str, Callable[[LoadOptions], Dataset]]] = {
     "digits": load_digits,
     "diabetes": load_diabetes,
@@ -121,22 +129,51 @@ def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
     if options.windows is not None:  # the examples are sliding windows over a time series
         _refuse_image_section(name, options)
         return load_windows(name, folder, options)
-    for loader in _READERS:
+    for loader in (load_idx, load_npz):
         if (dataset := loader(name, folder, options)) is not None:
-            if loader is not load_image_folders:
-                _refuse_image_section(name, options)
+            _refuse_image_section(name, options)
             return replace(dataset, scale=_known_scale(dataset))
+    load = _load_beside_recordings if holds_recordings(path) else _load_table_or_images
+    if (dataset := load(name, path, options)) is not None:
+        return replace(dataset, scale=_known_scale(dataset))
     contents_text = (
         "it is another kind of file"
         if path.is_file()
         else f"found: {', '.join(map(_name_with_first_file, list_visible(folder)[:8])) or 'nothing'}"
     )
-    image_formats = ", ".join(suffix[1:] for suffix in IMAGE_SUFFIXES)
     raise DataError(
         f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, "
-        f"{image_formats} ({contents_text}); {TABLE_SUFFIXES_HINT}",
-        f"it holds no idx or npz file, no table and no folder of images per class; {TABLE_SUFFIXES_HINT}",
+        f"{IMAGES.readable_formats}, or of WAV files ({contents_text}); {TABLE_SUFFIXES_HINT}",
+        f"it holds no idx or npz file, no table and no folder of images per class or of WAV files; {TABLE_SUFFIXES_HINT}",
     )
+
+
+def _load_table_or_images(name: str, path: Path, options: LoadOptions) -> Dataset | None:
+    folder = innermost_folder(path)
+    if (dataset := load_table_dataset(name, folder, options)) is None:
+        return load_image_folders(name, folder, options)
+    _refuse_image_section(name, options)
+    return dataset
+
+
+def _load_beside_recordings(name: str, path: Path, options: LoadOptions) -> Dataset | None:
+    """Load a path that holds recordings. It may hold tables or images too, which may or may not be the examples.
+
+    Those are read if they form a data set, unless the model's shape is that of a sound.
+    """
+    names_columns = bool(options.label or options.features or options.ignore or options.id)
+    if names_columns or not is_sound_shape(options.input_shape):
+        try:
+            dataset = _load_table_or_images(name, path, options)
+        except DataError:
+            if names_columns or not holds_mostly_recordings(path):
+                raise
+            dataset = None
+        if dataset is not None:
+            note = f"{path}: its recordings are not read; to train on them, set model.input_shape: [1, {SAMPLE_RATE}]"
+            return replace(dataset, notes=(*dataset.notes, note))
+    _refuse_image_section(name, options)
+    return load_sound_folders(name, innermost_folder(path, RECORDINGS), options)
 
 
 def _refuse_image_section(name: str, options: LoadOptions) -> None:
@@ -166,14 +203,14 @@ def _name_with_first_file(entry: Path) -> str:
     return "/".join((entry.name, *(file.name for file in first_files)))
 
 
-def innermost_folder(path: Path) -> Path:
+def innermost_folder(path: Path, kind: FileKind = IMAGES) -> Path:
     """Descend through wrapper folders that an archive or a library created, as in `MNIST/raw` or `animals/animals`."""
     while path.is_dir():
         entries = list_visible(path)
         if len(entries) != 1:
             break
         child = entries[0]
-        if not child.is_dir() or not list_visible(child) or images_in(child):
+        if not child.is_dir() or not list_visible(child) or kind.files_in(child):
             break
         path = child
     return path

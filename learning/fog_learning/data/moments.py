@@ -47,6 +47,7 @@ def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
         windows=dataset.windows or UNSET,
         image=dataset.image or UNSET,
         text=dataset.text or UNSET,
+        sound=dataset.sound or UNSET,
         conventions=dataset.conventions or UNSET,
     )
 

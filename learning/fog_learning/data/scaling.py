@@ -61,8 +61,8 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
     # Take the longest list, since a node may lack the highest numbered classes.
     classes = max((summary.classes for summary in summaries), key=len)
     inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
-    # These say how a time series, an image file or a text is turned into examples.
-    inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text)
+    # These say how a time series, an image file, a text or a WAV file is turned into examples.
+    inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text, sound=first.sound)
     conventions = common_conventions(summary.conventions for summary in summaries if summary.conventions)
     inputs = replace(inputs, conventions=conventions or UNSET)
     return _with_columns(inputs, data, summaries) if any(summary.columns for summary in summaries) else inputs

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import struct
 from functools import lru_cache
+from io import SEEK_END, BytesIO
 from math import ceil, gcd
-from typing import Any, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
@@ -20,6 +21,21 @@ from fog_learning.data.errors import DataError
 
 Array = np.ndarray[Any, Any]
 
+SOUND_SUFFIXES: Final = (
+    ".wav",
+    ".wave",
+    ".flac",
+    ".mp3",
+    ".ogg",
+    ".oga",
+    ".opus",
+    ".m4a",
+    ".aac",
+    ".webm",
+    ".aif",
+    ".aiff",
+)
+"""Only WAV can be read. The other formats are listed so that they get an error that says so."""
 PCM, FLOAT, EXTENSIBLE = 1, 3, 0xFFFE
 """The format tags in a WAV header."""
 MAX_CHUNKS: Final = 1000
@@ -59,17 +75,14 @@ class BadSound(DataError):
 
 
 class Recording(NamedTuple):
-    """A WAV file with a validated header. `data` holds its undecoded samples."""
+    """The validated header of a WAV file. Its samples begin at the byte `data_offset`."""
 
     rate: int
     channels: int
     sample_bytes: int
     is_float: bool
-    data: memoryview
-
-    @property
-    def frames(self) -> int:
-        return len(self.data) // (self.channels * self.sample_bytes)
+    data_offset: int
+    frames: int
 
     @property
     def seconds(self) -> float:
@@ -85,7 +98,12 @@ def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
     Raises:
         BadSound: The file is not a usable WAV file.
     """
-    recording = read_wav(content)
+    file = BytesIO(content)
+    return decode_clip(file, read_wav(file), sound_input, 0)
+
+
+def decode_clip(file: BinaryIO, recording: Recording, sound_input: SoundInput, first_frame: int) -> Array:
+    """Do what `decode_sound` would do with a file that began at this frame. Only the clip's own bytes are read."""
     if recording.rate > MAX_RATE_RATIO * sound_input.rate:
         raise BadSound(
             f"has {recording.rate} samples a second, over {MAX_RATE_RATIO} times the model's {sound_input.rate}; "
@@ -93,37 +111,46 @@ def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
         )
     frames_in_clip = ceil(sound_input.length * recording.rate / sound_input.rate)
     needed_frames = frames_in_clip + _filter_radius(recording.rate, sound_input.rate) + 1
-    frames = min(needed_frames, recording.frames)
+    frames = min(needed_frames, recording.frames - first_frame)
     # The samples are float32, and are copied once to pad them, before and after resampling.
     if shortage := memory_shortage(2 * 4 * (frames + sound_input.length)):
         raise BadSound(f"takes {shortage}; resample it to {sound_input.rate} samples a second")
-    samples = _mix_to_mono(recording, frames)
+    samples = _mix_to_mono(file, recording, first_frame, frames)
     if recording.rate != sound_input.rate:
         samples = _resample(samples, recording.rate, sound_input.rate, sound_input.length)
     return np.pad(samples[: sound_input.length], (0, max(0, sound_input.length - len(samples))))
 
 
-def read_wav(content: bytes) -> Recording:
+def read_wav(file: BinaryIO) -> Recording:
     """Read the header, and find the samples. Raise `BadSound` if the file is not a usable WAV file."""
+    file_size = file.seek(0, SEEK_END)
+    start = _read_at(file, 0, 12)  # the RIFF header
     # A file that ends within the word WAVE passes this test, and is reported as truncated below.
-    if not content.startswith((b"RIFF", b"RF64")) or not b"WAVE".startswith(content[8:12]):
-        raise BadSound(_describe_non_wav(content))
-    offset = 12  # after the RIFF header
+    if not start.startswith((b"RIFF", b"RF64")) or not b"WAVE".startswith(start[8:]):
+        raise BadSound(_describe_non_wav(start))
+    offset = 12
     header = None
     rf64_size = None
     for _ in range(MAX_CHUNKS):
-        if offset + 8 > len(content):
+        chunk = _read_at(file, offset, 8 + 40)  # the longest header, that of EXTENSIBLE, has 40 bytes
+        if len(chunk) < 8:
             raise BadSound("is truncated or damaged before its samples; copy or send all of it")
-        name, size = struct.unpack_from("<4sI", content, offset)
-        rest = memoryview(content)[offset + 8 :]
+        name, size = struct.unpack_from("<4sI", chunk)
+        content = chunk[8:]
+        offset += 8
         if name == b"fmt ":
-            header = bytes(rest[: min(size, 40)])  # the longest header, that of EXTENSIBLE, has 40 bytes
+            header = content[:size]
         elif name == b"ds64":  # where RF64 keeps the size of its samples
-            rf64_size = int.from_bytes(rest[8:16], "little")
+            rf64_size = int.from_bytes(content[8:16], "little")
         elif name == b"data" and header is not None:
-            return _parse_recording(header, _sample_data(rest, rf64_size or size))
-        offset += 8 + size + size % 2  # chunks are padded to an even length
+            return _parse_recording(header, offset, _data_size(content, rf64_size or size, file_size - offset))
+        offset += size + size % 2  # chunks are padded to an even length
     raise BadSound("is damaged; save it again")
+
+
+def _read_at(file: BinaryIO, offset: int, size: int) -> bytes:
+    file.seek(offset)
+    return file.read(size)
 
 
 def _describe_non_wav(content: bytes) -> str:
@@ -137,17 +164,17 @@ def _describe_non_wav(content: bytes) -> str:
     return f"is {kind}, not WAV; {_CONVERT_HINT}" if kind else "is not a WAV file"
 
 
-def _sample_data(rest: memoryview, size: int) -> memoryview:
-    """Return the sample bytes. `rest` is the file after the data chunk's header, and `size` is what that declares."""
-    only_metadata_follows = bytes(rest[:4]).lower() in (b"list", b"id3 ")
+def _data_size(first_bytes: bytes, size: int, available: int) -> int:
+    """Return the number of sample bytes. The data chunk declares `size`, and `available` bytes follow its header."""
+    only_metadata_follows = first_bytes[:4].lower() in (b"list", b"id3 ")
     if size >= UNKNOWN_SIZE or (size == 0 and not only_metadata_follows):
-        return rest
-    if size > len(rest):
-        raise BadSound(f"is truncated: it has {len(rest)} of {size} bytes of samples; copy or send all of it")
-    return rest[:size]
+        return available
+    if size > available:
+        raise BadSound(f"is truncated: it has {available} of {size} bytes of samples; copy or send all of it")
+    return size
 
 
-def _parse_recording(header: bytes, data: memoryview) -> Recording:
+def _parse_recording(header: bytes, data_offset: int, data_size: int) -> Recording:
     if len(header) < 16:
         raise BadSound("is damaged in its header; save it again")
     tag, channels, rate, _, frame_bytes, bits = struct.unpack_from("<HHIIHH", header)
@@ -161,36 +188,39 @@ def _parse_recording(header: bytes, data: memoryview) -> Recording:
         raise BadSound(
             f"has an unusable header (channels: {channels}, bits: {bits}, rate: {rate}); save it again with 16 bits"
         )
-    if len(data) < frame_bytes:
+    if data_size < frame_bytes:
         raise BadSound("has no samples")
-    return Recording(rate, channels, sample_bytes, tag == FLOAT, data)
+    return Recording(rate, channels, sample_bytes, tag == FLOAT, data_offset, data_size // frame_bytes)
 
 
-def _mix_to_mono(recording: Recording, frames: int) -> Array:
-    """Return the mean over the channels for the first `frames` frames, as float32."""
+def _mix_to_mono(file: BinaryIO, recording: Recording, first_frame: int, frames: int) -> Array:
+    """Return the mean over the channels for `frames` frames, as float32."""
     mono = np.empty(frames, np.float32)
     frame_bytes = recording.channels * recording.sample_bytes
     step = max(1, BLOCK_VALUES // recording.channels)
     for first in range(0, frames, step):
-        block = recording._replace(data=recording.data[first * frame_bytes :])
-        mono[first : first + step] = _mix_block(block, min(step, frames - first))
+        count = min(step, frames - first)
+        data = _read_at(file, recording.data_offset + (first_frame + first) * frame_bytes, count * frame_bytes)
+        if len(data) < count * frame_bytes:
+            raise BadSound("has become shorter since it was first read")
+        mono[first : first + step] = _mix_block(recording, data, count)
     return mono
 
 
-def _mix_block(recording: Recording, frames: int) -> Array:
+def _mix_block(recording: Recording, data: bytes, frames: int) -> Array:
     width = recording.sample_bytes
     count = frames * recording.channels
     if recording.is_float:
-        values = np.frombuffer(recording.data, f"<f{width}", count)
+        values = np.frombuffer(data, f"<f{width}", count)
         if not np.abs(values).max() <= MAX_PEAK:  # negated, so that NaN is refused too
             raise BadSound(
                 "holds floats that are not finite, or far outside -1 to 1; save it with 16 bits, or scale it"
             )
     elif width == 1:  # 8-bit samples are unsigned, with silence at 128
-        values = (np.frombuffer(recording.data, np.uint8, count) - np.float32(128)) / 128
+        values = (np.frombuffer(data, np.uint8, count) - np.float32(128)) / 128
     else:  # place each sample in the upper bytes of an int32, which keeps its sign
         padded_bytes = np.zeros((count, 4), np.uint8)
-        padded_bytes[:, 4 - width :] = np.frombuffer(recording.data, np.uint8, count * width).reshape(count, width)
+        padded_bytes[:, 4 - width :] = np.frombuffer(data, np.uint8, count * width).reshape(count, width)
         values = padded_bytes.view("<i4").astype(np.float32) / 2**31
     mono: Array = values.reshape(frames, recording.channels).mean(1, dtype=np.float32)
     return mono

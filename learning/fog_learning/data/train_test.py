@@ -25,6 +25,7 @@ from fog_learning.data.ids import splitmix64
 from fog_learning.data.labels import Labels, encode_labels
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.random_streams import stream
+from fog_learning.data.sounds.holdout import split_by_recording
 from fog_learning.data.system_folders import is_system_name
 
 Array = np.ndarray[Any, Any]
@@ -241,6 +242,8 @@ def split_for_evaluation(dataset: Dataset, fraction: float) -> tuple[Array, Arra
     rows that were not trained on. Here the total is rounded instead of each class, and neither part is left empty
     unless there is only one row.
     """
+    if (by_recording := split_by_recording(dataset, np.arange(len(dataset.train_y)), fraction)) is not None:
+        return by_recording
     if (by_group := _split_by_group(dataset.name, dataset.groups, fraction)) is not None:
         return by_group
     classes = _classes_of(dataset.train_y)

@@ -17,7 +17,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.ids import Id
 from fog_common.wire.data.conventions import TableConventions
-from fog_common.wire.data.media import ImageInput, TextInput
+from fog_common.wire.data.media import ImageInput, SoundInput, TextInput
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.types import (
@@ -188,6 +188,8 @@ class ExampleSummary(Struct, frozen=True):
     """
     conventions: TableConventions | UnsetType = UNSET
     """How the node's tables write times and missing values."""
+    sound: SoundInput | UnsetType = UNSET
+    """How a WAV file becomes an example."""
 
 
 class Scale(Struct, frozen=True):
@@ -270,6 +272,8 @@ class Inputs(Struct, frozen=True):
     """How a text becomes an example, for a pretrained text model."""
     conventions: TableConventions | UnsetType = UNSET
     """How the training tables wrote times and missing values, as far as the nodes agreed."""
+    sound: SoundInput | UnsetType = UNSET
+    """How a WAV file becomes an example, for a job that trains on such files."""
 
     @property
     def raw_shape(self) -> tuple[int, ...]:

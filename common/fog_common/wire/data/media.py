@@ -20,7 +20,8 @@ ChannelValues = Annotated[tuple[Finite, ...], Meta(max_length=3)]
 TokenCount = Annotated[int, Meta(ge=4, le=8192)]
 MAX_SAMPLE_RATE: Final = 768_000
 SampleRate = Annotated[int, Meta(ge=1, le=MAX_SAMPLE_RATE)]
-SampleCount = Annotated[int, Meta(ge=1, le=1 << 23)]
+MAX_SAMPLE_COUNT: Final = 1 << 23
+SampleCount = Annotated[int, Meta(ge=1, le=MAX_SAMPLE_COUNT)]
 PADDING_TOKEN: Final = -1
 """Pads a row of token ids after the end of its text."""
 

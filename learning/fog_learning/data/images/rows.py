@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from fog_common.wire.data.media import ImageInput
 from fog_learning.data.arrays import check_fits_in_memory, fits_float32, memory_bytes
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
+from fog_learning.data.class_folders import broken_file_notes, format_file_count
 from fog_learning.data.images.augment import augment_image
 from fog_learning.data.images.bit_depth import MEASURE_BITS, is_deep, used_bits
 from fog_learning.data.images.pixels import (
@@ -89,17 +90,8 @@ class ImageRowReader:
     @property
     def notes(self) -> list[str]:
         """Notes for the user, including one for each kind of broken file."""
-        rows_by_problem: dict[str, list[int]] = {}
-        for row, reason in sorted(self.broken_rows.items()):
-            # Reasons that differ only in their numbers count as one kind.
-            rows_by_problem.setdefault("".join(filter(str.isalpha, reason)), []).append(row)
-        broken = [
-            f"{self._folder}: "
-            f"left out {format_file_count([self._files[row].relative_to(self._folder) for row in rows])}, "
-            f"{'which' if len(rows) == 1 else 'of which the first'} {self.broken_rows[rows[0]]}"
-            for rows in rows_by_problem.values()
-        ]
-        notes = [*broken, *self._notes]
+        reasons = {self._files[row]: reason for row, reason in sorted(self.broken_rows.items())}
+        notes = [*broken_file_notes(self._folder, reasons), *self._notes]
         if transparent_files := sorted(self._transparent_files):
             notes.append(
                 "transparent parts are read as white, or as black if the rest is all white: "
@@ -280,10 +272,3 @@ class ImageRowReader:
             "keep the files in place while a job runs",
             "all images of a folder have gone or are damaged; keep the files in place while a job runs",
         )
-
-
-def format_file_count(files: list[Path]) -> str:
-    if len(files) == 1:
-        return f"1 file ({files[0]})"
-    ellipsis = ", …" if len(files) > 3 else ""
-    return f"{len(files)} files ({', '.join(map(str, files[:3]))}{ellipsis})"

@@ -8,15 +8,18 @@ columns in the answer to that command.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
-from fog_learning.data.contents import with_default_image_size
+from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
+from fog_learning.data.contents import load_without_job, with_default_image_size
+from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.data.loading import innermost_folder, load_dataset
+from fog_learning.data.sounds.folders import holds_mostly_recordings, holds_recordings
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
 from fog_learning.data.tables.files import TrainTestFiles, find_table_files
 from fog_learning.data.tables.reader import Column, open_table
@@ -25,6 +28,8 @@ from fog_learning.job.table_format import TableFormat
 
 MAX_NAME_CHARS: Final = 100
 """Column names and words are truncated to this length before they are reported."""
+SILENT_POWER: Final = 1e-12
+"""Silence counts as this power, which is -120 dB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +59,9 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
         )
         if not has_arrays and (parts := find_table_files(root, LoadOptions(label or None, format=format))) is not None:
             return _read_table_columns(parts, label, format)
+    except DataError:
+        if not holds_mostly_recordings(path):
+            raise
     except OSError as error:
         raise DataError(f"{error.filename or path} cannot be read: {error.strerror or error}") from None
     return _read_array_columns(name, path, label)
@@ -108,25 +116,35 @@ def _header_may_be_data(columns: dict[str, Column], format: TableFormat) -> bool
 
 
 def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
+    options = LoadOptions(label or None, read_mode="lazy" if holds_recordings(path) else "whole")
     try:
-        dataset = load_dataset(
-            name, {name: str(path)}, {}, with_default_image_size(name, str(path), LoadOptions(label or None))
-        )
+        dataset = load_without_job(name, str(path), with_default_image_size(name, str(path), options))
     except AmbiguousDataError:  # try the labels as regression targets instead of classes
         dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(label or None, regression=True))
-    x = np.concatenate([dataset.train_x, dataset.test_x])
     y = np.concatenate([dataset.train_y, dataset.test_y])
-    columns = {
-        f"{'column' if x.ndim == 2 else 'channel'} {index + 1}": Column("number", x[:, index])
-        for index in range(min(x.shape[1], MAX_ITEMS + 1))  # one too many, so that `_limit_columns` adds its note
-    }
+    columns = _loudness_column(dataset) if dataset.sound else _channel_columns(dataset)
     label = (label or "label") if y.ndim == 1 else ""
     if label and y.dtype.kind == "f":
         columns[label] = Column("number", y)
     elif label:
         columns[label] = Column("word", y, dataset.class_names or tuple(map(str, range(dataset.classes))))
     kept_names, notes = _limit_columns(list(columns), label)
-    return DatasetColumns(len(x), {name: columns[name] for name in kept_names}, label, dataset.input_shape, notes)
+    return DatasetColumns(len(y), {name: columns[name] for name in kept_names}, label, dataset.input_shape, notes)
+
+
+def _channel_columns(dataset: Dataset) -> dict[str, Column]:
+    x = np.concatenate([dataset.train_x, dataset.test_x])
+    return {
+        f"{'column' if x.ndim == 2 else 'channel'} {index + 1}": Column("number", x[:, index])
+        for index in range(min(x.shape[1], MAX_ITEMS + 1))  # one too many, so that `_limit_columns` adds its note
+    }
+
+
+def _loudness_column(dataset: Dataset) -> dict[str, Column]:
+    """Return the level of each clip in decibels of full scale, which shows a dead or a differently set microphone."""
+    blocks = chain(iter_row_blocks(dataset.train_x), iter_row_blocks(dataset.test_x))
+    power = np.concatenate([block.var(axis=(1, 2), dtype=np.float64) for block in blocks])
+    return {"loudness (dB)": Column("number", 10 * np.log10(power.clip(SILENT_POWER)))}
 
 
 def _limit_columns(names: list[str], label: str) -> tuple[list[str], tuple[str, ...]]:

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from fog_learning.data.base import DataError, LoadOptions
-from fog_learning.data.images.folders import IMAGE_SUFFIXES, MAX_FOLDER_DEPTH, images_in
+from fog_learning.data.class_folders import MAX_FOLDER_DEPTH
+from fog_learning.data.images.folders import IMAGE_SUFFIXES, images_in
 from fog_learning.data.labels import natural_sort_key
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS, format_column_names
 from fog_learning.data.tables.reader import TABLE_SUFFIXES

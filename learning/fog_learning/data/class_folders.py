@@ -1,0 +1,180 @@
+"""Find the files of a data set that has one folder per class, such as images or recordings.
+
+A "part" is the training or the test part of the data set, and its root is the folder that holds its class folders. Notes
+are warnings for the user. The second argument of a `DataError` is the message that a node with private data reports
+instead of the first.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Container, Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from fog_learning.data.base import DataError
+from fog_learning.data.labels import Labels, normalise_label
+from fog_learning.data.train_test import VALIDATION_NAMES, list_visible
+
+TRAIN_FOLDERS: Final = ("train", "training")
+TEST_FOLDERS: Final = ("test", "testing", *VALIDATION_NAMES)
+"""The first of these folders that exists holds the test part."""
+SYSTEM_FILE_NAMES: Final = ("thumbs.db", "desktop.ini")
+MAX_FOLDER_DEPTH: Final = 8
+"""How many levels of subfolders are searched inside a class folder."""
+
+
+class FileKind(NamedTuple):
+    """The files that are examples. `plural` is what messages call them."""
+
+    plural: str
+    suffixes: tuple[str, ...]
+    readable_formats: str
+    """The formats that a note names when it lists other files."""
+
+    def matches(self, file: Path) -> bool:
+        return file.suffix.lower() in self.suffixes
+
+    def files_in(self, folder: Path) -> list[Path]:
+        """Return those directly in a folder, sorted by name."""
+        return [file for file in list_visible(folder) if self.matches(file) and file.is_file()]
+
+    def files_below(self, folder: Path) -> list[Path]:
+        """Return those in a folder and its subfolders, in name order."""
+        return [*filter(self.matches, walk_files(folder))]
+
+
+def walk_files(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Path]:
+    """Yield the files in a folder and its subfolders in name order, without following links to a parent folder."""
+    for entry in list_visible(folder):
+        if not entry.is_dir():
+            yield entry
+        elif max_depth and os.access(entry, os.R_OK):
+            links_to_parent = entry.is_symlink() and folder.resolve().is_relative_to(entry.resolve())
+            if not links_to_parent:
+                yield from walk_files(entry, max_depth - 1)
+
+
+def find_part_roots(
+    path: Path, kind: FileKind, legacy_rules: bool, flat_parts: bool = False
+) -> tuple[list[Path], list[Path]]:
+    """Return the training folder followed by the test folder if there is one, and the unused validation folders.
+
+    Exact names such as `train` win over names such as `seg_train`. The latter do not count if another subfolder,
+    say `cat`, holds files directly. That one is a class, so `seg_train` is then taken for a class too. With
+    `flat_parts`, a part may hold its files directly, unless there is such a class beside it.
+    """
+    test_names = tuple(name for name in TEST_FOLDERS if name != "dev" or not legacy_rules)
+    subfolders = [entry for entry in list_visible(path) if entry.is_dir()]
+    subfolders.sort(key=lambda entry: len(entry.name))
+    folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in subfolders]
+    has_class_folder = any(
+        kind.files_in(entry)
+        for name_words, entry in folders
+        if name_words.isdisjoint(TRAIN_FOLDERS + test_names) and os.access(entry, os.R_OK)
+    )
+    may_be_flat = flat_parts and not has_class_folder
+
+    def folders_named(names: tuple[str, ...]) -> list[Path]:
+        exact_matches = [entry for name in names for _, entry in folders if entry.name.lower() == name]
+        partial_matches = [
+            entry for name in names for name_words, entry in folders if name in name_words and not has_class_folder
+        ]
+        return [
+            entry
+            for entry in exact_matches + partial_matches
+            if (may_be_flat or not kind.files_in(entry)) and any(map(kind.matches, walk_files(entry)))
+        ]
+
+    train_folders = folders_named(TRAIN_FOLDERS)
+    if not train_folders:
+        return [path], []
+    train = train_folders[0]
+    # `dev` comes last even if its name is exact, because it is also a common name for other things.
+    test_folders = [entry for entry in folders_named(test_names) if entry != train]
+    test_folders.sort(key=lambda entry: entry.name.lower() == "dev")
+    roots = [train, *test_folders[:1]]
+    return roots, [entry for entry in dict.fromkeys(folders_named(VALIDATION_NAMES)) if entry not in roots]
+
+
+def files_by_class(root: Path, kind: FileKind) -> dict[str, list[Path]]:
+    """Map each class folder's name to its files. A folder that holds only other files is not a class.
+
+    Raise `DataError` if the classes could equally be the folders one level down.
+    """
+    folders = [folder for folder in list_visible(root) if folder.is_dir()]
+    classes = {}
+    for folder in folders:
+        files = kind.files_below(folder)
+        if files or not list_visible(folder):
+            classes[folder.name] = files
+    # For each class, the subfolders in which its files lie. "" stands for the class folder itself.
+    subfolder_names = [
+        {file.relative_to(root).parts[1] if file.parent.parent != root else "" for file in files}
+        for files in classes.values()
+        if files
+    ]
+    all_in_subfolders = bool(subfolder_names) and not any("" in names for names in subfolder_names)
+    common_subfolders = sorted(set.intersection(*subfolder_names)) if all_in_subfolders else []
+    if common_subfolders:
+        raise DataError(
+            f"{root}: the classes may be {', '.join([*classes][:3])} or the folders inside them, "
+            f"{', '.join(common_subfolders[:3])}; put the {kind.plural} into CLASS/, or into train/CLASS/ and test/CLASS/",
+            "it is unclear which folders are the classes; "
+            f"put the {kind.plural} into CLASS/, or into train/CLASS/ and test/CLASS/",
+        )
+    return classes
+
+
+def skipped_file_notes(
+    path: Path, kind: FileKind, files: list[Path], unused_reason: str = "in no class of the training or test part"
+) -> list[str]:
+    """Return notes about the files under `path` that are not in `files`, with the reason for each group."""
+    used_files = set(files)
+    skipped_files = [
+        file for file in walk_files(path) if file not in used_files and file.name.lower() not in SYSTEM_FILE_NAMES
+    ]
+    reasons = {
+        f"not {kind.readable_formats}": [file for file in skipped_files if not kind.matches(file)],
+        unused_reason: [file for file in skipped_files if kind.matches(file)],
+    }
+    return [
+        f"{path}: left out, as {reason}: {format_file_count([file.relative_to(path) for file in skipped])}"
+        for reason, skipped in reasons.items()
+        if skipped
+    ]
+
+
+def folder_labels(root: Path, classes: dict[str, list[Path]], readable: Container[Path]) -> Labels:
+    """Label each readable file with the name of its class folder."""
+    for folder in classes:
+        if not folder.isprintable():  # this also catches names that are not valid UTF-8
+            raise DataError(
+                f"{root / folder}: the name of the folder, which is a class, is not readable text; rename it",
+                "the name of a folder, which is a class, is not readable text; rename it",
+            )
+    files_per_class = [sum(file in readable for file in files) for files in classes.values()]
+    return Labels(np.repeat(np.arange(len(classes)), files_per_class), tuple(map(normalise_label, classes)))
+
+
+def broken_file_notes(folder: Path, reasons: Mapping[Path, str]) -> list[str]:
+    """Return a note for each kind of broken file. `reasons` says what is wrong with each file below `folder`."""
+    files_by_problem: dict[str, list[Path]] = {}
+    for file, reason in reasons.items():
+        # Reasons that differ only in their numbers count as one kind.
+        files_by_problem.setdefault("".join(filter(str.isalpha, reason)), []).append(file)
+    return [
+        f"{folder}: left out {format_file_count([file.relative_to(folder) for file in files])}, "
+        f"{'which' if len(files) == 1 else 'of which the first'} {reasons[files[0]]}"
+        for files in files_by_problem.values()
+    ]
+
+
+def format_file_count(files: list[Path]) -> str:
+    if len(files) == 1:
+        return f"1 file ({files[0]})"
+    ellipsis = ", …" if len(files) > 3 else ""
+    return f"{len(files)} files ({', '.join(map(str, files[:3]))}{ellipsis})"

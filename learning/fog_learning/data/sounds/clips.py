@@ -1,0 +1,159 @@
+"""Present WAV files as rows of one length, which are decoded when a batch needs them.
+
+A row, or clip, is one example of shape (1, samples). A long recording gives several, one after the other. The second
+argument of a `DataError` is the message that a node with private data reports instead of the first.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import numpy as np
+
+from fog_common.wire.data.media import SoundInput
+from fog_learning.data.base import DataError, LoadOptions
+from fog_learning.data.class_folders import broken_file_notes, format_file_count
+from fog_learning.data.sound import BadSound, Recording, decode_clip, read_wav
+
+log = logging.getLogger(__name__)
+Array = np.ndarray[Any, Any]
+
+
+class ClipReader:
+    """A `RowReader` of the clips of all readable `files`, in their order. `folder` is the root of the files.
+
+    Raises:
+        DataError: No file can be read.
+    """
+
+    augments = False
+
+    def __init__(self, folder: Path, files: Sequence[Path], sound: SoundInput, options: LoadOptions) -> None:
+        self.row_shape: tuple[int, ...] = (1, sound.length)
+        self.dtype: np.dtype[Any] = np.dtype(np.float32)
+        self._folder = folder
+        self._sound = sound
+        # Differential privacy protects one row, so a recording must not become several.
+        self._first_clip_only = options.private
+        self._broken: dict[Path, str] = {}
+        self._headers: dict[Path, Recording] = {}
+        for file in files:
+            try:
+                self._headers[file] = self._check_file(file, options.read_mode == "headers")
+            except BadSound as error:
+                self._broken[file] = str(error)
+        if not self._headers:
+            raise DataError(
+                f"{folder}: none of its recordings can be read; {files[0].name} {self._broken[files[0]]}",
+                "none of its recordings can be read; they must be uncompressed WAV files",
+            )
+        self._files = [*self._headers]
+        self.clip_counts = {file: self._count_clips(header) for file, header in self._headers.items()}
+        """The number of rows that each readable file gives."""
+        self._first_rows = np.cumsum([0, *self.clip_counts.values()])
+
+    @property
+    def notes(self) -> list[str]:
+        """Notes for the user on broken files, and on what the model does not hear as it was recorded."""
+        rate = self._sound.rate
+        seconds = self._sound.length / rate
+        headers = self._headers.items()
+        longer = [file for file, header in headers if header.seconds >= 1.5 * seconds]
+        shorter = [file for file, header in headers if header.seconds < 0.5 * seconds]
+        rates = sorted({header.rate for header in self._headers.values()})
+        how_to_change = f"model.input_shape: [1, {rate} x SECONDS] sets another length"
+        notes = []
+        if longer and self._first_clip_only:
+            notes.append(f"with privacy.dp, only the first {seconds:g} s are used of {self._names(longer)}")
+        elif longer:
+            notes.append(f"cut into examples of {seconds:g} s: {self._names(longer)}; {how_to_change}")
+        if shorter:
+            notes.append(f"filled up to {seconds:g} s, mostly with silence: {self._names(shorter)}; {how_to_change}")
+        if len(rates) > 1:
+            notes.append(
+                f"the recordings have {len(rates)} sample rates, from {rates[0]} to {rates[-1]}, and all become {rate}; "
+                "a model may learn to tell the recorders apart, so use the same for all classes"
+            )
+        if rates[-1] > rate:
+            notes.append(f"the recordings are resampled to {rate} samples a second, without sound above {rate // 2} Hz")
+        return [*broken_file_notes(self._folder, self._broken), *(f"{self._folder}: {note}" for note in notes)]
+
+    def read(self, rows: Array, seeds: Array | None = None) -> Array:
+        x = np.empty((len(rows), *self.row_shape), self.dtype)
+        file_numbers = np.searchsorted(self._first_rows, rows, side="right") - 1
+        clips = rows - self._first_rows[file_numbers]
+        for index, (file_number, clip) in enumerate(zip(file_numbers.tolist(), clips.tolist(), strict=True)):
+            samples = self._read_clip(self._files[file_number], clip)
+            x[index, 0] = self._substitute_clip(file_number, clip) if samples is None else samples
+        return x
+
+    def _names(self, files: list[Path]) -> str:
+        return format_file_count([file.relative_to(self._folder) for file in files])
+
+    def _check_file(self, file: Path, headers_only: bool) -> Recording:
+        """Return the file's header. Integer samples are always valid, while floats must be decoded to be checked."""
+        with _open_sound(file) as content:
+            header = read_wav(content)
+            if header.is_float and not headers_only:
+                for clip in range(self._count_clips(header)):
+                    decode_clip(content, header, self._sound, self._first_frame(header, clip))
+        return header
+
+    def _clip_frames(self, header: Recording) -> int:
+        return max(1, self._sound.length * header.rate // self._sound.rate)
+
+    def _count_clips(self, header: Recording) -> int:
+        """Return the number of clips. What is left at the end gives one more if it fills at least half of one."""
+        clip_frames = self._clip_frames(header)
+        return 1 if self._first_clip_only else max(1, (2 * header.frames + clip_frames) // (2 * clip_frames))
+
+    def _first_frame(self, header: Recording, clip: int) -> int:
+        """Return where a clip begins. The last may overlap the one before, so that it needs no added silence."""
+        clip_frames = self._clip_frames(header)
+        return max(0, min(clip * clip_frames, header.frames - clip_frames))
+
+    def _read_clip(self, file: Path, clip: int) -> Array | None:
+        """Return a clip's samples, or None if its file has vanished or broken since the job began."""
+        if file in self._broken:
+            return None
+        header = self._headers[file]
+        try:
+            with _open_sound(file) as content:
+                # A recorder may append to a file, or replace it with one of another format.
+                if read_wav(content)._replace(frames=header.frames) != header:
+                    raise BadSound("has changed its format since it was first read")
+                return decode_clip(content, header, self._sound, self._first_frame(header, clip))
+        except BadSound as error:
+            self._broken[file] = str(error)
+            log.warning("another recording of its folder stands in for %s, which %s", file, error)
+            return None
+
+    def _substitute_clip(self, file_number: int, clip: int) -> Array:
+        """Replace a clip of a broken file by one of the nearest file in its folder, which has the same label."""
+        file = self._files[file_number]
+        numbers_in_folder = (number for number, other in enumerate(self._files) if other.parent == file.parent)
+        for number in sorted(numbers_in_folder, key=lambda number: abs(number - file_number)):
+            other = self._files[number]
+            if (samples := self._read_clip(other, clip % self.clip_counts[other])) is not None:
+                return samples
+        raise DataError(
+            f"{file} {self._broken[file]}, and no other recording of its folder is left; "
+            "keep the files in place while a job runs",
+            "all recordings of a folder have gone or are damaged; keep the files in place while a job runs",
+        )
+
+
+@contextmanager
+def _open_sound(file: Path) -> Iterator[BinaryIO]:
+    """Open a file, and raise `BadSound` if it cannot be read."""
+    try:
+        if file.exists() and not file.is_file():  # opening a pipe would wait for ever
+            raise BadSound("is not a regular file")
+        with file.open("rb") as content:
+            yield content
+    except OSError as error:
+        raise BadSound(f"cannot be read: {error.strerror}") from None
