@@ -1,9 +1,10 @@
 """`fogctl predict` runs a trained model on this machine, without connecting to a coordinator.
 
 The model is an ONNX file or a "result", the .safetensors file that a job has produced. A result is normally run with
-torch. If it was trained by a Learner, the user's own training class, that code exports it to ONNX first. The options
---trained-on, --scale and --model supply what results of format version 1 did not store: the training data set, the
-scaling of its inputs, and the model. `data.format` and `data.scale` are keys of a job file.
+torch. If it was trained by a Learner, the user's own training class, that code exports it to ONNX first. A model from
+sums is exported too, if it has a pretrained base or torch is missing. The options --trained-on, --scale and --model
+supply what results of format version 1 did not store: the training data set, the scaling of its inputs, and the model.
+`data.format` and `data.scale` are keys of a job file.
 """
 
 from __future__ import annotations
@@ -130,13 +131,18 @@ def predict(
         )
     if learner_card is None and project is not None:
         raise ConfigError(f"--project: {result} is not the result of a Learner; leave the option out")
-    if learner_card is not None or path.suffix == ".onnx":
-        if node or trained_on or scale or model:
+    sums_card = None if path.suffix == ".onnx" else _sums_card_for_onnx(path)
+    if learner_card is not None or sums_card is not None or path.suffix == ".onnx":
+        if sums_card is not None and (trained_on or scale or model):
+            raise ConfigError(
+                f"{path} describes its model and its scale itself; leave out --trained-on, --scale and --model"
+            )
+        if sums_card is None and (node or trained_on or scale or model):
             raise ConfigError(
                 "--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; "
                 "leave them out"
             )
-        local_model = _load_as_served(path, learner_card, project, allow_model or ())
+        local_model = _load_as_served(path, learner_card or sums_card, project, allow_model or ())
         if video is not None:
             from fogctl.prediction.video_answers import onnx_frame_model
 
@@ -168,6 +174,15 @@ def predict(
     session.out.result(predictions, answer_lines(predictions))
 
 
+def _sums_card_for_onnx(path: Path) -> ModelCard | None:
+    """Return the card of a model from sums that runs through its export, because of its base or for lack of torch."""
+    from fog_learning.job.pretrained import is_pretrained
+    from fog_learning.serving.results.result_file import read_sums_card
+
+    card = read_sums_card(path)
+    return card if card is not None and (is_pretrained(card.model) or find_spec("torch") is None) else None
+
+
 def _predict_frames(
     session: Session, path: Path, model: FrameModel, video: SourceConfig, rate: float | None, duration_s: float | None
 ) -> None:
@@ -187,12 +202,15 @@ def _load_as_served(
 ) -> LocalModel:
     """Load the model through ONNX, as a serving node would.
 
-    `card` is the model card of a Learner's result, or None if `path` is an ONNX file.
+    `card` is the model card of a result, or None if `path` is an ONNX file.
     """
-    from fogctl.prediction.local_model import load_learner_model, load_onnx_model
+    from fog_learning.job.sums import is_from_sums
+    from fogctl.prediction.local_model import load_learner_model, load_onnx_model, load_sums_model
 
     if card is None:
         return load_onnx_model(path)
+    if is_from_sums(card.model):
+        return load_sums_model(path, card)
     return load_learner_model(path, card, project.expanduser() if project is not None else None, allow_models)
 
 
@@ -207,10 +225,13 @@ def _predict_as_served(
 
     def predict_files(file_args: Sequence[str]) -> dict[str, Any]:
         # A request's id and deadline matter only for a model that is served on a node.
-        answers = served_answers(local_model, file_args, id="", deadline_s=0.0, format=parse_table_format(format))
+        table_format = parse_table_format(format)
+        answers = served_answers(
+            local_model, file_args, id="", deadline_s=0.0, format=table_format, label=local_model.label
+        )
         return source_info | answers
 
-    predictions = predict_with_stdin(files, predict_files)
+    predictions = predict_with_stdin(files, predict_files, local_model.signature.text or None)
     predictions["notes"][:0] = local_model.notes  # these come first
     serving_only_keys = ("model", "version", "nodes", "id")
     return {key: value for key, value in predictions.items() if key not in serving_only_keys}

@@ -1,12 +1,13 @@
 """Checks and runs an ONNX model on this machine for `fogctl predict`, in the way that a serving node would.
 
-The model is an ONNX file, or the result (the weights file) of a job that trained with a Learner, the user's own
-training code. Either is first turned into an export: the ONNX graph together with its signature, which describes the
-inputs and outputs.
+The model is an ONNX file, or the result (the weights file) of a job with a model from sums or with a Learner, the
+user's own training code. Each is first turned into an export: the ONNX graph together with its signature, which
+describes the inputs and outputs.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
@@ -36,7 +37,8 @@ class LocalModel:
     It has a single version of the model, which it numbers 1.
     """
 
-    def __init__(self, name: str, files: ExportFiles) -> None:
+    def __init__(self, name: str, files: ExportFiles, label: str = "") -> None:
+        from fog_learning.data.tokens import TextTokenizer
         from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
         from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session
         from fog_learning.serving.inference.session import ModelSession
@@ -44,13 +46,15 @@ class LocalModel:
         self.route = _Route(name)
         self.signature = files.export.signature
         self.notes = files.export.notes or ()  # remarks on the file, for the user
-        if self.signature.text:  # the model takes texts, which need a tokeniser
-            raise ConfigError(f"{name} is the export of a text model; give the job's .safetensors file")
+        self.label = label
+        """The column with the true answers in the model's training data, if it is known."""
         graph = CpuGraph(runtime_session(files.full_model_bytes))
         # A Release is one version of a model, as a node runs it.
         release = Release(version=1, export=files.export)
         self._session = ModelSession(graph, release, DEFAULT_MAX_BATCH)
         self._session.review = InputReview(graph.metadata(TRAINING_TABLE_KEY), release)
+        if text := self.signature.text:
+            self._session.tokenizer = TextTokenizer(graph.metadata("tokenizer"), text.max_tokens)
 
     def signature_of(self, version: int) -> Signature:
         return self.signature
@@ -88,6 +92,18 @@ def load_onnx_model(file: Path) -> LocalModel:
         return LocalModel(str(file), export_source(source if isinstance(source, bytes) else source.read_bytes()))
     except OSError as error:
         raise ConfigError(f"{file} cannot be read: {error.strerror}") from None
+
+
+def load_sums_model(result: Path, card: ModelCard) -> LocalModel:
+    """Export the result of `ridge` or `kmeans`, which takes no torch. Raises ConfigError if it cannot be served."""
+    _require_onnx()
+    from fog_learning.serving.export.result import ERROR_SUBJECT
+    from fog_learning.serving.export.source import export_source
+
+    try:
+        return LocalModel(str(result), export_source(result.read_bytes(), card), card.label)
+    except ConfigError as error:
+        raise ConfigError(re.sub(f"^{ERROR_SUBJECT}", lambda _: str(result), str(error))) from None
 
 
 def load_learner_model(result: Path, card: ModelCard, project: Path | None, allow_models: Sequence[str]) -> LocalModel:

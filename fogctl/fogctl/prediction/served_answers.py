@@ -69,15 +69,21 @@ def query_served_model(
 
 
 def served_answers(
-    model: ServedModel, file_args: Sequence[str], id: str, deadline_s: float, format: TableFormat = TableFormat()
+    model: ServedModel,
+    file_args: Sequence[str],
+    id: str,
+    deadline_s: float,
+    format: TableFormat = TableFormat(),
+    label: str = "",
 ) -> dict[str, Any]:
     """Query a model with the rows of these files, and return the data for --json.
 
     The result has the fields of `row_answers` for the first output, all `outputs`, and the version and nodes that
-    answered. `file_args` is one FILE, or NAME=FILE for each input. `deadline_s` applies to each request. Raises
-    ConfigError if the rows do not fit the model, and passes on the errors of the model's `infer`.
+    answered. `file_args` is one FILE, or NAME=FILE for each input. `deadline_s` applies to each request. `label` is
+    the column with the true answers, unless it has a usual name. Raises ConfigError if the rows do not fit the model,
+    and passes on the errors of the model's `infer`.
     """
-    samples, arrays = _load_inputs(file_args, model.signature, format)
+    samples, arrays = _load_inputs(file_args, model.signature, format, label)
     prediction = predict(model, arrays, id, deadline_s, by_name=not samples.assumed_column_order)
     samples = dataclasses.replace(samples, notes=(*samples.notes, *prediction.warnings))
     first_output = prediction.output
@@ -133,7 +139,7 @@ def _as_lists(values: Array) -> Any:
 
 
 def _load_inputs(
-    file_args: Sequence[str], signature: Signature, format: TableFormat
+    file_args: Sequence[str], signature: Signature, format: TableFormat, label: str
 ) -> tuple[PredictionInputs, list[Array]]:
     """Return the rows' names and true labels (the "samples"), and an array for each input of the model."""
     specs = signature.inputs
@@ -145,6 +151,7 @@ def _load_inputs(
         return _with_row_names(samples), arrays
     conventions = signature.conventions or TableConventions()
     load_options = LoadOptions(
+        label,
         regression=not (signature.classes or signature.label or is_anomaly_detector(signature)),
         format=format,
         conventions=conventions,
@@ -153,6 +160,7 @@ def _load_inputs(
         return _with_row_names(media), [media.x]
     if has_raw_rows or (ALL_SOURCES in paths and inputs_are_columns(signature)):
         load_options = LoadOptions(
+            label,
             features=signature.features,
             regression=not (signature.classes or signature.label),
             format=format,
@@ -167,6 +175,7 @@ def _load_inputs(
     for spec in specs:
         source = spec.name if len(specs) > 1 else ALL_SOURCES
         load_options = LoadOptions(
+            label,
             features=signature.features if spec is specs[0] else (),  # the column names of the first input
             regression=not (signature.classes or signature.label),
             by_position=True,  # without column names, take the columns in the file's order

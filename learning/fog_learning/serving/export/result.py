@@ -39,9 +39,9 @@ from fog_learning.core.model_card import (
     source_inputs,
 )
 from fog_learning.data.requests.column_order import numeric_column_scale
-from fog_learning.job.pretrained import is_pretrained
+from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.job.registry_model import card_learner
-from fog_learning.job.sums import KMEANS, is_from_sums
+from fog_learning.job.sums import KMEANS
 from fog_learning.models import is_custom_model, resolve_model
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.specs import is_full_pretrained_network
@@ -100,8 +100,6 @@ def _write_anomaly_outputs(writer: GraphWriter, scaled: str, value: str, spec: M
     writer.cut_points.clear()
 
 
-FEATURES_INPUT: Final = "features"
-"""The input of a model from sums that is written without its pretrained base."""
 ERROR_SUBJECT: Final = "the file"
 """How error messages refer to the result."""
 ModuleWriter = Callable[[GraphWriter, str, ModelSpec, Buffer], tuple[str, int]]
@@ -114,30 +112,23 @@ the output and the FLOPs of one row.
 JointWriter = Callable[[GraphWriter, list[str], ModelSpec, Mapping[str, Inputs], Buffer], tuple[str, int]]
 """Like ModuleWriter for several sources. It takes a list of names, and each source's inputs after the spec."""
 
-BaseWriter = Callable[[GraphWriter, Inputs], tuple[str, int]]
-"""Adds the graph's input and the pretrained base of a model from sums.
-
-It takes the writer and the description of the raw rows. It returns the name of the float32 features, which are (batch,
-width) or (batch, width, rows, columns), and the FLOPs of one row.
-"""
-
 
 def build_result_model(
     content: Buffer,
     card: ModelCard | None = None,
     write_module: ModuleWriter | None = None,
     write_multi_source: JointWriter | None = None,
-    write_base: BaseWriter | None = None,
 ) -> BlockModel:
     """Build the ONNX model of a result.
+
+    For a model from sums with a pretrained base, the graph has no input yet. It begins with the base's output, and has
+    the outputs and the metadata of the whole model.
 
     Args:
         content: The bytes of the result.
         card: A model card to use instead of the file's.
         write_module: Converts a custom or pretrained module, which needs torch.
         write_multi_source: Converts a custom module with several sources.
-        write_base: Adds the pretrained base of a model from sums. Without it, the graph has only what follows the base,
-            and takes FEATURES_INPUT. Its outputs and metadata are those of the whole model either way.
 
     Raises:
         ConfigError: The file is not a result, blocks are missing, or the card does not match the weights.
@@ -172,14 +163,13 @@ def build_result_model(
     else:
         features = inputs.features
         spec, inputs = served_model(card, inputs)
-        scaled, base_flops = _write_model_input(writer, card, inputs, spec, write_base)
-        value = scaled
+        value = scaled = _write_model_input(writer, card, inputs, spec)
         if not spec.factory:  # built-in layers, which need no torch code to construct them
             check_no_missing_blocks(ERROR_SUBJECT, card, spec, arrays)
             check_shapes(ERROR_SUBJECT, spec, spec.parameter_shapes(), arrays)
             weights = _cast_to_float32(arrays)
             value = write_blocks(writer, value, spec, weights)
-            flops = base_flops + sum(block.flops for block in spec.facts())  # each block's sizes and costs
+            flops = sum(block.flops for block in spec.facts())  # the facts are each block's sizes and costs
             heads = build_side_heads(spec, writer.cut_points, weights)
         elif write_module is None:
             kind = "a network of transformers" if is_full_pretrained_network(spec) else "a custom module"
@@ -214,21 +204,16 @@ def build_result_model(
     return BlockModel(writer.proto, writer.cut_points, flops, writer.block_flops, heads)
 
 
-def _write_model_input(
-    writer: GraphWriter, card: ModelCard, inputs: Inputs, spec: ModelSpec, write_base: BaseWriter | None
-) -> tuple[str, int]:
-    """Add everything before the first block of `spec`. Return the name of that block's input, and the FLOPs so far."""
-    if is_from_sums(card.model) and is_pretrained(card.model):
-        if write_base is not None:
-            return write_base(writer, inputs)
-        writer.graph.input.append(batched_value_info(FEATURES_INPUT, TensorProto.FLOAT, spec.input_shape))
-        return FEATURES_INPUT, 0
+def _write_model_input(writer: GraphWriter, card: ModelCard, inputs: Inputs, spec: ModelSpec) -> str:
+    """Return the name of the first block's input, which is the scaled rows or the output of a frozen base."""
+    if (base := frozen_base_of(card.model)) is not None:
+        return base.pinned.output_name
     scaled = write_scaled_input(writer, INPUT, _input_scales(card, inputs), card.scale == "per_node")
     if spec.input_shape != inputs.shape:
         raise ConfigError(
             f"{ERROR_SUBJECT}: its model takes examples of shape {spec.input_shape}, its rows have {inputs.shape}"
         )
-    return scaled, 0
+    return scaled
 
 
 def _training_table(card: ModelCard, inputs: Inputs) -> TrainingTable | None:

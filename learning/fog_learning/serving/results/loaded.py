@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 import torch
 from msgspec import UNSET
 from torch import Tensor, nn
@@ -21,6 +22,13 @@ from torch import Tensor, nn
 from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.system.bounded_reads import read_at_most
 from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.data.anomalies import (
+    ANOMALY_OUTPUT,
+    BOX_OUTPUT,
+    PATCH_SCORES_OUTPUT,
+    PATCHES_BOX_OUTPUT,
+    SCORE_OUTPUT,
+)
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn, Inputs
 from fog_common.wire.files.modules import ShippedModule
@@ -40,13 +48,14 @@ from fog_learning.core.model_card import (
     source_inputs,
 )
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, decode
-from fog_learning.data.images.pixels import BadImage, decode_image
+from fog_learning.data.images.pixels import BadImage, Region, decode_image_and_region
 from fog_learning.data.requests.column_order import ColumnRanges, numeric_column_scale
 from fog_learning.data.requests.dataframes import encode_dataframe
 from fog_learning.data.requests.served_columns import format_names, mixed_up_warning
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.base_weights import local_name
-from fog_learning.job.pretrained import pretrained_of
+from fog_learning.job.pretrained import Pretrained, frozen_base_of, pretrained_of
+from fog_learning.job.sums import KMEANS
 from fog_learning.models import is_factory_allowed
 from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import build_module
@@ -56,7 +65,10 @@ from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.specs import is_full_pretrained_network, with_weight_files
 from fog_learning.models.spec import ModelSpec
+from fog_learning.models.sums import WORST_PATCHES
 from fog_learning.models.user_code import is_module_trusted, trust_module
+from fog_learning.models.worst_region import worst_region_boxes
+from fog_learning.serving.inference.boxes import boxes_in_photos
 from fog_learning.serving.results.result_file import (
     SuppliedDetails,
     check_replaceable,
@@ -87,9 +99,30 @@ class Scaling(nn.Module):
 
     def forward(self, rows: Tensor) -> Tensor:
         """Scale the rows. Raises ValueError if they have another shape."""
-        if tuple(rows.shape[1:]) != self.shape:
-            raise ValueError(f"the model takes rows of shape {self.shape}, these have {tuple(rows.shape[1:])}")
+        _check_row_shape(rows, self.shape)
         return rows.to(torch.float64).sub(self.shift).div_(self.divide).to(self.dtype)
+
+
+class BaseFeatures(nn.Module):
+    """Takes the place of `Scaling` if a frozen base computes the features. No gradient passes through it."""
+
+    def __init__(self, section: Pretrained, files: Mapping[str, str], dtype: torch.dtype) -> None:
+        from fog_learning.models.pretrained.base_session import BaseSession
+
+        super().__init__()
+        self.shape = section.raw_shape
+        self.grid = section.pinned.grid or ()
+        self.dtype = dtype
+        self._session = BaseSession(section, files)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        _check_row_shape(rows, self.shape)
+        return torch.from_numpy(self._session.features(rows.numpy(force=True))).to(rows.device, self.dtype)
+
+
+def _check_row_shape(rows: Tensor, shape: Shape) -> None:
+    if tuple(rows.shape[1:]) != shape:
+        raise ValueError(f"the model takes rows of shape {shape}, these have {tuple(rows.shape[1:])}")
 
 
 class SourceScaling(nn.Module):
@@ -119,8 +152,7 @@ class SourceScaling(nn.Module):
                 raise ValueError(
                     f"the sources have different kinds of data, so give each its own input: {', '.join(self.names)}"
                 )
-            if tuple(rows.shape[1:]) != self.shape:
-                raise ValueError(f"the model takes rows of shape {self.shape}, these have {tuple(rows.shape[1:])}")
+            _check_row_shape(rows, self.shape)
             rows = {name: rows[:, channels] if channels else rows for name, channels in self.channels.items()}
         if unknown := [name for name in rows if name not in self.names]:
             raise ValueError(f"the model has no source {unknown[0]!r}; it has {', '.join(self.names)}")
@@ -136,7 +168,7 @@ class LoadedModel(nn.Module):
     """The trained model of a job, in evaluation mode.
 
     It takes raw rows of shape (B, *shape), and returns (B, outputs) scores, or regression targets in their original
-    unit. An autoencoder returns (B,) anomaly scores; see `is_anomaly`.
+    unit. An anomaly detector returns (B,) scores; see `is_anomaly` and `locate`.
 
     A model with several sources takes one tensor that all of them read, or rows by source, as in {"camera-1": (B,
     *shape of camera-1)}. The features of a source that is left out count as 0.
@@ -155,7 +187,9 @@ class LoadedModel(nn.Module):
         super().__init__()
         self.model = model
         self.card = card
-        self.scaling = SourceScaling(card, inputs.shape, sources, dtype) if sources else Scaling(inputs, dtype)
+        self.scaling: nn.Module = (
+            SourceScaling(card, inputs.shape, sources, dtype) if sources else Scaling(inputs, dtype)
+        )
         self.shape = inputs.shape
         self.features = inputs.features
         """Names of the columns, in the order in which the model takes them; () for arrays and images."""
@@ -177,7 +211,7 @@ class LoadedModel(nn.Module):
         """How image files or texts become rows; None for a model that takes none."""
         self.tokenizer: TextTokenizer | None = None
         self.threshold: float | None = None
-        """The score above which an example is an anomaly; None unless the model is an autoencoder."""
+        """The score above which an example is an anomaly; None unless the model finds anomalies."""
         for name, values in (("target_shift", inputs.target_shift), ("target_divide", inputs.target_divide)):
             self.register_buffer(name, torch.tensor(values, dtype=torch.float64))
 
@@ -191,8 +225,7 @@ class LoadedModel(nn.Module):
         if (self.image or self.text) and not self.sources and not isinstance(rows, Tensor):
             if self.text and hasattr(rows, "keys") and self.text.column in rows.keys():  # noqa: SIM118
                 rows = rows[self.text.column]  # type: ignore[call-overload]
-            examples = [rows] if isinstance(rows, str | bytes | Path) else list(rows)
-            rows = self._encode_examples(examples).to(self.target_shift.device)
+            rows, _ = self._encode_examples(rows)
         if not (self.sources or isinstance(rows, Tensor)):
             if not (self.features and len(self.shape) == 1 and hasattr(rows, "keys")):
                 raise ValueError("the model has no sources; give it a tensor of rows")
@@ -208,7 +241,7 @@ class LoadedModel(nn.Module):
         x = self.scaling(rows)
         outputs: Tensor = self.model(x)
         if self.threshold is not None:
-            return anomaly_scores(outputs, x)
+            return _distance_scores(outputs) if self.card.model.get("name") == KMEANS else anomaly_scores(outputs, x)
         if not len(self.target_shift):
             return outputs
         # Undo the scaling of a regression's targets. The reshape is for a module that returns (B,).
@@ -244,28 +277,65 @@ class LoadedModel(nn.Module):
             position += column.width
         return wide_rows
 
-    def _encode_examples(self, examples: list[Any]) -> Tensor:
+    def _encode_examples(self, given: Any) -> tuple[Tensor, list[Region]]:
+        """Return the rows for one or several files or texts, and the part of each image that its row shows."""
+        examples = [given] if isinstance(given, str | bytes | Path) else list(given)
+        device = self.target_shift.device
         if self.tokenizer is not None and all(isinstance(example, str) for example in examples):
-            return torch.from_numpy(self.tokenizer(examples))
+            return torch.from_numpy(self.tokenizer(examples)).to(device), []
         if self.image is None or not all(isinstance(example, str | bytes | Path) for example in examples):
             raise ValueError(
                 "the model takes a tensor of rows, "
                 f"or a list of {'paths or contents of image files' if self.image else 'texts'}"
             )
         rows = torch.empty(len(examples), *self.image.shape, dtype=torch.uint8)
+        seen = []
         for index, example in enumerate(examples):
             try:
                 file = example if isinstance(example, bytes) else Path(example)
-                rows[index] = torch.tensor(decode_image(file, self.image))
+                pixels, region = decode_image_and_region(file, self.image)
             except BadImage as error:
                 raise ValueError(f"image {index + 1 if isinstance(example, bytes) else example} {error}") from None
-        return rows
+            rows[index] = torch.tensor(pixels)
+            seen.append(region)
+        return rows.to(device), seen
 
-    def is_anomaly(self, scores: Tensor) -> Tensor:
-        """Return a (B,) bool tensor that is true where an autoencoder's score is above its threshold or is NaN.
+    @torch.no_grad()
+    def locate(self, photos: Tensor | list[Any]) -> dict[str, Tensor]:
+        """Return the outputs that the served model gives, which also say where in each photo the anomaly is.
+
+        They are `score`, `anomaly`, `box` (left, top, right and bottom in fractions of the photo), `patch_scores`, and
+        `patches_box`, which is the part of the photo that the patches cover.
 
         Raises:
-            ValueError: The model is not an autoencoder, or the scores have more than one axis.
+            ValueError: The model does not judge the patches of photos, or a photo does not fit.
+        """
+        if not (isinstance(self.scaling, BaseFeatures) and self.scaling.grid):
+            raise ValueError(
+                f"the model cannot say where an anomaly is; that takes {KMEANS} with a model.source for photos"
+            )
+        rows, seen = (
+            (photos, [(0.0, 0.0, 1.0, 1.0)] * len(photos))
+            if isinstance(photos, Tensor)
+            else self._encode_examples(photos)
+        )
+        distances = self.model(self.scaling(rows))
+        scores = _distance_scores(distances)
+        patch_scores = distances.reshape(-1, *self.scaling.grid)
+        boxes = boxes_in_photos(worst_region_boxes(patch_scores.numpy(force=True)), seen).clip(0, 1)
+        return {
+            SCORE_OUTPUT: scores,
+            ANOMALY_OUTPUT: self.is_anomaly(scores),
+            BOX_OUTPUT: scores.new_tensor(boxes),
+            PATCH_SCORES_OUTPUT: patch_scores,
+            PATCHES_BOX_OUTPUT: scores.new_tensor(np.array(seen)),
+        }
+
+    def is_anomaly(self, scores: Tensor) -> Tensor:
+        """Return a (B,) bool tensor that is true where a score is above the threshold or is NaN.
+
+        Raises:
+            ValueError: The model does not find anomalies, or the scores have more than one axis.
         """
         if self.threshold is None:
             raise ValueError("the model does not find anomalies; that takes a job with `loss: reconstruction`")
@@ -284,6 +354,11 @@ class LoadedModel(nn.Module):
         """
         check_replaceable(Path(path))
         Path(path).write_bytes(as_arrays(self.model.state_dict()).encode(result_metadata(self.card)))
+
+
+def _distance_scores(distances: Tensor) -> Tensor:
+    """Do the same as `fog_learning.models.sums_outputs.anomaly_scores`."""
+    return distances.topk(min(WORST_PATCHES, distances.shape[1])).values.mean(1)
 
 
 _CALLER_OF_FORWARD: Final = 4
@@ -365,6 +440,8 @@ def load(
     module.load_state_dict(weights)
     model = LoadedModel(module, card, inputs, sources, dtype).eval()
     model.threshold = threshold
+    if (frozen_base := frozen_base_of(card.model)) is not None:
+        model.scaling = BaseFeatures(frozen_base, files or {}, dtype)
     # A text model takes its tokenizer from the file of the pretrained model on which it is based.
     if model.text and (section := pretrained_of(card.model)) is not None:
         description = read_description(find_base(section, files or {}), section.source)

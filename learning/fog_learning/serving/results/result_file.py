@@ -7,7 +7,7 @@ holds what the job said about its data set.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -37,6 +37,7 @@ from fog_learning.data.known import find_known_dataset
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.scaling import IDENTITY_SCALE
 from fog_learning.job.sections import FixedScale
+from fog_learning.job.sums import is_from_sums
 from fog_learning.models import check_model
 from fog_learning.models.layers import Shape
 
@@ -112,12 +113,21 @@ def read_learner_card(path: Path, supplied: SuppliedDetails = SuppliedDetails())
 
     Raises the same errors as `read_result_card`.
     """
+    return _read_card_if(lambda card: card.learner is not msgspec.UNSET, path, supplied)
+
+
+def read_sums_card(path: Path, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard | None:
+    """Do the same as `read_learner_card` for a model from sums."""
+    return _read_card_if(lambda card: is_from_sums(card.model), path, supplied)
+
+
+def _read_card_if(is_wanted: Callable[[ModelCard], bool], path: Path, supplied: SuppliedDetails) -> ModelCard | None:
     try:
         content = map_result_file(path)
     except OSError:
         return None
     card = stored_card(str(path), content) or _card_from_sidecar(path, content)
-    if card is None or card.learner is msgspec.UNSET:
+    if card is None or not is_wanted(card):
         return None
     return read_result_card(path, content, supplied)
 
