@@ -41,6 +41,7 @@ from fogctl.prediction.request_rows import (
     read_request_file,
     row_answers,
 )
+from fogctl.prediction.sound_rows import load_sound_samples
 
 BATCH_SIZE: Final = 512
 MEDIA_BATCH_SIZE: Final = 8
@@ -161,6 +162,8 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
     )
     if model.threshold is not None:  # an anomaly detector needs no labels
         load_options = replace(load_options, regression=False, labelled=False)
+    if model.sound and not model.sources and (recordings := load_sound_samples(path, model.sound)):
+        return recordings if load_options.labelled else replace(recordings, labels=())
     if not model.sources and (media := load_media_samples(path, load_options, model.image, model.text)):
         return media
     if inputs and inputs.image and inputs.image.shape == shape:
@@ -185,7 +188,7 @@ def _run_model(model: LoadedModel, x: Mapping[str, Array], row_indices: Mapping[
     `x` holds the rows of each source. `row_indices` gives each example's row in each source, or -1 if it has none
     there. Examples that have the same sources are batched together, and the original order is restored at the end.
     """
-    if ALL_SOURCES in x and x[ALL_SOURCES].dtype == object:  # paths of images, or texts
+    if ALL_SOURCES in x and x[ALL_SOURCES].dtype == object:  # paths of images or recordings, or texts
         examples = x[ALL_SOURCES][row_indices[ALL_SOURCES]].tolist()
         batch_starts = range(0, len(examples), MEDIA_BATCH_SIZE)
         with torch.no_grad():

@@ -29,7 +29,7 @@ from fog_common.wire import tensors
 from fog_common.wire.api.jobs import FORMAT_KEY, MODEL_CARD_KEY, ModelCard, Version1Data
 from fog_common.wire.control.personalised_models import overlay_tensors
 from fog_common.wire.data.inputs import Inputs, Scale
-from fog_common.wire.data.media import TextInput
+from fog_common.wire.data.media import SoundInput, TextInput
 from fog_common.wire.tensors import layout
 from fog_learning.core import model_card_v1
 from fog_learning.core.registry import method_of, plan_of
@@ -280,6 +280,11 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     if image and inputs.image:  # the bits come from the data, and not from the base
         image = replace(image, bits=inputs.image.bits)
     return full_spec, replace(inputs, shape=section.raw_shape, image=image or msgspec.UNSET, text=text)
+
+
+def recorded_sound(inputs: Inputs) -> SoundInput | None:
+    """Return how a WAV file becomes an example, or None unless the model was trained on whole clips of such files."""
+    return inputs.sound if inputs.sound and inputs.shape == (1, inputs.sound.length) else None
 
 
 def needs_float64(scale: Inputs | Scale) -> bool:

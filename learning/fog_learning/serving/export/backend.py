@@ -108,6 +108,8 @@ class ExportBackend(BackendDefaults):
             image = self.card.inputs.image
 
         def read(name: str, paths: Mapping[str, str], env: Mapping[str, str], columns: LoadOptions) -> Dataset:
+            if self.card.inputs and self.card.inputs.sound:
+                columns = dataclasses.replace(columns, input_shape=(1, self.card.inputs.sound.length))
             return load_dataset(name, paths, env, dataclasses.replace(columns, image_input=image))
 
         reader = wrap_reader_for_pretrained(pretrained_of(self.card.model), self.weight_files, read)

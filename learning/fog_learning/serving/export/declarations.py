@@ -86,6 +86,12 @@ def write_media_declaration(proto: ModelProto, image: Any, sound: Any) -> Declar
     return apply_declared_shape(proto)
 
 
+def write_sound_declaration(proto: ModelProto, sound: SoundInput) -> None:
+    """Declare the input of a model that was trained on WAV files, as its author would for any other model."""
+    keys = json.dumps({"rate": sound.rate, "length": sound.length})
+    proto.metadata_props.add(key=f"{METADATA_PREFIX}sound", value=keys)
+
+
 def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Sequence[str]]) -> None:
     """Write the class names, given as a list or keyed by their output.
 

@@ -35,6 +35,7 @@ from fog_learning.core.model_card import (
     joint_spec,
     node_inputs,
     read_card,
+    recorded_sound,
     served_model,
     source_inputs,
 )
@@ -48,6 +49,7 @@ from fog_learning.models.pretrained.specs import is_full_pretrained_network
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums import has_patches
 from fog_learning.serving.export.centres import write_distance_score, write_worst_region
+from fog_learning.serving.export.declarations import write_sound_declaration
 from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, batched_value_info
 from fog_learning.serving.export.heads import build_side_heads
 from fog_learning.serving.export.scale import write_output, write_scaled_input
@@ -193,6 +195,8 @@ def build_result_model(
     if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
         classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
     media = () if sources else (("image", inputs.image), ("text", inputs.text))
+    if not sources and (sound := recorded_sound(inputs)):
+        write_sound_declaration(writer.proto, sound)
     # `windows` says how a client cuts a time series into examples.
     descriptions = (("classes", classes), ("features", features), ("windows", inputs.windows), *media)
     # A model with side heads is served in blocks, which have no metadata.

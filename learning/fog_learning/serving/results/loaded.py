@@ -31,6 +31,7 @@ from fog_common.wire.data.anomalies import (
 )
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import InputColumn, Inputs
+from fog_common.wire.data.media import SoundInput
 from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.model_card import (
@@ -43,6 +44,7 @@ from fog_learning.core.model_card import (
     joint_spec,
     node_inputs,
     personalised_model_path,
+    recorded_sound,
     result_metadata,
     served_model,
     source_inputs,
@@ -52,6 +54,7 @@ from fog_learning.data.images.pixels import BadImage, Region, decode_image_and_r
 from fog_learning.data.requests.column_order import ColumnRanges, numeric_column_scale
 from fog_learning.data.requests.dataframes import encode_dataframe
 from fog_learning.data.requests.served_columns import format_names, mixed_up_warning
+from fog_learning.data.sound import BadSound, decode_sound
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.base_weights import local_name
 from fog_learning.job.pretrained import Pretrained, frozen_base_of, pretrained_of
@@ -69,6 +72,7 @@ from fog_learning.models.sums import WORST_PATCHES
 from fog_learning.models.user_code import is_module_trusted, trust_module
 from fog_learning.models.worst_region import worst_region_boxes
 from fog_learning.serving.inference.boxes import boxes_in_photos
+from fog_learning.serving.inference.media import read_sound_file
 from fog_learning.serving.results.result_file import (
     SuppliedDetails,
     check_replaceable,
@@ -164,6 +168,17 @@ class SourceScaling(nn.Module):
         return {slot: self.each[slot](rows[name]) for slot, name in enumerate(self.names) if name in rows}
 
 
+def _decode_recordings(files: list[str | bytes | Path], sound: SoundInput) -> Tensor:
+    rows = torch.empty(len(files), 1, sound.length)
+    for index, file in enumerate(files):
+        try:
+            content = file if isinstance(file, bytes) else read_sound_file(Path(file))
+            rows[index, 0] = torch.from_numpy(decode_sound(content, sound))
+        except BadSound as error:
+            raise ValueError(f"recording {index + 1 if isinstance(file, bytes) else file} {error}") from None
+    return rows
+
+
 class LoadedModel(nn.Module):
     """The trained model of a job, in evaluation mode.
 
@@ -174,7 +189,7 @@ class LoadedModel(nn.Module):
     *shape of camera-1)}. The features of a source that is left out count as 0.
 
     A model trained on a table also takes raw columns by name, in a dict or a DataFrame. If it has `columns`, a tensor
-    must hold rows that are already encoded. A model trained on image files also takes a list of their paths or
+    must hold rows that are already encoded. A model trained on image or WAV files also takes a list of their paths or
     contents, and a text model takes a list of texts.
     """
 
@@ -209,6 +224,8 @@ class LoadedModel(nn.Module):
         self.image = inputs.image or None
         self.text = inputs.text or None
         """How image files or texts become rows; None for a model that takes none."""
+        self.sound = recorded_sound(inputs)
+        """How WAV files become rows; None for a model that takes none."""
         self.tokenizer: TextTokenizer | None = None
         self.threshold: float | None = None
         """The score above which an example is an anomaly; None unless the model finds anomalies."""
@@ -222,7 +239,7 @@ class LoadedModel(nn.Module):
             ValueError: The rows have another shape, a source is unknown, no source is given, the sources differ in
                 their numbers of rows, or a column or value does not fit.
         """
-        if (self.image or self.text) and not self.sources and not isinstance(rows, Tensor):
+        if (self.image or self.text or self.sound) and not self.sources and not isinstance(rows, Tensor):
             if self.text and hasattr(rows, "keys") and self.text.column in rows.keys():  # noqa: SIM118
                 rows = rows[self.text.column]  # type: ignore[call-overload]
             rows, _ = self._encode_examples(rows)
@@ -283,11 +300,12 @@ class LoadedModel(nn.Module):
         device = self.target_shift.device
         if self.tokenizer is not None and all(isinstance(example, str) for example in examples):
             return torch.from_numpy(self.tokenizer(examples)).to(device), []
-        if self.image is None or not all(isinstance(example, str | bytes | Path) for example in examples):
-            raise ValueError(
-                "the model takes a tensor of rows, "
-                f"or a list of {'paths or contents of image files' if self.image else 'texts'}"
-            )
+        are_files = all(isinstance(example, str | bytes | Path) for example in examples)
+        if self.sound is not None and are_files:
+            return _decode_recordings(examples, self.sound)
+        if self.image is None or not are_files:
+            files = f"paths or contents of {'WAV' if self.sound else 'image'} files"
+            raise ValueError(f"the model takes a tensor of rows, or a list of {'texts' if self.text else files}")
         rows = torch.empty(len(examples), *self.image.shape, dtype=torch.uint8)
         seen = []
         for index, example in enumerate(examples):

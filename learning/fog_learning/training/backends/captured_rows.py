@@ -82,6 +82,7 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
         windows=inputs.windows or None,  # how consecutive rows of a table become one example
         image=inputs.image or None,
         text=inputs.text or None,
+        sound=inputs.sound or None,
     )
 
 

@@ -24,6 +24,7 @@ from fog_learning.data.moments import describe_examples
 from fog_learning.data.random_streams import stream
 from fog_learning.data.scaling import IDENTITY_SCALE, derive_model_inputs, local_scale
 from fog_learning.data.series.holdout import split_slot_by_time
+from fog_learning.data.sounds.holdout import split_by_recording
 from fog_learning.data.splits.views import apply_view
 from fog_learning.data.tables.encoding import dry_run_rows, encode_raw_rows
 from fog_learning.data.train_test import split_for_evaluation
@@ -324,6 +325,8 @@ class FileRows(ABC, Generic[Rows]):
         # in the order of their hashes (`load_in_hash_order`), and the first ones are taken.
         if self._job.evaluates_privately and self._job.data.local:
             return rows[holdout_count:], rows[:holdout_count]
+        if (by_recording := split_by_recording(dataset, rows, self._job.evaluation.holdout)) is not None:
+            return by_recording
         shuffled = stream("holdout", self._job.seed, slot).permutation(rows)
         return np.sort(shuffled[holdout_count:]), np.sort(shuffled[:holdout_count])
 
