@@ -15,7 +15,7 @@ from fog_common.wire.data.media import TokenCount
 from fog_learning.job.pretrained import SUMS_MODELS, PinnedBase
 
 RIDGE, KMEANS = SUMS_MODELS
-ROUNDS: Final = {RIDGE: 1, KMEANS: 8}
+ROUNDS: Final = {RIDGE: 1, KMEANS: 6}
 """The number of rounds in which each model is fitted. Stored jobs hold it as `train.rounds`."""
 MIN_EXAMPLES: Final = 5
 """The fewest examples of one class, or around one centre, whose sum a node sends without a mask."""

@@ -24,11 +24,17 @@ def features_of(spec: ModelSpec, x: Array) -> Array:
 
 def outputs_of(weights: Mapping[str, Array], features: Array) -> Array:
     """Return the model's (examples, outputs): class scores, scaled targets, or distances to the nearest centre."""
-    if LINEAR_WEIGHT in weights:
-        features = features @ weights[LINEAR_WEIGHT].T + weights[LINEAR_BIAS]
+    features = linear_outputs(weights, features)
     if CENTRES not in weights:
         return features
     return squared_distances(features, weights[CENTRES]).min(-1).reshape(len(features), -1)
+
+
+def linear_outputs(weights: Mapping[str, Array], features: Array) -> Array:
+    """Return the features after the linear layer, or unchanged if the model has none."""
+    if LINEAR_WEIGHT not in weights:
+        return features
+    return np.asarray(features @ weights[LINEAR_WEIGHT].T + weights[LINEAR_BIAS])
 
 
 def squared_distances(points: Array, centres: Array) -> Array:

@@ -1,40 +1,205 @@
-"""k-means in which the nodes send only sums and counts."""
+"""k-means in which the nodes send only sums and counts.
+
+The first round finds one centre, the mean. Each round moves the centres to the means of their points, and the early
+rounds also split the centres whose points lie furthest apart. So no centre ever starts from a node's example. A point is
+the features of an example, or of one patch of a photo.
+
+Until the last round, the linear layer standardises the features. Then it whitens them with the covariance that the
+points have around their centres. Patches have no linear layer.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import ceil
+from typing import Final
 
 import numpy as np
 
-from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT
-from fog_learning.models.sums_outputs import squared_distances
+from fog_common.disclosure import public
+from fog_common.errors import OpError
+from fog_learning.job.sums import MIN_EXAMPLES
+from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT, has_patches
+from fog_learning.models.sums_outputs import linear_outputs
 from fog_learning.strategies.base import Arrays, Updates
-from fog_learning.sums.base import Batch, SumsModel, total_sums
+from fog_learning.sums.base import Array, Batch, SumsModel, symmetric_matrix, total_sums, upper_triangle
+from fog_learning.sums.centre_sums import CentreSums
+
+SETTLING_ROUNDS: Final = 2
+"""The number of rounds at the end that split no centre."""
+POINTS_PER_PART: Final = 8
+"""A centre is split only so far that each part can expect this many points on a node, which may then send their sum."""
+SPLIT_STEP: Final = 1e-3
+"""How far the parts of a centre start from it."""
+MIN_VARIANCE: Final = 1e-6
+"""The variance that a constant feature is given. It lies well above the rounding of masked sums."""
+SHRINKAGE: Final = 0.001
+"""The least that is added to the variance around the centres in every direction, in units of standardised features."""
+FEW_EXAMPLES_SHRINKAGE: Final = 0.1
+"""The share of the mean variance that is added to this, if there are only as many examples as features."""
+TOLERANCE: Final = 1e-4
+"""The relative error up to which sums that contradict each other are put down to rounding."""
 
 
 class KMeans(SumsModel):
-    """Lloyd's algorithm. The first round finds the mean, around which the centres start."""
+    """Finds the centres of the normal examples.
+
+    `state` has the `centres` as features, the `counts` of points that each rests on, and the most `points` that any
+    round has had. For each centre that was sent, `origins` says which of these it is a part of.
+    """
 
     def extras(self, weights: Arrays, state: Arrays) -> Arrays:
-        return {"counts": np.zeros(len(weights[CENTRES])), "sums": np.zeros(weights[CENTRES].shape)}
+        """Return the sums of no examples.
+
+        For each centre, they are the `nodes` that send a sum for it, their `examples`, the `counts` of their points, the
+        points' `distances` from the centre, and the points' `sums`. For the covariance, `n` counts all examples, `x` adds
+        up their features, and `xx` the products of these.
+        """
+        centre_count = len(weights[CENTRES])
+        sums = {name: np.zeros(centre_count) for name in ("nodes", "examples", "counts", "distances")}
+        sums["sums"] = np.zeros((centre_count, self.width))
+        if has_patches(self.spec):
+            return sums
+        return sums | {"n": np.zeros(1), "x": np.zeros(self.width), "xx": np.zeros(self.width * (self.width + 1) // 2)}
 
     def local_sums(self, weights: Arrays, round_number: int, batches: Iterable[Batch], min_examples: int) -> Arrays:
-        sums = self.extras(weights, {})
+        centre_sums = CentreSums(weights, min_examples)
+        needs_covariance = not has_patches(self.spec) and round_number in (1, self.rounds)
+        count, total, products = 0, np.zeros(self.width), np.zeros((self.width, self.width))
         for batch in batches:
-            points = batch.features.reshape(-1, self.width)
-            nearest = squared_distances(points, weights[CENTRES]).argmin(1)
-            np.add.at(sums["counts"], nearest, 1)
-            np.add.at(sums["sums"], nearest, points)
-        is_small = sums["counts"] < min_examples
-        sums["counts"][is_small] = sums["sums"][is_small] = 0
+            centre_sums.add(batch.features)
+            if needs_covariance:
+                count += len(batch.features)
+                total += batch.features.sum(0)
+                products += batch.features.T @ batch.features
+        sums = self.extras(weights, {}) | centre_sums.sendable()
+        if count >= min_examples:
+            sums |= {"n": np.array([float(count)]), "x": total, "xx": upper_triangle(products)}
         return sums
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         sums = total_sums(updates)
-        counts = sums["counts"][:, None]
-        centres = np.where(counts > 0.5, sums["sums"] / counts.clip(0.5), weights[CENTRES])
-        if updates.round == 1:
-            centres = centres[0] + 0.01 * np.random.default_rng(self.seed).normal(size=centres.shape)
-        if LINEAR_WEIGHT not in weights:
-            return {CENTRES: centres}
-        return {LINEAR_WEIGHT: np.eye(self.width), LINEAR_BIAS: np.zeros(self.width), CENTRES: centres}
+        _check_counts(sums, updates.examples, points_per_example=self.spec.classes)
+        is_used = np.rint(sums["examples"]) >= MIN_EXAMPLES
+        is_used[len(state.get("origins", [0])) :] = False  # no sound node has points at a copy
+        if not state and not is_used.any():
+            raise OpError(
+                public(
+                    f"kmeans needs at least {MIN_EXAMPLES} training examples, and without secure aggregation it needs "
+                    "them on one node; add examples"
+                )
+            )
+        counts = sums["counts"][is_used]
+        means = sums["sums"][is_used] / counts[:, None]
+        _record_centres(state, means, counts, is_used)
+
+        layer = {name: weights[name] for name in weights if name != CENTRES}
+        if layer and np.rint(sums["n"][0]) >= MIN_EXAMPLES:
+            layer = self._linear_layer(sums, means, counts, whitens=updates.round == self.rounds)
+
+        centre_count = len(weights[CENTRES])
+        parts = np.ones(len(state["centres"]), np.int64)
+        # The distances were measured from the old centres, and those from the means are smaller by the move.
+        moves = np.square(linear_outputs(weights, means) - weights[CENTRES][is_used]).mean(1)
+        parts[: len(means)] = _parts_by_error(
+            errors=sums["distances"][is_used] - counts * moves,
+            limits=np.rint(counts) // (np.rint(sums["nodes"][is_used]) * POINTS_PER_PART),
+            budget=self._new_centre_count(updates.round, spare=centre_count - len(parts)),
+        )
+        state["origins"] = np.repeat(np.arange(len(parts)), parts)
+        centres = _split(
+            linear_outputs(layer, state["centres"]), parts, np.random.default_rng([self.seed, updates.round])
+        )
+        return layer | {CENTRES: np.resize(centres, (centre_count, self.width))}  # the spare ones are copies
+
+    def _new_centre_count(self, round_number: int, spare: int) -> int:
+        """Return how many centres a round may add. It saves half for where the next one shows the greatest need."""
+        splitting_rounds_left = self.rounds - SETTLING_ROUNDS - round_number
+        if splitting_rounds_left < 0:
+            return 0
+        return ceil(spare / 2) if splitting_rounds_left else spare
+
+    def _linear_layer(self, sums: Arrays, means: Array, counts: Array, whitens: bool) -> Arrays:
+        """Return the layer that standardises the features, and with `whitens` also whitens them around the means."""
+        count = sums["n"][0]
+        mean = sums["x"] / count
+        squares = symmetric_matrix(sums["xx"], self.width) / count
+        covariance = squares - np.outer(mean, mean)
+        offsets = means - mean
+        around_centres = covariance - (offsets.T * counts / count) @ offsets
+        if (np.diag(around_centres) < -TOLERANCE * (1 + np.diag(squares))).any():
+            raise _impossible_sums()
+        scale = np.sqrt(np.diag(covariance).clip(MIN_VARIANCE))
+        weight = np.diag(1 / scale)
+        if whitens:
+            variances, directions = np.linalg.eigh(around_centres / np.outer(scale, scale))
+            variances = variances.clip(0)
+            # Few examples miss some of the directions in which normal ones vary.
+            shrinkage = SHRINKAGE + FEW_EXAMPLES_SHRINKAGE * variances.mean() * self.width / count
+            weight = np.ascontiguousarray((directions / np.sqrt(variances + shrinkage)).T / scale)
+        return {LINEAR_WEIGHT: weight, LINEAR_BIAS: -weight @ mean}
+
+
+def _record_centres(state: Arrays, means: Array, counts: Array, is_used: Array) -> None:
+    """Put the round's means into `state`, followed by the earlier centres that stay.
+
+    A centre none of whose parts had enough examples stays if its points may be among those that this round lacks, because
+    a node was absent or held them back. Otherwise they have gone to other centres, and it would only hide anomalies.
+    """
+    point_count = counts.sum()
+    if state:
+        origins = state["origins"]
+        stays = state["counts"] <= 2 * (state["points"][0] - point_count)
+        stays[origins[is_used[: len(origins)]]] = False
+        point_count = max(point_count, state["points"][0])
+        means = np.vstack([means, state["centres"][stays]])
+        counts = np.concatenate([counts, state["counts"][stays]])
+    state.update(centres=means, counts=counts, points=np.array([point_count]))
+
+
+def _parts_by_error(errors: Array, limits: Array, budget: int) -> Array:
+    """Return into how many parts each centre is split. Each of `budget` new centres goes to the largest error a part."""
+    parts = np.ones(len(errors), np.int64)
+    for _ in range(budget):
+        can_split = parts < limits
+        if not can_split.any():
+            break
+        parts[np.where(can_split, errors / parts, -np.inf).argmax()] += 1
+    return parts
+
+
+def _split(centres: Array, parts: Array, rng: np.random.Generator) -> Array:
+    """Return the parts of each centre in turn.
+
+    They lie closely around the centre in random directions, so they divide its points like the slices of a cake.
+    """
+    new_centres = []
+    for centre, part_count in zip(centres, parts, strict=True):
+        if part_count == 1:
+            new_centres.append(centre)
+            continue
+        steps = rng.normal(size=(part_count, len(centre)))
+        steps -= steps.mean(0)
+        new_centres.extend(centre + SPLIT_STEP * steps / np.linalg.norm(steps, axis=1, keepdims=True))
+    return np.array(new_centres)
+
+
+def _check_counts(sums: Arrays, examples: float, points_per_example: int) -> None:
+    """Raise OpError unless the sums are finite, and their counts could be those of so many examples."""
+    slack = 0.5 + TOLERANCE * examples
+    ascending = np.stack([np.zeros_like(sums["nodes"]), sums["nodes"], sums["examples"], sums["counts"]])
+    is_possible = (
+        all((abs(total) < 1e100).all() for total in sums.values())
+        and (np.diff(np.rint(ascending), axis=0) >= 0).all()
+        and ((sums["nodes"] > 0.5) == (sums["counts"] > 0.5)).all()
+        and sums["counts"].sum() <= (examples + slack) * points_per_example
+        and -slack <= sums.get("n", np.zeros(1))[0] <= examples + slack
+    )
+    if not is_possible:
+        raise _impossible_sums()
+
+
+def _impossible_sums() -> OpError:
+    return OpError(
+        public("the nodes' sums cannot come from any examples, so a node is faulty; run the job again without it")
+    )
