@@ -1,50 +1,73 @@
-"""Ridge regression from one sum over the nodes, for classes and for numbers."""
+"""The model `ridge`: a linear layer for classes or numbers, from one sum over the nodes.
+
+The server turns the sums into means and covariances (`ridge_moments.py`), and solves a ridge regression with a penalty
+that it chooses itself (`ridge_solution.py`). For classes, it makes calibrated scores of that (`ridge_classes.py`).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import sqrt
+from typing import Final
 
 import numpy as np
 
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.strategies.base import Arrays, Updates
-from fog_learning.sums.base import Batch, SumsModel, symmetric_matrix, total_sums, upper_triangle
+from fog_learning.sums.base import Batch, SumsModel, total_sums, upper_triangle
+from fog_learning.sums.ridge_classes import class_layer
+from fog_learning.sums.ridge_moments import SUM_SCALE, moments_of
+from fog_learning.sums.ridge_solution import solve_ridge
+
+PHOTO_DIMENSIONS: Final = 3
 
 
 class Ridge(SumsModel):
+    """Sums the features x, the targets y, and their products. The target of a class is 1 for it and 0 for the others.
+
+    `w` and `ww` are the sums of the examples' weights and of their squares. `xx` is the upper triangle of a matrix.
+    """
+
     def extras(self, weights: Arrays, state: Arrays) -> Arrays:
         width, outputs = self.width, self.spec.classes
-        shapes = {"n": (1,), "x": (width,), "y": (outputs,), "yy": (outputs,), "xy": (width, outputs)}
-        return {name: np.zeros(shape) for name, shape in shapes.items()} | {"xx": np.zeros(width * (width + 1) // 2)}
+        return {
+            "w": np.zeros(1),
+            "ww": np.zeros(1),
+            "x": np.zeros(width),
+            "y": np.zeros(outputs),
+            "xx": np.zeros(width * (width + 1) // 2),
+            "xy": np.zeros((width, outputs)),
+            "yy": np.zeros(outputs),
+        }
 
     def local_sums(self, weights: Arrays, round_number: int, batches: Iterable[Batch], min_examples: int) -> Arrays:
         sums = self.extras(weights, {})
         products = np.zeros((self.width, self.width))
         for x, targets, weight in batches:
             y = targets if self.regression else (targets[:, None] == np.arange(self.spec.classes)).astype(np.float64)
-            sums["n"] += weight * len(x)
+            sums["w"] += weight * len(x)
+            sums["ww"] += weight**2 * len(x)
             sums["x"] += weight * x.sum(0)
             sums["y"] += weight * y.sum(0)
+            sums["xy"] += weight * (x.T @ y)
             sums["yy"] += weight * np.square(y).sum(0)
-            sums["xy"] += weight * x.T @ y
-            products += weight * (x.T @ x)
-        return sums | {"xx": upper_triangle(products)}
+            weighted_x = sqrt(weight) * x
+            products += weighted_x.T @ weighted_x
+        sums["xx"] = upper_triangle(products)
+        for name in sums:
+            sums[name] *= SUM_SCALE
+        return sums
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        sums = total_sums(updates)
-        n = float(sums["n"][0])
-        mean, target_mean = sums["x"] / n, sums["y"] / n
-        covariance = symmetric_matrix(sums["xx"], self.width) / n - np.outer(mean, mean)
-        scale = np.sqrt(np.diag(covariance).clip(1e-7))
-        values, vectors = np.linalg.eigh(covariance / np.outer(scale, scale))
-        values = values.clip(0)
-        cross = vectors.T @ ((sums["xy"] / n - np.outer(mean, target_mean)) / scale[:, None])
-        variance, energy = (sums["yy"] / n - target_mean**2).sum(), np.square(cross).sum(1)
-
-        def cross_validation_error(penalty: float) -> float:
-            residual = variance - (energy * (values + 2 * penalty) / (values + penalty) ** 2).sum()
-            return float(residual / (1 - (1 + (values / (values + penalty)).sum()) / n) ** 2)
-
-        penalty = min(np.logspace(-3, 2, 21), key=cross_validation_error)
-        weight = vectors @ (cross / (values + penalty)[:, None]) / scale[:, None]
-        return {LINEAR_WEIGHT: np.ascontiguousarray(weight.T), LINEAR_BIAS: target_mean - mean @ weight}
+        """Return the linear layer. Raise OpError if the sums hold no example, or if no examples could have them."""
+        # Standardising each pixel would magnify those that hardly vary, such as the corners around a digit.
+        has_common_scale = len(self.spec.input_shape) == PHOTO_DIMENSIONS
+        moments = moments_of(total_sums(updates), updates.examples, has_common_scale)
+        solution = solve_ridge(moments)
+        if self.regression:
+            weight, bias = solution.weight, moments.target_mean
+        else:
+            weight, bias = class_layer(moments, solution)
+        # So far the layer takes standardised features.
+        weight = weight * moments.inverse_scale[:, None]
+        return {LINEAR_WEIGHT: np.ascontiguousarray(weight.T), LINEAR_BIAS: bias - moments.mean @ weight}
