@@ -3,6 +3,8 @@
 The source is a model on the Hugging Face Hub, a local folder, or a version NAME:N in the fleet's model registry. It is
 packed into a base, a single file with the weights, the configuration and the preprocessing. The base is cached on this
 machine, and put into the registry for the nodes to fetch. The job's `model.base` then pins that file by its hash.
+
+The base of a model from sums is frozen, and holds an ONNX graph in place of the weights (see `frozen_base`).
 """
 
 from __future__ import annotations
@@ -23,9 +25,11 @@ from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.images import ImageSection
 from fog_learning.job.pretrained import PinnedBase, is_pretrained, pretrained_of
+from fog_learning.job.sums import is_from_sums
 from fog_learning.models.pretrained.base_file import base_cache, file_matches, read_description
 from foglearn.client import Client
 from foglearn.files import fetch_into
+from foglearn.frozen_base import default_image_settings, export_base, pin_frozen_base
 from foglearn.registry import push_weights
 
 
@@ -54,22 +58,38 @@ def with_pretrained_base(
     section = pretrained_of(model) if is_pretrained(model) else None
     if section is None:
         return spec
+    overrides = spec.get("data", {}).get("image")
+    image_settings = msgspec.convert(overrides or {}, ImageSection)
+    is_frozen = is_from_sums(model)
     try:
         if section.in_registry:
             source, file = _pull_from_registry(section.source, client)
+        elif is_frozen:
+            source, file = _public_name(section.source), export_base(model, image_settings, log)
         else:
             source, file = _pack_from_source(section.source, push, log)
         description = read_description(base_cache().path(file.digest), source)
     except ConfigError as error:
         raise ConfigError(f"model.source: {error}") from None
-    overrides = spec.get("data", {}).get("image")
+    if is_frozen != bool(description.graph):
+        made_for = "ridge or kmeans" if description.graph else "the model pretrained"
+        raise ConfigError(
+            f"model.source: {source} is a base for {made_for}, and {model['name']} needs it in another form; "
+            "give the model's name on the hub, or its folder"
+        )
     image = None
     if description.preprocessing is not None:
         if "max_tokens" in model:
             raise ConfigError(f"model.max_tokens: {source} takes images; remove the key")
-        image = _apply_image_overrides(description.preprocessing.image, msgspec.convert(overrides or {}, ImageSection))
+        if is_frozen:
+            image_settings = default_image_settings(model, description, image_settings)
+        image = _apply_image_overrides(description.preprocessing.image, image_settings)
     elif overrides:
         raise ConfigError(f"data.image: {source} takes text; remove the section")
+    if is_frozen:
+        pinned_keys = pin_frozen_base(model, source, file, description, image)
+    else:
+        pinned_keys = {"base": PinnedBase(file, description.width, image)}
     if push and client is not None and not section.in_registry:
         short_name = source.partition("@")[0].rpartition("/")[2].lower()  # the NAME of OWNER/NAME@REVISION
         name = re.sub(r"[^a-z0-9]+", "-", f"base-{short_name}")[:32].rstrip("-")
@@ -77,9 +97,7 @@ def with_pretrained_base(
         source = push_weights(client, name, base_cache().path(file.digest)).model
         licence = "" if description.provenance is UNSET else f" (licence: {description.provenance.licence_text})"
         log(f"{original_source} is in the registry as {source}{licence}")
-    feature_count = description.width  # how many features the base computes for one example
-    base = msgspec.json.decode(msgspec.json.encode(PinnedBase(file, feature_count, image)))
-    return {**spec, "model": {**model, "source": source, "base": base}}
+    return {**spec, "model": {**model, "source": source, **msgspec.json.decode(msgspec.json.encode(pinned_keys))}}
 
 
 def _pack_from_source(source: str, for_registry: bool, log: Callable[[str], None]) -> tuple[str, StoredFile]:
@@ -94,8 +112,12 @@ def _pack_from_source(source: str, for_registry: bool, log: Callable[[str], None
     from fog_learning.models.pretrained.packing import pack_base
 
     file = pack_base(checkpoint, source, checkpoint.provenance() if for_registry else UNSET)
-    name = Path(source).resolve().name.replace(":", "-") if Path(source).is_dir() else source
-    return name, file
+    return _public_name(source), file
+
+
+def _public_name(source: str) -> str:
+    """Return the name of a model on the hub or in a folder, without any local path."""
+    return Path(source).resolve().name.replace(":", "-") if Path(source).is_dir() else source
 
 
 def _pull_from_registry(source: str, client: Client | None) -> tuple[str, StoredFile]:

@@ -51,7 +51,7 @@ def _export_or_verify(check: CheckModel, store: FileStore, content: bytes) -> Ch
     # The result of a training job carries its card inside the file.
     card = read_card("the file", content)[0] if check.card is None and is_result(content) else None
     try:
-        files = export_source(content, check.card)
+        files = export_source(content, check.card, store=store)
     except Refused:  # it has a custom module, which only a node can export
         return CheckOutcome(check, "sound", None, card)
     for file in files.contents.values():

@@ -37,6 +37,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.shared.frozen_base import unneeded_base_digest
 from fog_agent.shared.module_trust import ModuleTrust
 from fog_agent.shared.record_policy import RecordPolicy
 from fog_agent.shared.traffic_budget import MonthLimits
@@ -447,7 +448,7 @@ def roles_on(desired: DesiredJob, node: str) -> set[str]:
 
 
 def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
-    """Return the job without the projects and weights of code that no task on this node runs.
+    """Return the job without the projects and weights of code that no task on this node runs, or an unused base.
 
     The policy must already have accepted the job.
     """
@@ -456,6 +457,7 @@ def with_needed_files(desired: DesiredJob, node: str) -> DesiredJob:
     # A file stays if any code needs it, because a Learner and a Strategy may share an archive.
     needed = {file for code in projects if code.is_needed_by(roles) for file in code.files}
     unneeded = {file for code in projects for file in code.files} - needed
+    unneeded |= {file for file in desired.files if file.digest == unneeded_base_digest(desired, node)}
     if not unneeded:
         return desired
     return replace(desired, files=tuple(file for file in desired.files if file not in unneeded))

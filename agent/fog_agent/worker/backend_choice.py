@@ -18,6 +18,7 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_agent.shared.frozen_base import unneeded_base_digest
 from fog_agent.shared.pipe_frames import EXIT_NEEDS_FULL_WORKER, WorkerSetup
 from fog_agent.shared.policy import roles_on
 from fog_agent.worker.hosting import slots_of
@@ -132,7 +133,9 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         needs_dry_run = desired.inputs is None  # the model's inputs are known once the job has begun
         return open_backend("learner", job, local_slots, slot_count, roles=roles, trial=needs_dry_run, **options)
     if job.fits_from_sums and setup.backend == "torch":
-        return open_backend("sums", job, local_slots, slot_count, providers=setup.providers, **options)
+        if is_pretrained(job.model):
+            options |= _frozen_base_options(setup, job, desired)
+        return open_backend("sums", job, local_slots, slot_count, **options)
     if desired.torch_free and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.training.backends.numpy import PlainBackend
 
@@ -141,6 +144,22 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         if numpy_backend.knows_model or find_spec("torch") is None:
             return numpy_backend
     return open_backend(setup.backend, job, local_slots, slot_count, **options)
+
+
+def _frozen_base_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
+    """Return the options of a backend whose model from sums takes its features from a pretrained base."""
+    from fog_learning.training.backends.base_features import BaseHost
+
+    def accelerate(*arguments: Any) -> Any:
+        # These need onnxruntime, which a node without examples may lack.
+        from fog_learning.serving.providers.process import ProviderLimits
+        from fog_learning.serving.runtime.base_providers import accelerate_base
+
+        return accelerate_base(setup.providers, ProviderLimits(job.resources.threads, setup.memory_bytes), *arguments)
+
+    if unneeded_base_digest(desired, setup.node) is None:
+        return {"base_host": BaseHost(accelerate)}
+    return {"base_host": BaseHost(accelerate, _exit_for_base), "evaluates": False}
 
 
 def _learner_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
@@ -237,6 +256,10 @@ def _peak_rss_bytes() -> int:
 
 def _exit_for_learner_files(reason: str) -> None:
     _exit_as_unfit("it needs the Learner's files, so a new worker starts with them")
+
+
+def _exit_for_base() -> None:
+    _exit_as_unfit("it needs the pretrained base, so a new worker starts with it")
 
 
 def _exit_for_strategy() -> None:

@@ -23,6 +23,7 @@ from fog_common.wire.serving.deployment import Export, Precision
 from fog_coordinator.registry.export_queue import CheckQueue
 from fog_coordinator.registry.version_records import VersionRecord, load_records, record_row
 from fog_coordinator.state.effects import CheckModel, EffectQueue, JournalTables
+from fog_learning.job.export_job import check_precision
 from fog_learning.models import MODELS, needs_torch_to_export
 
 MAX_TOMBSTONES: Final = 100
@@ -148,6 +149,11 @@ class ModelRegistry:
             return MissingExport(weights_only_message(version))
         if version.format == "onnx":
             return MissingExport(f"{version.ref} was pushed as ONNX and runs as it is; leave out the precision")
+        if version.card is not None:
+            try:
+                check_precision(version.card, precision)
+            except ConfigError as error:
+                return MissingExport(f"{version.ref} has no {precision} export: {error}")
         if precision != "float32" or needs_torch(version):
             failed = f" (the last one was refused: {version.failed[precision]})" if precision in version.failed else ""
             return MissingExport(

@@ -30,6 +30,7 @@ from fog_common.wire.api.models import files_of
 from fog_common.wire.serving.deployment import Export
 from fog_common.wire.text import printable
 from fog_coordinator.registry.export_queue import CheckOutcome
+from fog_coordinator.registry.projects import job_base_weights
 from fog_coordinator.registry.result_files import MAX_DESCRIPTION_BYTES
 from fog_coordinator.shell.shared_files import SharedFiles
 from fog_coordinator.state.effects import CheckModel
@@ -79,7 +80,8 @@ class ModelChecker:
         try:
             if self._shared_files is not None:
                 claimed_files = files_of(check.claimed_export) if check.claimed_export else ()
-                self._shared_files.pull(file.digest for file in (check.source, *claimed_files))
+                base_files = job_base_weights({"model": check.card.model}).values() if check.card else ()
+                self._shared_files.pull(file.digest for file in (check.source, *claimed_files, *base_files))
             if not self._is_intact(check):
                 reason = (
                     f"files/{check.source.digest} in the coordinator's state folder is missing or damaged: "

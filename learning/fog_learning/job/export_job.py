@@ -12,12 +12,23 @@ from typing import Any, Final
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
+from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving.deployment import Precision
+from fog_learning.job.sums import is_from_sums
 
 EXPORT: Final = "export"
 CODE_KEYS: Final = ("import", "flower", "arguments", "shipped", "timeout_s")
 """The keys of a version's `learner` section that an export may replace."""
+
+
+def check_precision(card: ModelCard, precision: Precision) -> None:
+    """Raise ConfigError if the model cannot be exported in this precision."""
+    if is_from_sums(card.model) and precision != "float32":
+        raise ConfigError(
+            f"{card.model['name']} is served in float32 only, because {precision} would change the answers for which it "
+            "was calibrated; for a smaller pretrained base, train it again with `model.precision: int8`"
+        )
 
 
 def export_job_spec(version: ModelVersion, precision: Precision, caller_names_data: bool = False) -> dict[str, Any]:
@@ -27,10 +38,12 @@ def export_job_spec(version: ModelVersion, precision: Precision, caller_names_da
 
     Raises:
         ConfigError: The export needs data, but the version's data set is unknown or protected by differential privacy.
+            Or the model has no such precision.
     """
     card = version.card
     suffix = f"-v{version.number}-{precision}"
     assert card is not None
+    check_precision(card, precision)
     spec: dict[str, Any] = {
         "name": version.name[: 32 - len(suffix)] + suffix,  # a job's name has at most 32 characters
         "method": {"name": EXPORT},

@@ -19,7 +19,8 @@ from fog_common.wire.serving.deployment import StoredFile
 PRETRAINED: Final = "pretrained"
 SUMS_MODELS: Final = ("ridge", "kmeans")
 """The models that are fixed by sums. They too can have a base, which then only computes their features."""
-PatchCount = Annotated[int, Meta(ge=1, le=64)]
+MAX_PATCHES_PER_SIDE: Final = 64
+PatchCount = Annotated[int, Meta(ge=1, le=MAX_PATCHES_PER_SIDE)]
 POOLED_OUTPUT, PATCHES_OUTPUT = "base/pooled", "base/patches"
 """The tensors of a frozen base's graph that hold the features of an example, and those of each of its patches."""
 

@@ -161,7 +161,8 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
 
 def files_of(export: Export) -> list[StoredFile]:
     """Return an export's files: the unsplit model, its blocks, and the classifiers for early exits after blocks."""
-    return [export.whole, *export.blocks.values(), *(exit_head.file for exit_head in export.exits.values())]
+    parts = export.node_files if export.parts else ()
+    return [export.whole, *parts, *export.blocks.values(), *(exit_head.file for exit_head in export.exits.values())]
 
 
 class ModelUse(Struct, frozen=True, kw_only=True):

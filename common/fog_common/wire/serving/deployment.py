@@ -309,6 +309,15 @@ class SessionMemory(Struct, frozen=True):
         return max(self.load_bytes, self.held_bytes + rows * self.row_bytes)
 
 
+class ExportParts(Struct, frozen=True):
+    """The two files from which a node builds the ONNX file of a model with a frozen pretrained base."""
+
+    base: StoredFile
+    """The base's file in the registry, which a node that has trained the model holds already."""
+    head: StoredFile
+    """The rest of the graph."""
+
+
 class Export(Struct, frozen=True):
     """A version of a model as ONNX files of one precision."""
 
@@ -338,6 +347,13 @@ class Export(Struct, frozen=True):
     """Notes for the user who pushed the file, on what is unused in it and what a client must take care of."""
     memory: SessionMemory | UnsetType = UNSET
     """UNSET in an export that an older foglearn made."""
+    parts: ExportParts | UnsetType = UNSET
+    """If set, a node downloads these files in place of `whole`."""
+
+    @property
+    def node_files(self) -> tuple[StoredFile, ...]:
+        """The files that a node needs to run the full model."""
+        return (self.parts.base, self.parts.head) if self.parts else (self.whole,)
 
     def session_bytes(self, rows: int) -> int:
         """Return the estimated memory of a session with batches of `rows` rows."""
@@ -354,7 +370,7 @@ class Release(Struct, frozen=True):
     scale: Scale | None = None
     """This node's normalisation, for a model with `Signature.own_scale`."""
     is_stored: bool = field(default=False, name="present")
-    """Whether `export.whole` is in the node's file store. The node's daemon sets this."""
+    """Whether `export.node_files` are in the node's file store. The node's daemon sets this."""
     split: NodeSplit | None = None
     """If set, the node runs single blocks of the model and does not need `export.whole`."""
     exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
@@ -363,7 +379,7 @@ class Release(Struct, frozen=True):
     @property
     def files(self) -> tuple[StoredFile, ...]:
         """The files that the node needs for this release."""
-        return (self.export.whole,) if self.split is None else self.files_of(self.split.blocks)
+        return self.export.node_files if self.split is None else self.files_of(self.split.blocks)
 
     def files_of(self, blocks: Iterable[int]) -> tuple[StoredFile, ...]:
         """Return the files of these blocks, and of their exit heads that are enabled."""
@@ -377,7 +393,7 @@ class Release(Struct, frozen=True):
     def mark_stored_files(self, is_stored: Callable[[StoredFile], bool]) -> Release:
         """Return a copy that records which of the release's files are in the node's store."""
         if self.split is None:
-            return replace(self, is_stored=is_stored(self.export.whole))
+            return replace(self, is_stored=all(map(is_stored, self.export.node_files)))
         stored_blocks = tuple(index for index in self.split.blocks if all(map(is_stored, self.files_of([index]))))
         return replace(self, split=replace(self.split, stored_blocks=stored_blocks))
 

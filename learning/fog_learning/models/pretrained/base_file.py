@@ -141,7 +141,11 @@ def store_base(write: Callable[[Path], object]) -> StoredFile:
 def read_description(file: Path, title: str) -> BaseDescription:
     """Read a base file's description. Raise `ConfigError`, naming the file as `title`, if it is not a base."""
     with file.open("rb") as stream:
-        content = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
+        return parse_description(memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ)), title)
+
+
+def parse_description(content: tensors.Buffer, title: str) -> BaseDescription:
+    """Do as `read_description` does, with the content of the file."""
     try:
         return msgspec.json.decode(
             {tensor.name: tensor.buffer for tensor in tensors.unpack(content)}[DESCRIPTION_TENSOR], type=BaseDescription

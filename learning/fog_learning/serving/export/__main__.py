@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import mmap
 import os
 import resource
 import signal
@@ -27,10 +28,12 @@ import msgspec
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.files.folder import FolderFileStore
 from fog_common.system.die_with_parent import die_with_parent
+from fog_common.wire import tensors
 from fog_common.wire.api.files import MAX_ONNX_BYTES
-from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.api.jobs import MODEL_CARD_KEY, ModelCard
 from fog_common.wire.serving.deployment import Export
 from fog_common.wire.text import printable
+from fog_learning.job.pretrained import frozen_base_of
 
 EXIT_ENVIRONMENT_ERROR: Final = 3
 WALL_S_PER_CPU_S: Final = 10
@@ -51,7 +54,9 @@ def main() -> int:
         help="JSON file with an Export that a node has made of SOURCE: check its files in FOLDER, write none",
     )
     parser.add_argument(
-        "--cpu-s", type=int, help="default: 20, and 1 for each 4 MB of SOURCE, or 10 for each MB of a claimed file"
+        "--cpu-s",
+        type=int,
+        help="default: 20, and 1 for each 4 MB of SOURCE, or 10 for each MB of a claimed file or a base",
     )
     parser.add_argument("--memory-mb", type=int, help="default: 1024, and 12 times that size")
     options = parser.parse_args()
@@ -61,8 +66,9 @@ def main() -> int:
             f"the model has {size_mb} MiB, and an ONNX model can have {MAX_ONNX_BYTES >> 20} MiB; "
             "use it in Python with foglearn.load"
         )
-    size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder))
-    default_cpu_s = 20 + (10 * size_mb if options.claimed else size_mb // 4)
+    base_mb = _frozen_base_mb(options.source, options.card, options.folder)
+    size_mb = max(size_mb, _claimed_mb(options.claimed, options.folder), base_mb)
+    default_cpu_s = 20 + (10 * size_mb if options.claimed or base_mb else size_mb // 4)
     cpu_s = options.cpu_s or default_cpu_s
     memory_mb = options.memory_mb or 1024 + 12 * size_mb
     parent_pid = os.getpid()
@@ -100,6 +106,20 @@ def _claimed_mb(claimed: Path | None, folder: Path) -> int:
     return 0
 
 
+def _frozen_base_mb(source: Path, card_file: Path | None, folder: Path) -> int:
+    """Return the size in MiB of the pretrained base that the export puts in front of a model from sums, or 0."""
+    with contextlib.suppress(OSError, ValueError, KeyError, RecursionError, FogError, msgspec.MsgspecError):
+        if card_file is not None:
+            card_json: bytes | str = card_file.read_bytes()
+        else:
+            with source.open("rb") as stream:
+                content = memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ))
+            card_json = tensors.metadata(content)[MODEL_CARD_KEY]
+        if (section := frozen_base_of(msgspec.json.decode(card_json, type=ModelCard).model)) is not None:
+            return (FolderFileStore(folder).size(section.pinned.file.digest) or 0) >> 20
+    return 0
+
+
 def _set_resource_limits(cpu_s: int, memory_mb: int) -> None:
     os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")  # each thread's buffers count towards the limit
     for kind, limit in (
@@ -129,7 +149,7 @@ def _export(
             content = source.read_bytes()
             if card_out and card is None and is_result(content):
                 card_out.write_bytes(msgspec.json.encode(read_card("the file", content)[0]))
-            files = export_source(content, card)
+            files = export_source(content, card, store=FolderFileStore(folder))
             files.write(folder)
             export = files.export
     except ImportError as error:

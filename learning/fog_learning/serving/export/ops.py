@@ -26,7 +26,8 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.core.method import EXPORTS
 from fog_learning.core.op import Arguments
-from fog_learning.job.pretrained import pretrained_of
+from fog_learning.job.export_job import check_precision
+from fog_learning.job.pretrained import frozen_base_of, pretrained_of
 from fog_learning.models import needs_torch_to_export
 from fog_learning.serving.exits.choice import MIN_TABLE_ROWS
 from fog_learning.serving.exits.table import exit_table
@@ -41,6 +42,7 @@ from fog_learning.serving.export.precision import with_float16, with_int8
 from fog_learning.serving.export.probe import ProbeSession, infer_signature
 from fog_learning.serving.export.result import build_result_model
 from fog_learning.serving.export.sample_inputs import calibration_and_test_rows, exit_table_rows
+from fog_learning.serving.export.source import export_source
 
 
 def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
@@ -56,6 +58,9 @@ def convert_model(backend: ExportBackend, task: str, inputs: Mapping[str, Any], 
     source = load_file(inputs["files"], backend.source)
     if card.learner is not msgspec.UNSET:
         return {"converted": msgspec.msgpack.encode(export_learner(backend, source))}, {}
+    check_precision(card, precision)
+    if frozen_base_of(card.model) is not None:
+        return {"converted": msgspec.msgpack.encode(export_source(source, card, backend.weight_files))}, {}
     if card.loss == "reconstruction" and precision != "float32":
         raise ConfigError(
             "the threshold of an autoencoder holds for its exact weights, "

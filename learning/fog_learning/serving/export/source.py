@@ -12,6 +12,7 @@ the inputs and outputs, and its `own_scale` says that the model takes each node'
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 import numpy as np
@@ -27,10 +28,12 @@ from fog_common.wire.serving.deployment import ExitHead, Export
 from fog_common.wire.tensors import Buffer
 from fog_common.wire.text import printable
 from fog_learning.core.model_card import read_card
+from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.models.spec import ModelSpec
 from fog_learning.serving.exits.choice import table_problem
 from fog_learning.serving.export.cut_points import CutPointCollector
 from fog_learning.serving.export.files import ExportFiles, build_export_files, check_onnx_file
+from fog_learning.serving.export.frozen_base import export_with_base
 from fog_learning.serving.export.graph import BlockModel, GraphWriter
 from fog_learning.serving.export.learner_file import check_learner_file
 from fog_learning.serving.export.plan import degradation_problem
@@ -51,8 +54,16 @@ def is_result(content: bytes) -> bool:
     return content[4:9] == b"\0\0\0\0{"
 
 
-def export_source(content: bytes, card: ModelCard | None = None) -> ExportFiles:
+def export_source(
+    content: bytes,
+    card: ModelCard | None = None,
+    weight_files: Mapping[str, str] | None = None,
+    store: FileStore | None = None,
+) -> ExportFiles:
     """Export a result, or check an ONNX file. `card` replaces the result's own model card.
+
+    The pretrained base of a model from sums comes from `store`, from the paths in `weight_files`, or from this machine's
+    cache.
 
     The model runs in this process without resource limits, so use `python -m fog_learning.serving.export` for untrusted
     files.
@@ -62,6 +73,9 @@ def export_source(content: bytes, card: ModelCard | None = None) -> ExportFiles:
         Refused: It has a custom module, which a node has to export.
     """
     if card is not None or is_result(content):
+        result_card, _ = read_card(ERROR_SUBJECT, content, card)
+        if (base := frozen_base_of(result_card.model)) is not None:
+            return export_with_base(content, result_card, base, weight_files or {}, store)
         return build_export_files(build_result_model(content, card))
     files = check_pushed_file(content)
     if files.export.signature.own_scale:
@@ -84,6 +98,8 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
         BadFile: The store lacks a file.
     """
     card, _ = read_card(ERROR_SUBJECT, source, card)
+    if node_export.parts or frozen_base_of(card.model) is not None:
+        raise ConfigError("only the coordinator exports a model from sums that has a pretrained base")
     if card.learner is not UNSET:
         return _check_learner_export(node_export, store)
     model = build_result_model(

@@ -7,10 +7,8 @@ imports neither torch nor the package `onnx`.
 
 from __future__ import annotations
 
-import os
 import re
 import time
-from collections.abc import Sequence
 from typing import Any, Final
 
 import onnxruntime
@@ -18,10 +16,11 @@ from numpy.typing import NDArray
 
 from fog_common.errors import OpError
 from fog_common.wire.text import printable
+from fog_learning.models.onnx_runtime import LOG_LEVEL_FATAL, runtime_session, session_options
 from fog_learning.serving.inference.session import BadRun, Feed, Terminable
 
-LOG_LEVEL_FATAL: Final = 4
-"""The runtime logs only at this level, because its error messages may quote inputs."""
+__all__ = ["LOG_LEVEL_FATAL", "RUNTIME_NAMES", "CpuGraph", "built_providers", "runtime_session", "session_options"]
+
 _FAILED_OPERATOR: Final = re.compile(r"while running (\w+) node\. Name:'([^']*)'")
 """Type and name of the operator in an error of the runtime."""
 RUNTIME_NAMES: Final = {
@@ -37,52 +36,6 @@ def built_providers() -> list[str]:
     return [
         name for name, runtime_name in RUNTIME_NAMES.items() if runtime_name in onnxruntime.get_available_providers()
     ]
-
-
-def session_options(threads: int, memory_bytes: int = 0) -> Any:
-    """Return the options for a session that reads no other file and logs nothing.
-
-    `memory_bytes` limits the memory of its tensors, and 0 means no limit.
-    """
-    onnxruntime.set_default_logger_severity(LOG_LEVEL_FATAL)
-    options = onnxruntime.SessionOptions()
-    options.intra_op_num_threads = threads
-    options.inter_op_num_threads = 1
-    options.log_severity_level = LOG_LEVEL_FATAL
-    # Without spinning, a node that waits for requests uses no CPU.
-    options.add_session_config_entry("session.intra_op.allow_spinning", "0")
-    options.add_session_config_entry("session.load_model_format", "ONNX")
-    # A model may name other files that hold its weights. No file can be found under the null device.
-    options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)
-    if memory_bytes:
-        cpu = onnxruntime.OrtMemoryInfo(
-            "Cpu", onnxruntime.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, onnxruntime.OrtMemType.DEFAULT
-        )
-        # The arena is one region, so that runs of changing sizes do not fragment it. Its pages count only once they
-        # are used. Earlier sessions keep their arenas.
-        first_region_bytes = min(memory_bytes, 1 << 30)
-        # The arguments are the limit, the growth strategy (0 is by powers of two), the first size, and the most bytes
-        # that may stay unused in a chunk.
-        arena = onnxruntime.OrtArenaCfg(memory_bytes, 0, first_region_bytes, 1 << 20)
-        onnxruntime.create_and_register_allocator(cpu, arena)
-        options.add_session_config_entry("session.use_env_allocators", "1")
-        options.enable_mem_pattern = False  # it would cache an allocation plan for every input size
-    return options
-
-
-def runtime_session(
-    content: bytes, threads: int = 1, memory_bytes: int = 0, *, options: Any = None, providers: Sequence[Any] = ()
-) -> Any:
-    """Open an InferenceSession, with `session_options` unless `options` are given.
-
-    `providers` take priority over the CPU. The runtime's errors propagate.
-    """
-    options = options or session_options(threads, memory_bytes)
-    session = onnxruntime.InferenceSession(
-        content, options, [*providers, "CPUExecutionProvider"], enable_fallback=0, read_config_from_model=0
-    )
-    session._model_bytes = None  # the runtime keeps the whole file only to fall back to another provider
-    return session
 
 
 class CpuGraph:

@@ -19,14 +19,15 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fog_common.files.store import load_file
+from fog_common.files.store import BadFile, FileStore, load_file, stored_file
 from fog_common.system.headroom import memory_shortage
-from fog_common.wire.serving.deployment import Release, Signature
+from fog_common.wire.serving.deployment import Export, Release, Signature
 from fog_common.wire.text import printable
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.errors import DataError
 from fog_learning.data.tokens import TextTokenizer
+from fog_learning.models.pretrained.frozen_graph import complete_graph
 from fog_learning.serving.inference.arrays import array_tensor, has_nan, values_problem
 from fog_learning.serving.inference.checks import ITEM_BYTES, request_problem
 from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
@@ -56,7 +57,7 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
     release: Release = inputs["argument"]
     error_prefix = ""
     source = GraphSource(
-        partial(load_file, inputs["files"], release.export.whole),
+        partial(_read_model, inputs["files"], release.export),
         release.export,
         int(params["max_batch"]),
         scale_feed(release),  # the node's own normalisation as extra inputs, if the model takes it
@@ -82,6 +83,16 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
     except Exception as error:
         return {"result": error_prefix + describe_load_error(error)}, {}
     return {"session": session, "result": ""}, {}
+
+
+def _read_model(store: FileStore, export: Export) -> bytes:
+    """Return the ONNX file `export.whole`, from the store or from its parts there. Raises BadFile if it is damaged."""
+    if not export.parts:
+        return load_file(store, export.whole)
+    content = complete_graph(load_file(store, export.parts.base), load_file(store, export.parts.head))
+    if stored_file(content) != export.whole:
+        raise BadFile("the base and the head do not make up the file that the coordinator has checked")
+    return content
 
 
 def describe_load_error(error: Exception) -> str:

@@ -6,10 +6,7 @@ batch first needs them, and caches them in memory and on disk.
 
 from __future__ import annotations
 
-import logging
-import sqlite3
 from collections.abc import Mapping
-from contextlib import closing
 from dataclasses import replace
 from functools import cached_property
 from importlib.metadata import version
@@ -25,44 +22,12 @@ from fog_learning.data.lazy import LazyRows, lazy_rows
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.network import Backbone, load_backbone
 from fog_learning.training.backends.device import Device
+from fog_learning.training.backends.feature_cache import FeatureCache
 from fog_learning.training.backends.model_outline import ReadDataset
 
-log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
-MAX_CACHED_ROWS: Final = 50_000
-"""The maximum number of examples (rows) whose features a node's cache holds. The oldest are evicted first."""
 CHUNK_ROWS: Final = 32
 """The number of examples that are decoded, and whose features are stored, at a time."""
-
-
-class FeatureCache:
-    """An SQLite cache of features, for restarted workers and later jobs. It is a no-op without a usable file."""
-
-    def __init__(self, file: Path | None) -> None:
-        self._file = file
-
-    def get(self, keys: list[bytes]) -> dict[bytes, bytes]:
-        return dict(self._execute([("SELECT key, value FROM features WHERE key = ?", key) for key in keys]))
-
-    def put(self, values: Mapping[bytes, bytes]) -> None:
-        trim = ("DELETE FROM features WHERE rowid <= (SELECT max(rowid) FROM features) - ?", MAX_CACHED_ROWS)
-        inserts = [("INSERT OR REPLACE INTO features VALUES (?, ?)", key, value) for key, value in values.items()]
-        self._execute([*inserts, trim])
-
-    def _execute(self, statements: list[tuple[Any, ...]]) -> list[Any]:
-        """Run statements of the form (SQL, *parameters) in one transaction, and return all their result rows."""
-        if self._file is None:
-            return []
-        try:
-            self._file.touch(0o600)
-            # The connection is entered a second time to commit the transaction.
-            with closing(sqlite3.connect(self._file)) as database, database:
-                database.execute("CREATE TABLE IF NOT EXISTS features (key BLOB PRIMARY KEY, value BLOB)")
-                return [row for text, *values in statements for row in database.execute(text, values)]
-        except (sqlite3.Error, OSError) as error:
-            log.warning("features stay in memory only; delete %s if it is damaged: %s", self._file, error)
-            self._file = None
-            return []
 
 
 class FeatureExtractor:

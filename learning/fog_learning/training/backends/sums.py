@@ -36,6 +36,7 @@ from fog_learning.strategies.update_checks import require_matching_tensors
 from fog_learning.sums.base import Batch, SumsModel
 from fog_learning.sums.kmeans import KMeans
 from fog_learning.sums.ridge import Ridge
+from fog_learning.training.backends.base_features import BaseHost
 from fog_learning.training.backends.data_checks import PreflightFindings, check_dataset, evaluates_centrally_here
 from fog_learning.training.backends.model_outline import SET_SHAPE_HINT, encoded_spec, model_spec
 from fog_learning.training.backends.sums_disclosure import exposure_warnings, rows_in_large_classes
@@ -49,8 +50,7 @@ DTYPE: Final = np.dtype(np.float64)
 class SumsBackend(BackendDefaults):
     """Runs the ops of a job with a model from sums.
 
-    It takes the arguments of TorchBackend. `providers` are the node's execution providers of ONNX Runtime, for a
-    pretrained base.
+    It takes the arguments of TorchBackend. `base_host` gives a pretrained base the node's execution providers.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class SumsBackend(BackendDefaults):
         evaluates: bool | None = None,
         feature_cache: Path | None = None,
         inherited: Inputs | None = None,
-        providers: Sequence[Any] = (),
+        base_host: BaseHost = BaseHost(),
     ) -> None:
         self.job = job
         self._method = method_of(job)
@@ -76,7 +76,7 @@ class SumsBackend(BackendDefaults):
         self._min_examples = 1 if job.privacy.secure else MIN_EXAMPLES
         environment = os.environ if env is None else env
         self.rows = open_rows(
-            job, roster_size, paths or {}, weights or {}, environment, inherited, feature_cache, providers
+            job, roster_size, paths or {}, weights or {}, environment, inherited, feature_cache, base_host
         )
         self.notes: Mapping[int, tuple[str, ...]] = {}
         """The notes on how the files of each slot were read."""

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.data import Dataset
 from fog_learning.data.loading import load_dataset
-from fog_learning.job.pretrained import pretrained_of
+from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.array_rows import ArrayRows
+from fog_learning.training.backends.base_features import BaseFeatures, BaseHost
 from fog_learning.training.backends.captured_rows import captured_dataset, read_captured_only, read_matching_version
 from fog_learning.training.backends.model_outline import job_dataset
 from fog_learning.training.backends.pretrained_rows import wrap_reader_for_pretrained
@@ -27,16 +27,21 @@ def open_rows(
     env: Mapping[str, str],
     inherited: Inputs | None,
     feature_cache: Path | None,
-    providers: Sequence[Any],
+    base_host: BaseHost,
 ) -> ArrayRows:
     """Return the node's rows, which are read when they are first needed. `SumsBackend` explains the arguments."""
-    read = wrap_reader_for_pretrained(pretrained_of(job.model), weights, load_dataset)
+    base = frozen_base_of(job.model)
+    read = wrap_reader_for_pretrained(base, weights, load_dataset)
     captured = None
     if inherited and CAPTURED_DATASET_NAME in paths:
         captured = captured_dataset(job, paths[CAPTURED_DATASET_NAME], inherited, weights)
     if job.retrain and not job.retrain.old_rows:
         read = partial(read_captured_only, captured)
         captured = None
+    if base is not None:
+        features = BaseFeatures(base, weights, job.resources.threads, feature_cache, base_host)
+        read = partial(features.read_as_features, read)
+        captured = captured and features.of_dataset(captured)
 
     def read_dataset() -> Dataset:
         read_section = partial(job_dataset, job, read, paths, env)

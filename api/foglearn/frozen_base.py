@@ -1,0 +1,134 @@
+"""Exports the frozen base of a model from sums once on this machine, and describes it for the job.
+
+The base's file goes into the same cache as other bases. Beside that cache, a small record for each export leads from
+the checkpoint and the settings to that file, so that a later job needs neither torch nor transformers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from blake3 import blake3
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.models import Provenance
+from fog_common.wire.data.media import ImageInput
+from fog_common.wire.serving.deployment import StoredFile
+from fog_learning.job.images import ImageSection
+from fog_learning.job.pretrained import MAX_PATCHES_PER_SIDE, PinnedBase
+from fog_learning.job.sums import KMEANS, SumsParameters, sums_parameters
+from fog_learning.models.pretrained.base_file import BaseDescription, base_cache, file_matches, hash_file, store_base
+from fog_learning.models.pretrained.hub import HubCheckpoint
+
+EXPORT_VERSION: Final = 1
+"""Raise this when the exporter changes what it writes, so that earlier exports are not used again."""
+CHECKPOINT_SUFFIXES: Final = (".json", ".safetensors", ".txt", ".model")
+"""The files of a checkpoint that decide its weights, its preprocessing and its tokenizer."""
+
+
+def export_base(model: dict[str, Any], overrides: ImageSection, log: Callable[[str], None]) -> StoredFile:
+    """Return the cached file of the base that the job's `model` section names, after exporting it if necessary.
+
+    `overrides` is the job's `data.image`. The errors are those of `with_pretrained_base`.
+    """
+    parameters = sums_parameters(model)
+    if not Path(parameters.source).is_dir():
+        _require_packages(parameters.source, "huggingface_hub")
+    checkpoint = HubCheckpoint(parameters.source, log)
+    provenance = checkpoint.provenance()
+    record = base_cache().folder.with_name("exports") / _export_key(checkpoint, provenance, parameters, overrides)
+    with suppress(OSError, msgspec.MsgspecError):
+        file = msgspec.json.decode(record.read_bytes(), type=StoredFile)
+        if file_matches(base_cache().path(file.digest), file):
+            return file
+    _require_packages(parameters.source, "torch", "transformers", "onnx", "onnxscript", "onnxruntime")
+    log(f"exporting {parameters.source} to ONNX, which later jobs on this machine need not repeat")
+    from fog_learning.models.pretrained.network import translate_transformers_errors
+    from fog_learning.models.pretrained.packing import open_checkpoint
+    from fog_learning.serving.export.base_graph import export_frozen_base
+
+    description, _, backbone = open_checkpoint(checkpoint, parameters.source)
+    shape: tuple[int, ...] = (parameters.max_tokens,)
+    if description.preprocessing is not None:
+        image = description.preprocessing.image
+        shape = replace(image, size=overrides.height_and_width or image.size).shape
+    with translate_transformers_errors(parameters.source):
+        content = export_frozen_base(replace(description, provenance=provenance), backbone, shape, parameters.precision)
+    with translate_transformers_errors(f"the folder {base_cache().folder}"):
+        file = store_base(lambda path: path.write_bytes(content))
+        record.parent.mkdir(exist_ok=True)
+        record.write_bytes(msgspec.json.encode(file))
+    return file
+
+
+def _require_packages(source: str, *names: str) -> None:
+    if missing := [name for name in names if find_spec(name) is None]:
+        raise ConfigError(
+            f"to export {source}, this machine needs {', '.join(missing)}: pip install 'foglearn[models]'"
+        )
+
+
+def _export_key(
+    checkpoint: HubCheckpoint,
+    provenance: Provenance | msgspec.UnsetType,
+    parameters: SumsParameters,
+    image: ImageSection,
+) -> str:
+    """Return a digest of everything that decides the exported file. On the hub, the commit stands for the files."""
+    files = {}
+    if not (provenance and provenance.commit):
+        paths = (path for path in sorted(checkpoint.folder.iterdir()) if path.suffix in CHECKPOINT_SUFFIXES)
+        try:
+            files = {path.name: hash_file(path) for path in paths if path.is_file()}
+        except OSError as error:
+            raise ConfigError(f"{error.filename} cannot be read: {error.strerror}") from None
+    settings = (parameters.precision, parameters.max_tokens, image.height_and_width)
+    return str(blake3(msgspec.json.encode((EXPORT_VERSION, provenance or None, files, settings))).hexdigest())
+
+
+def default_image_settings(model: dict[str, Any], description: BaseDescription, given: ImageSection) -> ImageSection:
+    """Return the job's `data.image` with the size of the base's graph, and without a crop if defects are sought."""
+    assert description.graph is not UNSET
+    _, height, width = description.graph.input_shape
+    fit = "stretch" if model["name"] == KMEANS and not given.fit else given.fit
+    return replace(given, size=given.size or (height, width), fit=fit)
+
+
+def pin_frozen_base(
+    model: dict[str, Any], source: str, file: StoredFile, description: BaseDescription, image: ImageInput | None
+) -> dict[str, Any]:
+    """Return the keys of the `model` section that follow from the base's file.
+
+    Raises:
+        ConfigError: The base was exported with other settings than the job has, or has no patches for `kmeans`.
+    """
+    graph = description.graph
+    assert graph is not UNSET
+    remedy = "remove the key, or give the model's name on the hub or its folder as the source"
+    if model.get("precision", graph.precision) != graph.precision:
+        raise ConfigError(f"model.precision: {source} has {graph.precision} weights; {remedy}")
+    keys: dict[str, Any] = {"precision": graph.precision} if graph.precision != "float32" else {}
+    if image is None:
+        (max_tokens,) = graph.input_shape
+        if model.get("max_tokens", max_tokens) != max_tokens:
+            raise ConfigError(f"model.max_tokens: {source} was exported for {max_tokens} tokens; {remedy}")
+        return keys | {"max_tokens": max_tokens, "base": PinnedBase(file, description.width)}
+    if image.shape != graph.input_shape:
+        _, height, width = graph.input_shape
+        raise ConfigError(f"data.image.size: {source} was exported for [{height}, {width}] pixels; {remedy}")
+    if model["name"] != KMEANS:
+        return keys | {"base": PinnedBase(file, description.width, image)}
+    if graph.patches is None:
+        raise ConfigError(
+            f"model.source: {source} does not give the features of at most {MAX_PATCHES_PER_SIDE} patches a side, "
+            f"which {KMEANS} needs; lower data.image.size, or choose a model such as facebook/dinov2-small"
+        )
+    patch_width, rows, columns = graph.patches
+    return keys | {"base": PinnedBase(file, patch_width, image, (rows, columns))}

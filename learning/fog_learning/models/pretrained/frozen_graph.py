@@ -1,0 +1,65 @@
+"""Writes and reads the file of a frozen base: a pretrained network as an ONNX graph, for the models from sums.
+
+It is a base file (see `base_file`) with one more tensor, which holds the bytes of an ONNX model that declares no
+outputs. Protobuf merges messages that are written one after the other, so appending bytes completes the model, without
+the package onnx. A training node appends the name of the features that it wants, and a serving node appends a result's
+head. Both therefore use the same stored file.
+"""
+
+from __future__ import annotations
+
+import mmap
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from fog_common.errors import ConfigError, WireError
+from fog_common.wire import tensors
+from fog_common.wire.tensors import Buffer
+from fog_learning.job.pretrained import Pretrained
+from fog_learning.models.pretrained.base_file import DESCRIPTION_TENSOR, BaseDescription, GraphDescription
+
+GRAPH_TENSOR: Final = "foglearn.graph.1"
+GRAPH_INPUT: Final = "input"
+"""The graph's input, which takes pixels from 0 to 255 or token ids, as float32."""
+_MODEL_GRAPH_FIELD, _GRAPH_OUTPUT_FIELD, _VALUE_NAME_FIELD = 7, 12, 1
+"""The numbers of these fields in onnx.proto."""
+
+
+def pack_frozen_base(description: BaseDescription, graph: bytes) -> bytearray:
+    contents = {DESCRIPTION_TENSOR: msgspec.json.encode(description, order="sorted"), GRAPH_TENSOR: graph}
+    return tensors.pack((name, "U8", (len(content),), content) for name, content in contents.items())
+
+
+def matching_graph(description: BaseDescription, section: Pretrained) -> GraphDescription:
+    """Return the description of a base's graph. Raise ConfigError unless it takes and gives what the job says."""
+    if graph := description.graph:
+        feature_shape = graph.patches if section.pinned.grid else (description.width,)
+        if (graph.input_shape, feature_shape) == (section.raw_shape, section.pinned.feature_shape):
+            return graph
+    raise ConfigError(f"model.base does not describe the file of {section.source}; submit the job file again")
+
+
+def complete_graph(base: Buffer, ending: bytes) -> bytes:
+    """Return the ONNX model that a frozen base's file and `ending` make up. Raise ConfigError for another file."""
+    try:
+        graph = {tensor.name: tensor.buffer for tensor in tensors.unpack(base)}[GRAPH_TENSOR]
+    except (KeyError, WireError):
+        raise ConfigError("the base's file has no ONNX graph that this version of foglearn can read") from None
+    return b"".join((graph, ending))
+
+
+def read_complete_graph(file: Path, ending: bytes) -> bytes:
+    """Do as `complete_graph` does, with a file on disk."""
+    with file.open("rb") as stream:
+        return complete_graph(memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ)), ending)
+
+
+def output_ending(name: str) -> bytes:
+    """Return the bytes that make this tensor the output of a graph. Its name must be shorter than 120 bytes."""
+    content = name.encode()
+    for field in (_VALUE_NAME_FIELD, _GRAPH_OUTPUT_FIELD, _MODEL_GRAPH_FIELD):
+        tag = field << 3 | 2  # 2 says that a length follows
+        content = bytes((tag, len(content))) + content
+    return content
