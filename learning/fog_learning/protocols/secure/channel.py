@@ -17,6 +17,7 @@ from collections.abc import Collection, Mapping
 from typing import Final, Literal
 
 from msgspec import UNSET, Struct, UnsetType, field
+from msgspec.structs import replace
 
 from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.runtime.machine import (
@@ -35,6 +36,7 @@ from fog_common.runtime.machine import (
     Send,
     Waiting,
 )
+from fog_learning.core.baselines import without_baselines
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
@@ -554,6 +556,9 @@ class SecureClientChannel(Struct):
 
         `base` is the weights before training. `trained` is those after it, or None in a round that only evaluates.
         """
+        if trained is not None:  # a masked metric takes many bytes, so only the job's result gets baselines
+            metrics = replace(update.metrics, evaluation=without_baselines(update.metrics.evaluation))
+            update = replace(update, metrics=metrics)
         self.update = update
         self.tensors = {} if trained is None else {"weights": trained, "like": base}
 

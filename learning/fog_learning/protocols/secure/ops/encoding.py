@@ -25,7 +25,7 @@ import numpy as np
 from fog_common.errors import OpError
 from fog_learning.core.anomaly_scores import HIGHEST_BIN, LOWEST_BIN, SCORES_PREFIX
 from fog_learning.core.arrays import Array, Arrays, cast_to, to_float64
-from fog_learning.core.baselines import BASELINE_PREFIX, without_baselines
+from fog_learning.core.baselines import BASELINE_PREFIX
 from fog_learning.core.class_counts import COUNT_PREFIX, MAX_CLASSES, MAX_MATRIX_CLASSES, ClassTotals
 from fog_learning.core.evaluation_sums import EXAMPLES, TARGET_PREFIX, VARIANCE_PREFIX, is_number_in_range
 from fog_learning.privacy.noise import BLOCK_VALUES
@@ -191,11 +191,9 @@ def _metric_digits(update: LocalUpdate) -> dict[str, int]:
     digits = {}
     metrics = update.metrics
     test_rows = metrics.evaluation.get(EXAMPLES, 0.0)
-    # Digits are wide, so baselines go only with the evaluation of the result, beside which nothing is trained.
-    evaluation = without_baselines(metrics.evaluation) if update.examples else metrics.evaluation
     for prefix, values, rows in (
         (TRAINING_PREFIX, metrics.training, update.examples),
-        (EVALUATION_PREFIX, evaluation, int(test_rows) if is_number_in_range(test_rows) else 0),
+        (EVALUATION_PREFIX, metrics.evaluation, int(test_rows) if is_number_in_range(test_rows) else 0),
     ):
         exact = {name: Fraction(value) for name, value in values.items() if rows > 0 and is_number_in_range(value)}
         for name, value in exact.items():
