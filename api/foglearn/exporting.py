@@ -21,7 +21,7 @@ from fog_common.wire.api.requests import ListNodes, PlanJob, ReadJob, ReadModel,
 from fog_common.wire.api.states import ENDED_STATES, FINISHED, ONLINE
 from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import mask_paths_and_numbers, printable
-from fog_learning.job.export_job import export_job_spec
+from fog_learning.job.export_job import check_precision, export_job_spec
 from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_torch_to_export
 from fog_learning.validation.job_reader import job_from
@@ -48,6 +48,7 @@ def ensure_export(
     # `pending` has the exports that the coordinator is still writing or checking.
     if card is None or precision in (*version.exports, *details.pending):
         return version.ref
+    check_precision(card, precision)
     if precision != "float32" or card.learner is not UNSET or needs_torch_to_export(card.model):
         log(f"{version.ref} has no {precision} export yet, so a node makes one")
         try:

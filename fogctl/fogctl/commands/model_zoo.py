@@ -34,7 +34,7 @@ def list_(session: Session) -> None:
     """List the models that a job file can name."""
     from fog_learning.models import MODELS, NON_ZOO_MODELS
 
-    # MODELS has the built-in architectures, and NON_ZOO_MODELS the entry for pretrained models from Hugging Face.
+    # MODELS has the built-in architectures, and NON_ZOO_MODELS the models from sums and the pretrained ones.
     rows = [
         (name, entry.title, _parameter_defaults_text(entry.parameters))
         for name, entry in sorted((MODELS | NON_ZOO_MODELS).items())
@@ -71,20 +71,23 @@ def show(
     ] = None,
 ) -> None:
     """Show each block of a model with its output shape, parameters, forward FLOPs and activation bytes per example."""
+    from fog_learning.job.pretrained import is_pretrained
+    from fog_learning.job.sums import is_from_sums
     from fog_learning.models import MODELS, NON_ZOO_MODELS, resolve_model
 
-    # The layers of a model from Hugging Face depend on which one a job names.
-    if name in NON_ZOO_MODELS:
-        raise ConfigError(
-            f"model {name} has no blocks to show, since its source decides them; see `fogctl docs {name}`"
-        )
     is_custom = ":" in name
     parameter_values = _parse_settings(set_ or [])
     section = {"import": name, "arguments": parameter_values} if is_custom else {"name": name, **parameter_values}
+    # The layers of a model from Hugging Face depend on which one a job names.
+    if is_pretrained(section):
+        page = "sums" if is_from_sums(section) else name
+        raise ConfigError(
+            f"model {name} has no blocks to show, since its source decides them; see `fogctl docs {page}`"
+        )
     if input_ is not None:
         input_shape = _parse_shape(input_)
-    elif name in MODELS:
-        input_shape = MODELS[name].example_shape
+    elif entry := (MODELS | NON_ZOO_MODELS).get(name):
+        input_shape = entry.example_shape
     else:
         input_shape = (1, 28, 28)
     spec = resolve_model(section, input_shape, classes)
@@ -157,6 +160,11 @@ def init(
     if "registry" in job.model:
         raise ConfigError(
             f"the job takes a trained model; `fogctl model pull {job.model['registry']}` fetches its weights"
+        )
+    if job.fits_from_sums:
+        raise ConfigError(
+            f"{job.model['name']} is computed from sums, so it has no initial weights and needs no torch on any node; "
+            "submit the job as it is"
         )
     if "import" in job.model and not is_factory_allowed(job.model["import"], allow_model or ()):
         raise ConfigError(

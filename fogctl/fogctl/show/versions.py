@@ -156,6 +156,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     A job trains either a built-in model or a Learner, the user's own training code, which may be a client written for
     the Flower framework.
     """
+    from fog_learning.job.sums import is_from_sums
     from fog_learning.models import model_name
 
     yield "privacy", card.privacy.text if card.privacy else ""
@@ -170,6 +171,8 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
         yield "trained with", _format_names(libraries)
         return
     yield "model", "" if "module" in card.model else model_name(card.model)
+    if is_from_sums(card.model) and (source := card.model.get("source")):
+        yield "features", printable(f"from {source}, in {card.model.get('precision', 'float32')}")
     class_names = card.inputs.classes if card.inputs is not None else ()
     classes_text = _format_names(class_names)
     if not classes_text and card.outputs and card.loss == "cross_entropy":

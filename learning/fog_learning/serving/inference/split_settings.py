@@ -23,6 +23,7 @@ from fog_common.wire.serving.split import MAX_HOPS
 from fog_common.wire.types import Ratio, ShortStr, ShortStrs
 from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
 from fog_learning.serving.inference.checks import ITEM_BYTES, has_free_axes
+from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 
 NONE: Final = "none"
 AUTO: Final = "auto"
@@ -115,6 +116,8 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """
         if export.signature.has_strings:
             raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
+        if not export.borders and is_anomaly_detector(export.signature):
+            raise ConfigError("method.cut, method.exits: an anomaly detector cannot be split; serve it whole")
         # Free axes are input axes of variable length, apart from the batch axis.
         if not export.borders or has_free_axes(export.signature):
             raise ConfigError(
