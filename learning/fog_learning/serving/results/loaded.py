@@ -302,7 +302,7 @@ class LoadedModel(nn.Module):
             return torch.from_numpy(self.tokenizer(examples)).to(device), []
         are_files = all(isinstance(example, str | bytes | Path) for example in examples)
         if self.sound is not None and are_files:
-            return _decode_recordings(examples, self.sound)
+            return _decode_recordings(examples, self.sound).to(device), []
         if self.image is None or not are_files:
             files = f"paths or contents of {'WAV' if self.sound else 'image'} files"
             raise ValueError(f"the model takes a tensor of rows, or a list of {'texts' if self.text else files}")
