@@ -67,6 +67,8 @@ class LoadOptions:
     """How the rows of a time series are cut into windows. If None, each row is one example."""
     image: ImageSection = field(default=ImageSection(), kw_only=True)
     """The job's `data.image`, which says how image files are resized, augmented and cached."""
+    caches_images: bool = field(default=True, kw_only=True)
+    """Whether decoded images stay in memory, up to `image.cache_mb`."""
     image_input: ImageInput | None = field(default=None, kw_only=True)
     """The image format that the model requires. It overrides the size and the fit (crop, pad or stretch) in `image`."""
     input_shape: tuple[int, ...] = field(default=(), kw_only=True)

@@ -189,7 +189,7 @@ class ImageRowReader:
     def _decode_all(self) -> None:
         count = len(self._files)
         row_bytes = prod(self.row_shape) * self.dtype.itemsize
-        budget_bytes = self._options.image.cache_mb * 10**6
+        budget_bytes = self._options.image.cache_mb * 10**6 if self._options.caches_images else 0
         # A small data set is kept as a plain array even in "lazy" mode, because batches are taken from it faster.
         self._all_in_memory = self._options.read_mode == "whole" or (
             count * row_bytes <= min(budget_bytes, LARGE_BYTES) and not self.augments

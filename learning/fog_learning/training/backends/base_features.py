@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 from blake3 import blake3
-from msgspec.structs import replace as replace_keys
 
 from fog_common.errors import ConfigError
 from fog_learning.data import Dataset, LoadOptions
@@ -71,8 +70,7 @@ class BaseFeatures:
         self, read: ReadDataset, name: str, paths: Mapping[str, str], env: Mapping[str, str], options: LoadOptions
     ) -> Dataset:
         """Read a data set, and replace its inputs by features. Raises ConfigError if the base cannot run here."""
-        image_settings = replace_keys(options.image, cache_mb=0)  # a photo is decoded only once
-        raw = read(name, paths, env, replace(options, image=image_settings))
+        raw = read(name, paths, env, replace(options, caches_images=False))  # the features are cached instead
         if self._host.on_missing is None:
             _ = self._session  # open the base now, to fail early if it cannot run here
         return self.of_dataset(raw)
