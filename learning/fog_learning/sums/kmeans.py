@@ -4,8 +4,8 @@ The first round finds one centre, the mean. Each round moves the centres to the 
 rounds also split the centres whose points lie furthest apart. So no centre ever starts from a node's example. A point is
 the features of an example, or of one patch of a photo.
 
-Until the last round, the linear layer standardises the features. Then it whitens them with the covariance that the
-points have around their centres. Patches have no linear layer.
+At first the linear layer standardises the features. Once the centres are roughly in place, it whitens the features with
+the covariance around the centres. Patches have no linear layer.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ import numpy as np
 from fog_common.disclosure import public
 from fog_common.errors import OpError
 from fog_learning.job.sums import MIN_EXAMPLES
-from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT, has_patches
+from fog_learning.models.sums import CENTRES, has_patches
 from fog_learning.models.sums_outputs import linear_outputs
 from fog_learning.strategies.base import Arrays, Updates
-from fog_learning.sums.base import Array, Batch, SumsModel, symmetric_matrix, total_sums, upper_triangle
+from fog_learning.sums.base import Array, Batch, SumsModel, total_sums, upper_triangle
 from fog_learning.sums.centre_sums import CentreSums
+from fog_learning.sums.whitening import TOLERANCE, Covariance
 
 SETTLING_ROUNDS: Final = 2
 """The number of rounds at the end that split no centre."""
@@ -31,14 +32,6 @@ POINTS_PER_PART: Final = 8
 """A centre is split only so far that each part can expect this many points on a node, which may then send their sum."""
 SPLIT_STEP: Final = 1e-3
 """How far the parts of a centre start from it."""
-MIN_VARIANCE: Final = 1e-6
-"""The variance that a constant feature is given. It lies well above the rounding of masked sums."""
-SHRINKAGE: Final = 0.001
-"""The least that is added to the variance around the centres in every direction, in units of standardised features."""
-FEW_EXAMPLES_SHRINKAGE: Final = 0.1
-"""The share of the mean variance that is added to this, if there are only as many examples as features."""
-TOLERANCE: Final = 1e-4
-"""The relative error up to which sums that contradict each other are put down to rounding."""
 
 
 class KMeans(SumsModel):
@@ -64,11 +57,10 @@ class KMeans(SumsModel):
 
     def local_sums(self, weights: Arrays, round_number: int, batches: Iterable[Batch], min_examples: int) -> Arrays:
         centre_sums = CentreSums(weights, min_examples)
-        needs_covariance = not has_patches(self.spec) and round_number in (1, self.rounds)
         count, total, products = 0, np.zeros(self.width), np.zeros((self.width, self.width))
         for batch in batches:
             centre_sums.add(batch.features)
-            if needs_covariance:
+            if not has_patches(self.spec):
                 count += len(batch.features)
                 total += batch.features.sum(0)
                 products += batch.features.T @ batch.features
@@ -94,8 +86,15 @@ class KMeans(SumsModel):
         _record_centres(state, means, counts, is_used)
 
         layer = {name: weights[name] for name in weights if name != CENTRES}
+        spread = None
         if layer and np.rint(sums["n"][0]) >= MIN_EXAMPLES:
-            layer = self._linear_layer(sums, means, counts, whitens=updates.round == self.rounds)
+            covariance = Covariance(sums, means, counts)
+            if not covariance.is_possible:
+                raise _impossible_sums()
+            if updates.round < self.rounds - SETTLING_ROUNDS:
+                layer, spread = covariance.standardising_layer(), covariance.matrix
+            else:
+                layer = covariance.whitening_layer()
 
         centre_count = len(weights[CENTRES])
         parts = np.ones(len(state["centres"]), np.int64)
@@ -107,9 +106,8 @@ class KMeans(SumsModel):
             budget=self._new_centre_count(updates.round, spare=centre_count - len(parts)),
         )
         state["origins"] = np.repeat(np.arange(len(parts)), parts)
-        centres = _split(
-            linear_outputs(layer, state["centres"]), parts, np.random.default_rng([self.seed, updates.round])
-        )
+        rng = np.random.default_rng([self.seed, updates.round])
+        centres = _split(linear_outputs(layer, state["centres"]), parts, spread, rng)
         return layer | {CENTRES: np.resize(centres, (centre_count, self.width))}  # the spare ones are copies
 
     def _new_centre_count(self, round_number: int, spare: int) -> int:
@@ -118,26 +116,6 @@ class KMeans(SumsModel):
         if splitting_rounds_left < 0:
             return 0
         return ceil(spare / 2) if splitting_rounds_left else spare
-
-    def _linear_layer(self, sums: Arrays, means: Array, counts: Array, whitens: bool) -> Arrays:
-        """Return the layer that standardises the features, and with `whitens` also whitens them around the means."""
-        count = sums["n"][0]
-        mean = sums["x"] / count
-        squares = symmetric_matrix(sums["xx"], self.width) / count
-        covariance = squares - np.outer(mean, mean)
-        offsets = means - mean
-        around_centres = covariance - (offsets.T * counts / count) @ offsets
-        if (np.diag(around_centres) < -TOLERANCE * (1 + np.diag(squares))).any():
-            raise _impossible_sums()
-        scale = np.sqrt(np.diag(covariance).clip(MIN_VARIANCE))
-        weight = np.diag(1 / scale)
-        if whitens:
-            variances, directions = np.linalg.eigh(around_centres / np.outer(scale, scale))
-            variances = variances.clip(0)
-            # Few examples miss some of the directions in which normal ones vary.
-            shrinkage = SHRINKAGE + FEW_EXAMPLES_SHRINKAGE * variances.mean() * self.width / count
-            weight = np.ascontiguousarray((directions / np.sqrt(variances + shrinkage)).T / scale)
-        return {LINEAR_WEIGHT: weight, LINEAR_BIAS: -weight @ mean}
 
 
 def _record_centres(state: Arrays, means: Array, counts: Array, is_used: Array) -> None:
@@ -168,10 +146,11 @@ def _parts_by_error(errors: Array, limits: Array, budget: int) -> Array:
     return parts
 
 
-def _split(centres: Array, parts: Array, rng: np.random.Generator) -> Array:
+def _split(centres: Array, parts: Array, spread: Array | None, rng: np.random.Generator) -> Array:
     """Return the parts of each centre in turn.
 
     They lie closely around the centre in random directions, so they divide its points like the slices of a cake.
+    With the points' covariance as `spread`, the directions lean towards those in which the points differ most.
     """
     new_centres = []
     for centre, part_count in zip(centres, parts, strict=True):
@@ -180,6 +159,8 @@ def _split(centres: Array, parts: Array, rng: np.random.Generator) -> Array:
             continue
         steps = rng.normal(size=(part_count, len(centre)))
         steps -= steps.mean(0)
+        if spread is not None:
+            steps = steps @ spread @ spread
         new_centres.extend(centre + SPLIT_STEP * steps / np.linalg.norm(steps, axis=1, keepdims=True))
     return np.array(new_centres)
 
