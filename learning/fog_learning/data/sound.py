@@ -233,6 +233,14 @@ def _resample(samples: Array, rate: int, new_rate: int, max_length: int) -> Arra
     phases = len(filters)
     windows = sliding_window_view(np.pad(samples, (radius, radius + 1)), 2 * radius + 1)
     result = np.empty(min(max_length, ceil(len(samples) * new_rate / rate)), np.float32)
+    if rate * phases % new_rate == 0:
+        # With the common rates, the outputs of one phase are evenly spaced in the input, so nothing has to be copied.
+        stride = rate * phases // new_rate
+        for first in range(min(phases, len(result))):
+            first_input, first_phase = divmod(first * stride, phases)
+            outputs = result[first::phases]
+            outputs[:] = np.einsum("ij,j->i", windows[first_input::stride][: len(outputs)], filters[first_phase])
+        return result
     step = max(1, BLOCK_VALUES // filters.shape[1])
     for first in range(0, len(result), step):
         output_indices = np.arange(first, min(first + step, len(result)), dtype=np.int64)
