@@ -16,7 +16,7 @@ from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.strategies.base import Arrays, Updates
 from fog_learning.sums.base import Batch, SumsModel, total_sums, upper_triangle
 from fog_learning.sums.ridge_classes import class_layer
-from fog_learning.sums.ridge_moments import SUM_SCALE, moments_of
+from fog_learning.sums.ridge_moments import SUM_SCALE, Scaling, moments_of
 from fog_learning.sums.ridge_solution import solve_ridge
 
 PHOTO_DIMENSIONS: Final = 3
@@ -60,9 +60,7 @@ class Ridge(SumsModel):
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         """Return the linear layer. Raise OpError if the sums hold no example, or if no examples could have them."""
-        # Standardising each pixel would magnify those that hardly vary, such as the corners around a digit.
-        has_common_scale = len(self.spec.input_shape) == PHOTO_DIMENSIONS
-        moments = moments_of(total_sums(updates), updates.examples, has_common_scale)
+        moments = moments_of(total_sums(updates), updates.examples, self._scaling)
         solution = solve_ridge(moments)
         if self.regression:
             weight, bias = solution.weight, moments.target_mean
@@ -71,3 +69,10 @@ class Ridge(SumsModel):
         # So far the layer takes standardised features.
         weight = weight * moments.inverse_scale[:, None]
         return {LINEAR_WEIGHT: np.ascontiguousarray(weight.T), LINEAR_BIAS: bias - moments.mean @ weight}
+
+    @property
+    def _scaling(self) -> Scaling:
+        # Standardising each pixel would magnify those that hardly vary, such as the corners around a digit.
+        if len(self.spec.input_shape) == PHOTO_DIMENSIONS:
+            return "common"
+        return "each" if self.regression else "within_classes"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
@@ -22,6 +22,14 @@ MIN_VARIANCE: Final = 100 * NOISE
 MIN_RELATIVE_DEVIATION: Final = 1e-4
 """A feature that varies by less than this share of its mean counts as constant, because it is served in float32."""
 MAX_MEAN: Final = 1e30
+BETWEEN_CLASSES_DISCOUNT: Final = 0.9
+"""The share of the variance between the classes that a scale leaves out. The rest keeps it above 0."""
+
+Scaling = Literal["each", "within_classes", "common"]
+"""What standardises the features: the deviation of each, that within the classes, or one deviation for all.
+
+The penalty weighs most on the features with a large scale. Within the classes, it spares those that tell them apart.
+"""
 
 NO_EXAMPLES: Final = (
     f"no node has sent an example, because without secure aggregation each leaves out what it has fewer than "
@@ -47,13 +55,13 @@ class Moments(NamedTuple):
     """How far rounding can have moved an eigenvalue of `covariance`."""
 
 
-def moments_of(sums: Arrays, examples: float, has_common_scale: bool) -> Moments:
+def moments_of(sums: Arrays, examples: float, scaling: Scaling) -> Moments:
     """Return the moments of the total over all nodes, or raise OpError.
 
     Args:
         sums: As `Ridge.extras` lays them out.
         examples: The number of examples that the nodes have, including those that they left out.
-        has_common_scale: Divide all features by one number, instead of each by its standard deviation.
+        scaling: How the features are standardised.
     """
     limit = MAX_MEAN * SUM_SCALE * examples
     require_possible(all(-limit <= total.min() <= total.max() <= limit for total in sums.values()), "a huge value")
@@ -73,10 +81,11 @@ def moments_of(sums: Arrays, examples: float, has_common_scale: bool) -> Moments
     require_possible((variance > -_constant_variance(mean)).all(), "a negative variance")
     require_possible((target_variance > -_constant_variance(target_mean)).all(), "a negative variance")
 
-    inverse_scale = _inverse_scale(mean, variance, has_common_scale)
+    cross_covariance = sums["xy"] / total_weight - np.outer(mean, target_mean)
+    inverse_scale = _inverse_scale(mean, variance, _squared_scale(scaling, variance, cross_covariance, target_mean))
     covariance *= inverse_scale
     covariance *= inverse_scale[:, None]
-    cross_covariance = (sums["xy"] / total_weight - np.outer(mean, target_mean)) * inverse_scale[:, None]
+    cross_covariance *= inverse_scale[:, None]
     tolerance = NOISE * (1 + float((1 + mean**2) @ inverse_scale**2))
     return Moments(
         max(count, 1),
@@ -106,9 +115,18 @@ def _constant_variance(mean: Array) -> Array:
     return np.asarray(MIN_VARIANCE + (MIN_RELATIVE_DEVIATION * mean) ** 2)
 
 
-def _inverse_scale(mean: Array, variance: Array, has_common_scale: bool) -> Array:
+def _squared_scale(scaling: Scaling, variance: Array, cross_covariance: Array, target_mean: Array) -> Array:
+    if scaling == "common":
+        return np.full_like(variance, variance.mean())
+    if scaling == "each":
+        return variance
+    is_present = target_mean > NOISE
+    between_classes = cross_covariance[:, is_present] ** 2 @ (1 / target_mean[is_present])
+    return np.asarray(variance - BETWEEN_CLASSES_DISCOUNT * np.minimum(between_classes, variance))
+
+
+def _inverse_scale(mean: Array, variance: Array, squared_scale: Array) -> Array:
     threshold = _constant_variance(mean)
     # A feature fades in between the threshold and twice that, so that rounding cannot switch it on or off.
     share = (variance / threshold - 1).clip(0, 1)
-    squared_scale = np.maximum(variance.mean() if has_common_scale else variance, threshold)
-    return np.asarray(share / np.sqrt(squared_scale))
+    return np.asarray(share / np.sqrt(np.maximum(squared_scale, threshold)))

@@ -155,6 +155,10 @@ def test_fewer_examples_than_features_do_not_make_the_model_overconfident():
     assert probabilities_of(weights, x).max(1).mean() < accuracy + 0.08
 
 
+def test_a_few_telling_features_are_found_among_many():
+    assert accuracy_of(fit(*blobs(90, width=200, distance=6)), *blobs(900, width=200, distance=6, seed=1)) > 0.97
+
+
 def test_features_without_information_give_the_shares_of_the_classes():
     x, _ = blobs(2000, distance=0)
     y = (np.arange(2000) % 5 == 0).astype(int)
@@ -252,7 +256,7 @@ def test_the_weight_of_a_batch_is_its_share_of_the_fit():
     model = model_for(x, y)
     updates = Updates([update_of(model, Batch(x[:30], y[:30], 2 / 3), Batch(x[30:], y[30:], 2))])
     assert model.aggregate({}, updates, {})[LINEAR_BIAS] == pytest.approx(0.5)
-    assert moments_of(total_sums(updates), 40, False).count == pytest.approx(30)
+    assert moments_of(total_sums(updates), 40, "each").count == pytest.approx(30)
 
 
 def test_examples_with_hardly_any_weight_do_not_count_as_evidence():
