@@ -1,11 +1,9 @@
 # Find unusual windows in the signals of phones, without labels. activities.py makes the data and runs this job. See `fogctl docs anomalies`.
 name: har-anomalies
-method: {name: fedavg, local_steps: 50}
-model: {name: autoencoder, hidden: [32], bottleneck: 8}
-loss: reconstruction
+method: {name: fedavg}
+model: {name: kmeans}
 data:
   name: har-normal
   windows: {length: 128, step: 64, time: time, group: person}
   ignore: [activity]
-train: {rounds: 6, batch_size: 32, optimizer: adam, lr: 0.002}
-evaluation: {where: federated, every: 3, false_alarms: 0.05}
+evaluation: {where: federated, false_alarms: 0.05}

@@ -1,8 +1,8 @@
 """k-means in which the nodes send only sums and counts.
 
 The first round finds one centre, the mean. Each round moves the centres to the means of their points, and the early
-rounds also split the centres whose points lie furthest apart. So no centre ever starts from a node's example. A point is
-the features of an example, or of one patch of a photo.
+rounds also split the centres whose points lie furthest apart. So no centre ever starts from a node's example. A point
+is the features of an example, or of one patch of a photo.
 
 At first the linear layer standardises the features. Once the centres are roughly in place, it whitens the features with
 the covariance around the centres. Patches have no linear layer.
@@ -44,9 +44,9 @@ class KMeans(SumsModel):
     def extras(self, weights: Arrays, state: Arrays) -> Arrays:
         """Return the sums of no examples.
 
-        For each centre, they are the `nodes` that send a sum for it, their `examples`, the `counts` of their points, the
-        points' `distances` from the centre, and the points' `sums`. For the covariance, `n` counts all examples, `x` adds
-        up their features, and `xx` the products of these.
+        For each centre, they are the `nodes` that send a sum for it, their `examples`, the `counts` of their points,
+        the points' `distances` from the centre, and the points' `sums`. For the covariance, `n` counts all examples,
+        `x` adds up their features, and `xx` the products of these.
         """
         centre_count = len(weights[CENTRES])
         sums = {name: np.zeros(centre_count) for name in ("nodes", "examples", "counts", "distances")}
@@ -73,7 +73,7 @@ class KMeans(SumsModel):
         sums = total_sums(updates)
         _check_counts(sums, updates.examples, points_per_example=self.spec.classes)
         is_used = np.rint(sums["examples"]) >= MIN_EXAMPLES
-        is_used[len(state.get("origins", [0])) :] = False  # no sound node has points at a copy
+        is_used[len(state.get("origins", [0])) :] = False  # only a faulty node has points at a copy
         if not state and not is_used.any():
             raise OpError(
                 public(
@@ -121,8 +121,8 @@ class KMeans(SumsModel):
 def _record_centres(state: Arrays, means: Array, counts: Array, is_used: Array) -> None:
     """Put the round's means into `state`, followed by the earlier centres that stay.
 
-    A centre none of whose parts had enough examples stays if its points may be among those that this round lacks, because
-    a node was absent or held them back. Otherwise they have gone to other centres, and it would only hide anomalies.
+    A centre none of whose parts had enough examples stays if its points may be among those that this round lacks,
+    because a node was absent or held them back. Otherwise they have gone to other centres, and it would hide anomalies.
     """
     point_count = counts.sum()
     if state:
@@ -136,7 +136,10 @@ def _record_centres(state: Arrays, means: Array, counts: Array, is_used: Array) 
 
 
 def _parts_by_error(errors: Array, limits: Array, budget: int) -> Array:
-    """Return into how many parts each centre is split. Each of `budget` new centres goes to the largest error a part."""
+    """Return into how many parts each centre is split.
+
+    Each of the `budget` new centres goes to the centre that then has the largest error for each of its parts.
+    """
     parts = np.ones(len(errors), np.int64)
     for _ in range(budget):
         can_split = parts < limits
