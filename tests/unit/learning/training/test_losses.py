@@ -10,6 +10,7 @@ import torch
 
 from fog_common.errors import ConfigError
 from fog_learning.core.anomaly_scores import with_threshold
+from fog_learning.core.baselines import without_baselines
 from fog_learning.core.evaluation_sums import evaluation_metrics
 from fog_learning.core.method import METRICS_BY_LOSS
 from fog_learning.job.sections import Data, JobFile
@@ -50,7 +51,7 @@ def test_an_evaluation_reports_the_metrics_of_the_loss(name: str, kind: str):
     backend = backend_for(job) if kind == "torch" else StandinBackend(job, {}, 4)
     weights = backend.run("init", "server", {}, {})[0]["weights"]
     numbers = backend.run("evaluate", "server", {"weights": weights}, {"round": 1})[1]
-    assert set(with_threshold(evaluation_metrics(numbers), 0.01)) == {
+    assert set(with_threshold(without_baselines(evaluation_metrics(numbers)), 0.01)) == {
         *(metric.name for metric in METRICS_BY_LOSS[name]),
         "rated_loss",
     }

@@ -42,7 +42,7 @@ def test_pooled_evaluations_equal_the_evaluation_of_all_rows(nodes: list[Rows], 
         evaluation_metrics(pool_partial_results([*map(part, moved), {"examples": 0.0}])),
         evaluation_metrics(part(every)),
     )
-    assert evaluation.keys() - {"r2"} == {"rmse", "rated_loss"}
+    assert evaluation.keys() - {"r2"} == {"rmse", "rated_loss", "baseline/rmse/mean/0"}
     assert evaluation["rmse"] == pytest.approx(expected["rmse"], rel=1e-9)
     spread = pvariance([target for _, target in every])
     if spread > 1e-3:
@@ -64,7 +64,9 @@ def test_r2_of_several_targets_is_their_mean_and_leaves_out_those_that_do_not_va
     numbers = evaluation_metrics(
         {**regression_partial_result([1.0, 1.0, 4.0], [0.0, 0.0, 7.0], [2.0, 4.0, 1e-31]), "examples": 3.0}
     )
-    assert numbers == {"rmse": pytest.approx(math.sqrt(2)), "r2": pytest.approx((0.5 + 0.75) / 2)}
+    assert numbers == pytest.approx(
+        {"rmse": math.sqrt(2), "r2": (0.5 + 0.75) / 2, "baseline/rmse/mean/0": math.sqrt(2)}
+    )
     assert "r2" not in evaluation_metrics({**regression_partial_result([1.0], [7.0], [0.0]), "examples": 3.0})
 
 
@@ -82,6 +84,7 @@ def test_each_slot_of_a_regression_has_its_own_rmse_unless_its_part_is_impossibl
         for slot, error in enumerate((4.0, 9.0, -1.0))
     }
     assert {name: value for name, value in federated_metrics(parts).items() if "/" in name} == {
+        "baseline/rmse/mean/0": 1.0,
         "own/0": 2.0,
         "own/1": 3.0,
     }

@@ -68,9 +68,13 @@ def test_pooled_metrics_are_those_of_scikit_learn_on_all_rows(classes):
     true, predicted = np.concatenate(labels), np.concatenate(predictions)
     numbers = recorded(learner_job({"macro_f1": "max", "recall_3": "max"}), *map(classified, labels, predictions))
     each = [f1_score(*rows, average="macro") for rows in zip(labels, predictions, strict=True)]
+    commonest = np.bincount(true).argmax()
     assert numbers == pytest.approx(
         {
             "macro_f1": f1_score(true, predicted, average="macro"),
+            f"baseline/macro_f1/commonest_class/{commonest}": f1_score(
+                true, np.full_like(true, commonest), average="macro"
+            ),
             "accuracy": accuracy_score(true, predicted),
             "recall_3": recall_score(true, predicted, labels=[3], average="macro"),
             **{f"own/{slot}": value for slot, value in enumerate(each)},
@@ -188,7 +192,14 @@ def test_the_round_log_keeps_the_best_model_and_only_the_newest_confusion_matrix
         close, *measured = round_log.record_evaluation(
             number, evaluation_metrics(classified(labels, predictions) | {"loss": loss, "flops": 1.0})
         )
-        assert close.record.numbers.keys() == {"loss", "rated_loss", "flops", "accuracy", "macro_f1"}
+        assert close.record.numbers.keys() == {
+            "loss",
+            "rated_loss",
+            "flops",
+            "accuracy",
+            "macro_f1",
+            "baseline/macro_f1/commonest_class/0",
+        }
         assert measured == [ReportMetric("evaluated_round", number)]
     assert round_log.kept == {2: Handle("w2")}
     round_log.newest.numbers.update({f"train_m{k}": 1.0 for k in range(200)})
