@@ -52,8 +52,13 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     """
     if not path.is_dir():
         return None
-    roots, unused_folders = find_part_roots(path, IMAGES, options.legacy_rules)
+    roots, unused_folders = find_part_roots(path, IMAGES, options.legacy_rules, flat_parts=not options.labelled)
     classes_by_part = [files_by_class(root, IMAGES) for root in roots]
+    if not options.labelled:  # a job without labels needs no class folders
+        classes_by_part = [
+            classes if any(classes.values()) else {"": IMAGES.files_in(root)}
+            for root, classes in zip(roots, classes_by_part, strict=True)
+        ]
     files_by_part = [
         [file for images in images_by_class.values() for file in images] for images_by_class in classes_by_part
     ]
