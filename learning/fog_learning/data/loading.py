@@ -13,7 +13,7 @@ argument of `DataError`, or the text itself if it is marked with `disclosure.pub
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -33,7 +33,6 @@ from fog_learning.data.lazy import LazyRows
 from fog_learning.data.series.windows import load_windows
 from fog_learning.data.sounds.folders import (
     RECORDINGS,
-    SAMPLE_RATE,
     holds_mostly_recordings,
     holds_recordings,
     is_sound_shape,
@@ -44,6 +43,8 @@ from fog_learning.data.tables.label_warnings import likely_label_mistakes
 from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
 from fog_learning.data.train_test import list_visible, placeholder_labels
 
+_Reader = Callable[[str, Path, LoadOptions], Dataset | None]
+_READERS: Final[tuple[_Reader, ...]] = (load_idx, load_npz, load_table_dataset, load_image_folders)
 _BUILT_IN_LOADERS: Final[dict[str, Callable[[LoadOptions], Dataset]]] = {
     "digits": load_digits,
     "diabetes": load_diabetes,
@@ -129,13 +130,10 @@ def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
     if options.windows is not None:  # the examples are sliding windows over a time series
         _refuse_image_section(name, options)
         return load_windows(name, folder, options)
-    for loader in (load_idx, load_npz):
-        if (dataset := loader(name, folder, options)) is not None:
-            _refuse_image_section(name, options)
-            return replace(dataset, scale=_known_scale(dataset))
-    load = _load_beside_recordings if holds_recordings(path) else _load_table_or_images
-    if (dataset := load(name, path, options)) is not None:
-        return replace(dataset, scale=_known_scale(dataset))
+    if holds_recordings(path):
+        return _read_beside_recordings(name, path, options)
+    if (dataset := _read_first_format(_READERS, name, folder, options)) is not None:
+        return dataset
     contents_text = (
         "it is another kind of file"
         if path.is_file()
@@ -144,34 +142,34 @@ def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
     raise DataError(
         f"data set {name}: {folder} holds no idx or npz file, no table and no folder of images per class, "
         f"{IMAGES.readable_formats}, or of WAV files ({contents_text}); {TABLE_SUFFIXES_HINT}",
-        f"it holds no idx or npz file, no table and no folder of images per class or of WAV files; {TABLE_SUFFIXES_HINT}",
+        f"it holds no idx or npz file, no table and no folder of images per class or of WAV files; "
+        f"{TABLE_SUFFIXES_HINT}",
     )
 
 
-def _load_table_or_images(name: str, path: Path, options: LoadOptions) -> Dataset | None:
-    folder = innermost_folder(path)
-    if (dataset := load_table_dataset(name, folder, options)) is None:
-        return load_image_folders(name, folder, options)
-    _refuse_image_section(name, options)
-    return dataset
+def _read_first_format(readers: Iterable[_Reader], name: str, folder: Path, options: LoadOptions) -> Dataset | None:
+    for loader in readers:
+        if (dataset := loader(name, folder, options)) is not None:
+            if loader is not load_image_folders:
+                _refuse_image_section(name, options)
+            return replace(dataset, scale=_known_scale(dataset))
+    return None
 
 
-def _load_beside_recordings(name: str, path: Path, options: LoadOptions) -> Dataset | None:
-    """Load a path that holds recordings. It may hold tables or images too, which may or may not be the examples.
-
-    Those are read if they form a data set, unless the model's shape is that of a sound.
-    """
+def _read_beside_recordings(name: str, path: Path, options: LoadOptions) -> Dataset:
+    """Read a path that holds recordings. Its other files come first if they form a data set that suits the job."""
     names_columns = bool(options.label or options.features or options.ignore or options.id)
-    if names_columns or not is_sound_shape(options.input_shape):
-        try:
-            dataset = _load_table_or_images(name, path, options)
-        except DataError:
-            if names_columns or not holds_mostly_recordings(path):
-                raise
-            dataset = None
-        if dataset is not None:
-            note = f"{path}: its recordings are not read; to train on them, set model.input_shape: [1, {SAMPLE_RATE}]"
-            return replace(dataset, notes=(*dataset.notes, note))
+    takes_sound = is_sound_shape(options.input_shape) and not names_columns
+    readers = (load_idx, load_npz) if takes_sound else _READERS  # no table and no image has the shape of a sound
+    try:
+        dataset = _read_first_format(readers, name, innermost_folder(path), options)
+    except DataError:
+        if names_columns or not holds_mostly_recordings(path):
+            raise
+        dataset = None
+    if dataset is not None:
+        note = f"{path}: its recordings are not read; to train on them, move the other data files out of the folder"
+        return replace(dataset, notes=(*dataset.notes, note))
     _refuse_image_section(name, options)
     return load_sound_folders(name, innermost_folder(path, RECORDINGS), options)
 

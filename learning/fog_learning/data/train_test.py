@@ -25,7 +25,7 @@ from fog_learning.data.ids import splitmix64
 from fog_learning.data.labels import Labels, encode_labels
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.random_streams import stream
-from fog_learning.data.sounds.holdout import split_by_recording
+from fog_learning.data.recording_holdout import split_by_recording
 from fog_learning.data.system_folders import is_system_name
 
 Array = np.ndarray[Any, Any]

@@ -75,7 +75,7 @@ class ClipReader:
             notes.append(f"filled up to {seconds:g} s, mostly with silence: {self._names(shorter)}; {how_to_change}")
         if len(rates) > 1:
             notes.append(
-                f"the recordings have {len(rates)} sample rates, from {rates[0]} to {rates[-1]}, and all become {rate}; "
+                f"the recordings have {len(rates)} sample rates, from {rates[0]} to {rates[-1]}; "
                 "a model may learn to tell the recorders apart, so use the same for all classes"
             )
         if rates[-1] > rate:

@@ -29,9 +29,9 @@ from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.labels import Labels, labels_as_targets, merged_labels_note
 from fog_learning.data.lazy import lazy_rows
+from fog_learning.data.recording_holdout import split_by_recording
 from fog_learning.data.sound import SOUND_SUFFIXES
 from fog_learning.data.sounds.clips import ClipReader
-from fog_learning.data.sounds.holdout import split_by_recording
 from fog_learning.data.train_test import (
     HOLDOUT_FRACTION,
     LabelledRows,

@@ -22,9 +22,9 @@ from fog_learning.data import DataError, Dataset, partition
 from fog_learning.data.lazy import LazyRows, concatenate_lazily, lazy_if_large
 from fog_learning.data.moments import describe_examples
 from fog_learning.data.random_streams import stream
+from fog_learning.data.recording_holdout import split_by_recording
 from fog_learning.data.scaling import IDENTITY_SCALE, derive_model_inputs, local_scale
 from fog_learning.data.series.holdout import split_slot_by_time
-from fog_learning.data.sounds.holdout import split_by_recording
 from fog_learning.data.splits.views import apply_view
 from fog_learning.data.tables.encoding import dry_run_rows, encode_raw_rows
 from fog_learning.data.train_test import split_for_evaluation

@@ -191,7 +191,7 @@ def test_a_table_beside_recordings_is_the_data_set_unless_the_model_takes_sound(
     write(tmp_path, {"a/1.wav": level(1), "b/2.wav": level(2), "rows.csv": b"size,label\n1,a\n2,b\n"})
     table = load(tmp_path, input_shape=())
     assert table.features == ("size",)
-    assert noted(table, "its recordings are not read; to train on them, set model.input_shape: [1, 16000]")
+    assert noted(table, "its recordings are not read; to train on them, move the other data files")
     assert noted(load(tmp_path), "left out, as not wav: 1 file (rows.csv)")
 
 

@@ -30,14 +30,14 @@ def split_by_recording(dataset: Dataset, rows: Array, fraction: float) -> tuple[
     return (rows[~is_held_out], rows[is_held_out]) if is_held_out.any() else None
 
 
-def _choose_clips(recordings: Array, fraction: float, rng: np.random.Generator) -> Array:
+def _choose_clips(recordings: Array, fraction: float, rng: np.random.RandomState) -> Array:
     """Return which clips of one class are held out, given the recording of each. At least one is left for training."""
     clip_count = len(recordings)
     wanted = fraction * clip_count
     numbers, sizes = np.unique(recordings, return_counts=True)
     if len(numbers) == 1:  # the only recording must train, so its end is held out
         return np.arange(clip_count) >= max(1, clip_count - max(1, round(wanted)))
-    chosen = []
+    chosen: list[int] = []
     chosen_clips = 0
     for index in rng.permutation(len(numbers)):
         comes_closer = chosen_clips + sizes[index] / 2 < wanted
