@@ -56,11 +56,11 @@ def class_layer(moments: Moments, solution: Solution) -> tuple[Array, Array]:
     leverage = solution.leverage
     targets = (np.diag(1 / shares) - 1) @ to_lda
     means = (seen_means - leverage * targets) / (1 - leverage)
-    covariance = seen_covariance / (1 - leverage) ** 2 * (1 + DOUBT_EXAMPLES * len(shares) / moments.count)
+    covariance = seen_covariance / (1 - leverage) ** 2 * (1 + DOUBT_EXAMPLES * len(shares) / moments.examples)
 
     # Without its only example, nothing is left of a class. It gets the cautious bias of the examples that were seen,
     # and takes no part in the calibration. `support` is 0 for such a class and 1 from two examples on.
-    support = (2 * (shares * moments.count - 1.5)).clip(0, 1)
+    support = (2 * (shares * moments.examples - 1.5)).clip(0, 1)
     lda_bias = -(support * means.diagonal() + (1 - support) * seen_means.diagonal()) / 2
     factor = _calibration_factor(means + lda_bias, covariance, shares, support)
     present_bias = factor * lda_bias + np.log(shares)

@@ -40,7 +40,7 @@ NO_EXAMPLES: Final = (
 class Moments(NamedTuple):
     """The statistics of all examples. A standardised feature is (feature - mean) * inverse_scale."""
 
-    count: float
+    examples: float
     """The effective number of examples, which is below their number if they have different weights."""
     mean: Array
     inverse_scale: Array

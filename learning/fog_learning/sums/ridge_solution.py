@@ -35,17 +35,17 @@ def solve_ridge(moments: Moments) -> Solution:
     # A negative variance is rounding. Its size, unlike 0, damps the rounding of the cross covariance along with it.
     variances = np.abs(variances)
     cross = directions.T @ moments.cross_covariance
-    penalties = _candidate_penalties(variances, moments.count)
+    penalties = _candidate_penalties(variances, moments.examples)
     explained = (1 / (variances + penalties[0])) @ cross**2
     max_explained = (1 + MAX_EXCESS) * moments.target_variance + moments.tolerance * (1 + moments.target_mean**2)
     require_possible((explained <= max_explained).all(), IMPOSSIBLE_PRODUCTS)
 
     errors = np.array([_held_out_error(moments, variances, cross, penalty) for penalty in penalties])
     # The candidates are averaged by their likelihood. Taking the best would jump when two are nearly as good.
-    likelihoods = (errors.min() / errors) ** (moments.count / 2)
+    likelihoods = (errors.min() / errors) ** (moments.examples / 2)
     penalty = float(np.exp(np.average(np.log(penalties), weights=likelihoods)))
     weight = directions @ (cross / (variances + penalty)[:, None])
-    return Solution(weight, _leverage(variances, penalty, moments.count))
+    return Solution(weight, _leverage(variances, penalty, moments.examples))
 
 
 def _candidate_penalties(variances: Array, count: float) -> Array:
@@ -62,7 +62,7 @@ def _held_out_error(moments: Moments, variances: Array, cross: Array, penalty: f
     """Return GCV's estimate of the squared error on new examples, summed over the outputs."""
     explained = ((variances + 2 * penalty) / (variances + penalty) ** 2) @ cross**2
     residual = float(((moments.target_variance - explained).clip(0) + NOISE).sum())
-    return residual / (1 - _leverage(variances, penalty, moments.count)) ** 2
+    return residual / (1 - _leverage(variances, penalty, moments.examples)) ** 2
 
 
 def _leverage(variances: Array, penalty: float, count: float) -> float:

@@ -256,7 +256,7 @@ def test_the_weight_of_a_batch_is_its_share_of_the_fit():
     model = model_for(x, y)
     updates = Updates([update_of(model, Batch(x[:30], y[:30], 2 / 3), Batch(x[30:], y[30:], 2))])
     assert model.aggregate({}, updates, {})[LINEAR_BIAS] == pytest.approx(0.5)
-    assert moments_of(total_sums(updates), 40, "each").count == pytest.approx(30)
+    assert moments_of(total_sums(updates), 40, "each").examples == pytest.approx(30)
 
 
 def test_examples_with_hardly_any_weight_do_not_count_as_evidence():
