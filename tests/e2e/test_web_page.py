@@ -366,6 +366,7 @@ def test_a_simulation_and_the_demo_open_the_page(browser, tmp_path, words):
         for path in ("", "models", "audit", "nodes/cloud-1", "jobs/digits"):
             visitor.open(path)
         expect(visitor.tile("Accuracy")).to_have_text(format_number(run["accuracy"]))
+        expect(visitor.tile("Baseline")).to_have_text(format_number(run["baseline"]["predictions"][0]["value"]))
         if run["nodes"] == 20:
             visitor.card("Tree").get_by_text("8 more nodes", exact=True).click()
         expect(visitor.card("Tree").locator("a")).to_have_count(run["nodes"] + 1)
