@@ -37,16 +37,16 @@ JOB: Final = {
     "name": "defects",
     "method": {"name": "fedavg"},
     "model": {"name": "kmeans", "source": "facebook/dinov2-small"},
-    "data": {"name": "good", "image": {"fit": "stretch"}},
+    "data": {"name": "parts", "image": {"fit": "stretch"}},
     "evaluation": {"where": "federated", "false_alarms": 0.05, "holdout": 0.2},
 }
 
 
 def train(photos: list[Image.Image], nodes: int) -> Any:
     with tempfile.TemporaryDirectory() as folder, patch.dict(os.environ, FOGLEARN_DATA=folder):
-        Path(folder, "good").mkdir()
+        Path(folder, "parts", "good").mkdir(parents=True)
         for number, photo in enumerate(photos):
-            photo.save(Path(folder, "good", f"{number:04}.png"))
+            photo.save(Path(folder, "parts", "good", f"{number:04}.png"))
         return foglearn.simulate(JOB, nodes, local=True).result().load()
 
 

@@ -31,7 +31,7 @@ class CentreSums:
 
     def add(self, features: Array) -> None:
         """Add a batch with the shape (examples, features) or (examples, patches, features)."""
-        centre_count, width = self._sums.shape
+        centre_count, width = self._weights[CENTRES].shape
         points = features.reshape(-1, width)
         distances = squared_distances(linear_outputs(self._weights, points), self._weights[CENTRES][self._distinct])
         nearest = self._distinct[distances.argmin(1)]
