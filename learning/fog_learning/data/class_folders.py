@@ -122,7 +122,8 @@ def files_by_class(root: Path, kind: FileKind) -> dict[str, list[Path]]:
     if common_subfolders:
         raise DataError(
             f"{root}: the classes may be {', '.join([*classes][:3])} or the folders inside them, "
-            f"{', '.join(common_subfolders[:3])}; put the {kind.plural} into CLASS/, or into train/CLASS/ and test/CLASS/",
+            f"{', '.join(common_subfolders[:3])}; "
+            f"put the {kind.plural} into CLASS/, or into train/CLASS/ and test/CLASS/",
             "it is unclear which folders are the classes; "
             f"put the {kind.plural} into CLASS/, or into train/CLASS/ and test/CLASS/",
         )

@@ -224,5 +224,5 @@ def test_a_setting_that_does_not_suit_recordings_is_refused(tmp_path, options, e
 def test_the_statistics_of_recordings_are_those_of_their_loudness(tmp_path, folder):
     write(tmp_path, {f"{folder}a.wav": wav(tone(400, 16_000, 1)), f"{folder}b.wav": level(0)})
     source = read_dataset_columns("s", tmp_path, "", TableFormat())
-    assert source.shape == (1, 16_000)
+    assert (source.shape, source.label) == ((1, 16_000), "label" if folder else "")
     assert source.columns["loudness (dB)"].values == pytest.approx([10 * np.log10(0.125), -120], abs=0.01)
