@@ -37,7 +37,7 @@ class LocalModel:
     It has a single version of the model, which it numbers 1.
     """
 
-    def __init__(self, name: str, files: ExportFiles, label: str = "") -> None:
+    def __init__(self, name: str, files: ExportFiles, label: str | None = None) -> None:
         from fog_learning.data.tokens import TextTokenizer
         from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
         from fog_learning.serving.inference.onnx_sessions import CpuGraph, runtime_session

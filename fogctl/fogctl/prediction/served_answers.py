@@ -74,7 +74,7 @@ def served_answers(
     id: str,
     deadline_s: float,
     format: TableFormat = TableFormat(),
-    label: str = "",
+    label: str | None = None,
 ) -> dict[str, Any]:
     """Query a model with the rows of these files, and return the data for --json.
 
@@ -139,7 +139,7 @@ def _as_lists(values: Array) -> Any:
 
 
 def _load_inputs(
-    file_args: Sequence[str], signature: Signature, format: TableFormat, label: str
+    file_args: Sequence[str], signature: Signature, format: TableFormat, label: str | None
 ) -> tuple[PredictionInputs, list[Array]]:
     """Return the rows' names and true labels (the "samples"), and an array for each input of the model."""
     specs = signature.inputs

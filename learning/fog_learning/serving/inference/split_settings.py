@@ -118,6 +118,10 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
             raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
         if not export.borders and is_anomaly_detector(export.signature):
             raise ConfigError("method.cut, method.exits: an anomaly detector cannot be split; serve it whole")
+        if export.parts:
+            raise ConfigError(
+                "method.cut, method.exits: a model from sums on a pretrained base cannot be split; serve it whole"
+            )
         # Free axes are input axes of variable length, apart from the batch axis.
         if not export.borders or has_free_axes(export.signature):
             raise ConfigError(

@@ -296,7 +296,7 @@ class LoadedModel(nn.Module):
 
     def _encode_examples(self, given: Any) -> tuple[Tensor, list[Region]]:
         """Return the rows for one or several files or texts, and the part of each image that its row shows."""
-        examples = [given] if isinstance(given, str | bytes | Path) else list(given)
+        examples: list[Any] = [given] if isinstance(given, str | bytes | Path) else list(given)
         device = self.target_shift.device
         if self.tokenizer is not None and all(isinstance(example, str) for example in examples):
             return torch.from_numpy(self.tokenizer(examples)).to(device), []
@@ -318,7 +318,6 @@ class LoadedModel(nn.Module):
             seen.append(region)
         return rows.to(device), seen
 
-    @torch.no_grad()
     def locate(self, photos: Tensor | list[Any]) -> dict[str, Tensor]:
         """Return the outputs that the served model gives, which also say where in each photo the anomaly is.
 
@@ -337,7 +336,7 @@ class LoadedModel(nn.Module):
             if isinstance(photos, Tensor)
             else self._encode_examples(photos)
         )
-        distances = self.model(self.scaling(rows))
+        distances = self.model(self.scaling(rows)).detach()
         scores = _distance_scores(distances)
         patch_scores = distances.reshape(-1, *self.scaling.grid)
         boxes = boxes_in_photos(worst_region_boxes(patch_scores.numpy(force=True)), seen).clip(0, 1)

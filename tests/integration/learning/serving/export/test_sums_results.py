@@ -13,7 +13,7 @@ import foglearn
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.data.inputs import TIME_PERIODS_S, InputColumn, Inputs
-from fog_common.wire.serving.deployment import StoredFile
+from fog_common.wire.serving.deployment import ExportParts, StoredFile
 from fog_learning.job.export_job import export_job_spec
 from fog_learning.models import resolve_model
 from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT
@@ -147,10 +147,14 @@ def test_another_precision_is_refused_before_a_node_is_asked(precision):
         export_job_spec(version, precision)
 
 
-def test_a_detector_cannot_be_split():
-    export = export_source(result_bytes(sums_card("kmeans", PLAIN))).export
+def test_only_ridge_without_a_base_can_be_moved_to_a_helper():
+    ridge, kmeans = (export_source(result_bytes(sums_card(name, PLAIN))).export for name in ("ridge", "kmeans"))
+    keys = CutKeys(cut="input")
+    assert keys.segment_starts(ridge) == (0,)
     with pytest.raises(ConfigError, match="an anomaly detector cannot be split"):
-        CutKeys(cut="auto").segment_starts(export)
+        keys.segment_starts(kmeans)
+    with pytest.raises(ConfigError, match="on a pretrained base cannot be split"):
+        keys.segment_starts(replace(ridge, parts=ExportParts(ridge.whole, ridge.whole)))
 
 
 def test_the_catalogue_shows_their_sizes_and_has_no_initial_weights(tmp_path, capsys):
