@@ -17,7 +17,7 @@ TIMEOUT_S = 300.0
 @pytest.mark.slow
 def test_a_node_that_trains_and_then_serves_fetches_the_base_once_and_the_root_never(tmp_path):
     require_program("mosquitto", find_mosquitto())
-    photos = write_photos(tmp_path / "photos")
+    photos = write_photos(tmp_path / "photos", per_class=20)
     job = {
         "method": {"name": "fedavg"},
         "model": {"name": "ridge", "source": str(checkpoint(tmp_path / "tiny", "resnet"))},

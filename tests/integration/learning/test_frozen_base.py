@@ -18,6 +18,7 @@ import foglearn
 from fog_common.errors import ConfigError
 from fog_common.files.store import BadFile, MemoryFileStore
 from fog_common.wire.serving.deployment import ProviderState, Release
+from fog_learning.core.model_card import read_card
 from fog_learning.job.pretrained import frozen_base_of, pretrained_of
 from fog_learning.models.pretrained import base_session
 from fog_learning.models.pretrained.base_file import base_cache, find_base, read_description, store_base
@@ -34,6 +35,7 @@ from fog_learning.serving.runtime.base_providers import accelerate_base
 from fog_learning.serving.runtime.model_ops import _read_model
 from fog_learning.training.backends.base_features import BaseHost
 from fog_learning.training.backends.sums import SumsBackend
+from fog_learning.training.captured import CAPTURED_DATASET_NAME, write_captured
 from fog_learning.validation.job_reader import job_from
 from foglearn.pretrained import with_pretrained_base
 from support.pretrained import checkpoint, write_photos, write_texts
@@ -225,6 +227,20 @@ def test_a_node_without_the_base_reads_the_shape_and_asks_for_the_base_only_for_
     with pytest.raises(ConfigError, match="is not on this machine"):
         backend.rows.test().x.read()
     assert requests == [1]
+
+
+def test_captured_photos_get_features_too(home, result, tmp_path):
+    spec = with_pretrained_base(job(home / "vit"))
+    section = frozen_base_of(spec["model"])
+    photos = examples_for(section).astype(np.uint8)
+    with (tmp_path / "captured.npz").open("wb") as stream:
+        write_captured(stream, [photos], ["float32"], [0, 1, 2, 0])
+    _, inputs = read_card("result", result.read_bytes())
+    paths = {CAPTURED_DATASET_NAME: str(tmp_path / "captured.npz")}
+    retraining = job_from(spec | {"retrain": {"model": "sums:1"}})
+    x = SumsBackend(retraining, {"t": 0}, 1, paths, inherited=inputs).rows.train(0).x
+    assert len(x) > 40
+    assert np.array_equal(x[-4:].read(), BaseSession(section, {}).features(photos))
 
 
 def test_a_node_without_onnxruntime_says_so(home, monkeypatch):

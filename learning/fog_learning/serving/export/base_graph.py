@@ -33,7 +33,7 @@ MIN_INT8_VALUES: Final = 256
 TEST_EXAMPLES: Final = 3
 
 
-class _Features(nn.Module):
+class _Features(nn.Module):  # type: ignore[misc]
     """Gives an example's pooled features and, if the network has them, the unit-length features of its patches."""
 
     def __init__(self, backbone: Backbone, takes_images: bool) -> None:
