@@ -1,0 +1,93 @@
+"""Jobs with a model from sums on a simulated fleet: the job file, the topologies and placement."""
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+import foglearn
+from fog_common.errors import ConfigError
+from fog_lab.campaigns import chaos
+from fog_learning.core.arrays import Arrays
+from fog_learning.job.sections import job_spec
+from fog_learning.validation.job_reader import job_from
+from fog_sim.costs import torch_backend
+from fog_sim.world import Simulation
+
+RIDGE = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "ridge"}, "data": {"name": "digits"}}
+KMEANS = RIDGE | {"model": {"name": "kmeans"}}
+TREE = {"method": {"name": "fog"}, "topology": {"layers": [{"size": 3}]}}
+MASKED = {"privacy": {"secure_aggregation": True}}
+
+
+def fitted(job, folder):
+    run = foglearn.simulate(job, 6, level="message")
+    return run.metrics, Arrays.decode(run.result().save(folder).read_bytes())
+
+
+@pytest.fixture(scope="module")
+def pooled(tmp_path_factory):
+    run = foglearn.simulate(RIDGE, 1, local=True)
+    return run.metrics, Arrays.decode(run.result().save(tmp_path_factory.mktemp("pooled")).read_bytes())
+
+
+@pytest.mark.parametrize("sections", [{}, TREE, MASKED, TREE | MASKED], ids=["star", "tree", "masked", "masked tree"])
+def test_nodes_with_few_classes_each_get_the_model_of_all_examples_together(pooled, sections, tmp_path):
+    data = {"name": "digits", "partition": {"kind": "labels", "labels_per_node": 2}}
+    metrics, weights = fitted(RIDGE | {"data": data} | sections, tmp_path)
+    pooled_metrics, pooled_weights = pooled
+    assert metrics["accuracy"] == pytest.approx(pooled_metrics["accuracy"], abs=0.003) and metrics["accuracy"] > 0.9
+    assert "train_cut_values" not in metrics
+    tolerance = 1e-3 if "privacy" in sections else 1e-6
+    assert weights.keys() == pooled_weights.keys()
+    for name, expected in pooled_weights.items():
+        assert np.abs(weights[name] - expected).max() <= tolerance * np.abs(expected).max()
+
+
+@pytest.mark.parametrize("sections", [{}, TREE | MASKED], ids=["star", "masked tree"])
+def test_the_nodes_find_the_threshold_of_centres(sections, tmp_path, monkeypatch):
+    (tmp_path / "noise").mkdir()
+    np.savez(tmp_path / "noise/rows.npz", x=np.random.default_rng(0).normal(size=(3000, 8)))
+    monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
+    metrics, _ = fitted(KMEANS | {"data": {"name": "noise"}, "evaluation": {"where": "federated"}} | sections, tmp_path)
+    assert metrics["mean_score"] == pytest.approx(1.0, abs=0.2)
+    assert 2.0 < metrics["threshold"] < 3.5
+
+
+@pytest.mark.parametrize("job", [RIDGE, KMEANS], ids=["ridge", "kmeans"])
+def test_a_stored_job_is_read_as_it_was_written(job):
+    assert job_from(job_spec(job_from(job))) == job_from(job)
+
+
+def test_a_forecast_needs_no_loss_and_sees_the_values_of_its_window():
+    job = job_from(RIDGE | {"data": {"name": "log", "label": "mw", "windows": {"length": 48, "forecast": 4}}})
+    assert (job.loss, job.model["features"], job.train.rounds) == ("mse", "values", 1)
+
+
+@pytest.mark.parametrize(
+    ("sections", "error"),
+    [
+        ({"privacy": {"dp": {"epsilon": 2}}}, "privacy.dp: the features of an example have no bound"),
+        ({"method": {"name": "gossip"}}, "method.name: gossip does not add up"),
+        ({"method": {"name": "fog", "period": 2}}, "method.period: a model from sums takes no training steps"),
+        ({"train": {"lr": 0.5}}, "train.lr: a model from sums takes no training steps"),
+        ({"train": {"rounds": 5}}, "train.rounds: ridge is always fitted in 1 round"),
+        ({"aggregation": "median"}, "aggregation: a model from sums needs the plain sum"),
+        ({"compression": {"up": "float16"}}, "compression: rounded sums"),
+        ({"data": {"name": "digits", "scale": "none"}}, "data.scale: all nodes must add up the same"),
+        ({"loss": "reconstruction"}, "loss: ridge learns classes or numbers"),
+        ({"model": {"name": "ridge", "precision": "int8"}}, "model.precision: only a pretrained model"),
+        ({"model": {"name": "ridge", "features": "wavelets"}}, "model.features"),
+    ],
+)
+def test_a_setting_that_cannot_work_is_refused_with_the_reason(sections, error):
+    with pytest.raises(ConfigError, match=error):
+        job_from(RIDGE | sections)
+
+
+def test_nodes_without_torch_take_every_role_but_an_older_agent_takes_none():
+    world = Simulation(4, chaos.SLOW, torch_backend, seed=1)
+    for name, node in world.nodes.items():
+        node.profile = replace(node.profile, torch=False, **{"version": "0.2.0"} if name == "node-1" else {})
+    status = world.run(world.submit(RIDGE), 600.0)
+    nodes = {assignment.node for assignment in world.coordinator.core.job_table["j"].job.assignments}
+    assert (status["state"], nodes) == ("finished", {"cloud-1", "node-2", "node-3", "node-4"})
