@@ -53,6 +53,7 @@ nav:
   - How-to guides:
       - Train:
           - how-to/train.md
+          - how-to/sums.md
           - how-to/data.md
           - how-to/images.md
           - how-to/pretrained.md
@@ -152,6 +153,7 @@ nav:
           - results/split-inference-costs.md
           - results/placement-accuracy.md
           - results/time-series.md
+          - results/sums.md
           - results/anomalies.md
       - The papers:
           - results/fog-learning.md
