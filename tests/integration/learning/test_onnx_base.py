@@ -281,7 +281,7 @@ def test_a_base_cannot_take_weights_from_another_file_of_the_node(home, tmp_path
     tensor.ClearField("raw_data")
     content = pack_frozen_base(read_description(file, ""), model.SerializeToString())
     stored = store_base(lambda path: path.write_bytes(content))
-    with pytest.raises(ConfigError, match="does not run here"):
+    with pytest.raises(ConfigError, match="does not run here: its graph has weights in other files"):
         BaseSession(replace(section, base=replace(section.base, file=stored)), {})
 
 

@@ -70,7 +70,6 @@ def _open_session(read_model: Callable[[], bytes], threads: int) -> Any:
     """Open the model through a temporary file if possible. Given bytes, the runtime holds the weights three times."""
     from fog_learning.models.onnx_runtime import runtime_session
 
-    # The folder holds nothing else, so a model that names files with its weights finds none.
     with suppress(OSError), tempfile.TemporaryDirectory(prefix="foglearn-base-") as folder:
         file = Path(folder, "base.onnx")
         file.write_bytes(read_model())

@@ -19,6 +19,7 @@ from fog_common.wire import tensors
 from fog_common.wire.tensors import Buffer
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.pretrained.base_file import DESCRIPTION_TENSOR, BaseDescription, GraphDescription
+from fog_learning.models.pretrained.graph_screening import screen_graph
 
 GRAPH_TENSOR: Final = "foglearn.graph.1"
 GRAPH_INPUT: Final = "input"
@@ -51,9 +52,11 @@ def complete_graph(base: Buffer, ending: bytes) -> bytes:
 
 
 def read_complete_graph(file: Path, ending: bytes) -> bytes:
-    """Do as `complete_graph` does, with a file on disk."""
+    """Do as `complete_graph` does with a file on disk, and check the model with `screen_graph`."""
     with file.open("rb") as stream:
-        return complete_graph(memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ)), ending)
+        model = complete_graph(memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ)), ending)
+    screen_graph(model)
+    return model
 
 
 def output_ending(name: str) -> bytes:

@@ -19,6 +19,7 @@ from fog_common.wire.data.media import PADDING_TOKEN
 from fog_learning.job.pretrained import MAX_PATCHES_PER_SIDE, PATCHES_OUTPUT, POOLED_OUTPUT
 from fog_learning.models.pretrained.base_file import BaseDescription, GraphDescription
 from fog_learning.models.pretrained.frozen_graph import GRAPH_INPUT, output_ending, pack_frozen_base
+from fog_learning.models.pretrained.graph_screening import screen_graph
 from fog_learning.models.pretrained.network import Backbone
 from fog_learning.serving.export.graph import OPSET, GraphWriter, batched_value_info, strip_source_info
 from fog_learning.serving.export.probe import ProbeSession
@@ -90,6 +91,7 @@ def export_frozen_base(
     if precision == "int8":
         _store_weights_in_int8(writer.graph)
     graph = writer.proto.SerializeToString(deterministic=True)
+    screen_graph(graph)  # as every node will
     for name, features in zip(output_names, expected, strict=True):
         _check_features(graph + output_ending(name), examples.numpy(), features, precision)
     patches = expected[1].shape[1:] if len(expected) > 1 else None
