@@ -80,7 +80,7 @@ def source_refusal(agent_version: str) -> str | None:
 
 
 def sums_refusal(agent_version: str) -> str | None:
-    """Return why an agent of that version cannot fit a model from sums, or None if it can."""
+    """Return why an agent of that version cannot fit a model from sums or serve one with a base, or else None."""
     if is_before(agent_version, MIN_VERSION_FOR_SUMS):
         return (
             f"{_describe_versions(agent_version)}; ridge and kmeans need {MIN_VERSION_FOR_SUMS} or later: "

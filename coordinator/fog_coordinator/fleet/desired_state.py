@@ -28,7 +28,6 @@ from fog_common.wire.control.messages import Desired, DesiredJob, Placement, Wor
 from fog_common.wire.control.retained_jobs import MAX_JOB_ENDS, JobEnd, PauseRecord, RetainedJob
 from fog_common.wire.control.table_delta import delta_header
 from fog_common.wire.data.inputs import Inputs
-from fog_common.wire.serving.deployment import StoredFile
 from fog_common.wire.serving.devices import DeviceTable
 from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER
 from fog_coordinator.files.stored_files import FileGrant
@@ -44,12 +43,6 @@ from fog_coordinator.state.jobs.worker_reports import READY
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
-
-
-def _granted_files(table: DesiredJob) -> tuple[StoredFile, ...]:
-    """Return the files that a node may download for a job. An older agent fetches a whole model, and not its parts."""
-    releases = table.deployment.releases if table.deployment is not None else ()
-    return (*table.all_files, *(release.export.whole for release in releases if release.export.parts))
 
 
 class PausedTables:
@@ -532,10 +525,9 @@ class DesiredStateTracker:
         node.desired_sent_at = now
         tables = tuple(self._desired_job(now, job, node.node, confirmed_excerpts.get(job.id)) for job in jobs)
         self._file_grants.pop(node.node, None)
-        if digests := {file.digest for table in tables for file in _granted_files(table)}:
+        if digests := {file.digest for table in tables for file in table.all_files}:
             self._file_grants[node.node] = FileGrant(
-                digests,
-                unsealed={file.digest for table in tables if table.grant is None for file in _granted_files(table)},
+                digests, unsealed={file.digest for table in tables if table.grant is None for file in table.all_files}
             )
         stored_macs = {table.mac for table in self._stored_tables.get(node.node, {}).values()}
         desired = Desired(

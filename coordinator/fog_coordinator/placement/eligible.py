@@ -281,6 +281,9 @@ def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | No
 def _compatibility_refusal(node: Node, served: ServedVersion) -> Refusal | None:
     if served.export.signature.has_strings and (reason := string_serving_refusal(node.profile.version)):
         return Refusal("onnx", reason)
+    # An older agent drops `parts`, so it would fetch another file and find the signature of a sealed job wrong.
+    if served.export.parts and (reason := sums_refusal(node.profile.version)):
+        return Refusal("onnx", reason)
     text = f"version {served.version} was trained with data.scale: per_node, and has no input scaling for this node"
     return None if served.has_scale_for(node.node) else Refusal("scale", text)
 

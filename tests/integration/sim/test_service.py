@@ -10,12 +10,13 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.supervisor import MIN_STABLE_UPTIME_S
 from fog_agent.shared.policy import Policy
+from fog_common.files.store import stored_file
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import Scale
-from fog_common.wire.serving.deployment import MeasuredMemory, SessionMemory, TensorSpec
+from fog_common.wire.serving.deployment import ExportParts, MeasuredMemory, SessionMemory, TensorSpec
 from fog_learning.methods.serve.entry import EntryTask
 from support.operated import spec
-from support.serving import REQUEST, SIGNATURE, ServingWorld, serving_job
+from support.serving import REQUEST, SIGNATURE, ServingWorld, serving_job, standin_version
 
 ALL = {"node-1": 1, "node-2": 1, "node-3": 1}
 MB = 1_000_000
@@ -175,6 +176,22 @@ def test_a_model_with_strings_is_kept_from_an_agent_that_could_not_read_its_depl
     )
     servers = world.serve(model).servers()
     assert servers["node-1"].version == 1 and "models that take words need 0.2.0" in servers["node-2"].note
+
+
+def test_a_model_in_parts_is_kept_from_an_agent_that_would_drop_them_from_its_signed_table():
+    world = ServingWorld(2)
+    world.wait(3.0)
+    node = world.coordinator.core.node_table.get("node-2")
+    node.profile = replace(node.profile, version="0.2.0")
+    version = standin_version(b"basehead")
+    parts = ExportParts(*map(stored_file, (b"base", b"head")))
+    for content in (b"basehead", b"base", b"head"):
+        world.coordinator.files.put(content)
+    exports = {"float32": replace(version.exports["float32"], parts=parts)}
+    job = world.submit(serving_job(world.coordinator.core.models.add(replace(version, exports=exports)).ref))
+    world.wait_until(lambda: len(world.servers(job)) == 2)
+    servers = world.servers(job)
+    assert "ridge and kmeans need 0.3.0" in servers["node-2"].note and "0.3.0" not in (servers["node-1"].note or "")
 
 
 def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():
