@@ -21,7 +21,12 @@ These formats have their own version numbers, which start at 1:
 - the reference against which drift of the inputs is measured: fog_agent/worker/monitor/drift_references.py
 - the events that wait for a broker of the site: fog_agent/worker/events/disk_queue.py
 - recordings of cameras and sensors: fog_agent/daemon/recording/store.py
+- the files of pretrained bases, and the ONNX graph in a frozen one (the number that ends a tensor's name):
+  fog_learning/models/pretrained/base_file.py, fog_learning/models/pretrained/frozen_graph.py
 - backups (`format` in backup.json): fog_coordinator/shell/backup.py
+
+A node's cache of features has no version, because each key is a digest of all that decides its value
+(fog_learning/training/backends/feature_cache.py).
 """
 
 from __future__ import annotations
