@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from fog_learning.data.base import DataError
+from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.labels import Labels, normalise_label
 from fog_learning.data.train_test import VALIDATION_NAMES, list_visible
 
@@ -128,6 +129,11 @@ def files_by_class(root: Path, kind: FileKind) -> dict[str, list[Path]]:
             f"put the {kind.plural} into CLASS/, or into train/CLASS/ and test/CLASS/",
         )
     return classes
+
+
+def no_class_folders_error(root: Path, kind: FileKind) -> NoClassFolders:
+    advice = f"put the {kind.plural} into a folder for each class, or find anomalies in them with the model kmeans"
+    return NoClassFolders(f"{root} has no classes; {advice}", f"it has no classes; {advice}")
 
 
 def skipped_file_notes(

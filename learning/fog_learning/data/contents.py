@@ -72,19 +72,21 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
 
 
 def load_without_job(name: str, path: str, options: LoadOptions) -> Dataset:
-    """Load a data set to describe it. Recordings that are not sorted into classes are read as one class."""
+    """Load a data set to describe it. Images or recordings that are not sorted into classes are read as one class."""
     try:
         return load_dataset(name, {name: path}, {}, options)
     except NoClassFolders:
         dataset = load_dataset(name, {name: path}, {}, replace(options, labelled=False))
-        note = "the recordings are not in a folder for each class, so they serve only to find anomalies"
+        files = "recordings" if dataset.sound else "images"
+        note = f"the {files} are not in a folder for each class, so they serve only to find anomalies"
         return replace(dataset, notes=(note, *dataset.notes))
 
 
 def with_default_image_size(name: str, path: str, options: LoadOptions) -> LoadOptions:
     """Return the options with a default input shape if `path` holds large photos. For use where no job sets a size."""
+    headers = LoadOptions(read_mode="headers", labelled=False)
     try:
-        dataset = load_image_folders(name, innermost_folder(Path(path).expanduser()), LoadOptions(read_mode="headers"))
+        dataset = load_image_folders(name, innermost_folder(Path(path).expanduser()), headers)
     except (DataError, OSError):  # the data set may be of another kind
         return options
     if dataset is None or prod(dataset.input_shape[1:]) <= LARGE_IMAGE_PIXELS:

@@ -21,12 +21,13 @@ from typing import Final
 from fog_common import disclosure
 from fog_common.disclosure import Problem, problem_of
 from fog_common.wire.data.inputs import Scale
+from fog_common.wire.versions import MIN_VERSION_FOR_NEW_DATA_RULES
 from fog_learning.data import dataset_search_paths
 from fog_learning.data.array_files.idx import load_idx
 from fog_learning.data.array_files.npz import load_npz
 from fog_learning.data.array_files.sklearn_sets import load_diabetes, load_digits
 from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
-from fog_learning.data.class_folders import FileKind
+from fog_learning.data.class_folders import FileKind, no_class_folders_error
 from fog_learning.data.images.folders import IMAGES, load_image_folders
 from fog_learning.data.known import find_known_dataset
 from fog_learning.data.lazy import LazyRows
@@ -134,6 +135,8 @@ def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
         return _read_beside_recordings(name, path, options)
     if (dataset := _read_first_format(_READERS, name, folder, options)) is not None:
         return dataset
+    if folder.is_dir() and IMAGES.files_in(folder):
+        raise no_class_folders_error(folder, IMAGES)
     contents_text = (
         "it is another kind of file"
         if path.is_file()
@@ -170,6 +173,13 @@ def _read_beside_recordings(name: str, path: Path, options: LoadOptions) -> Data
     if dataset is not None:
         note = f"{path}: its recordings are not read; to train on them, move the other data files out of the folder"
         return replace(dataset, notes=(*dataset.notes, note))
+    if options.legacy_rules:  # an older program would drop `Inputs.sound`, or refuse a sealed job that has it
+        raise DataError(
+            disclosure.public(
+                f"data set {name} holds WAV files, which need foglearn {MIN_VERSION_FOR_NEW_DATA_RULES} or later on "
+                "the coordinator and on every node of the job; upgrade them, and submit the job again"
+            )
+        )
     _refuse_image_section(name, options)
     return load_sound_folders(name, innermost_folder(path, RECORDINGS), options)
 

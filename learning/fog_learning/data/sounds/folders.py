@@ -22,10 +22,10 @@ from fog_learning.data.class_folders import (
     files_by_class,
     find_part_roots,
     folder_labels,
+    no_class_folders_error,
     skipped_file_notes,
     walk_files,
 )
-from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.labels import Labels, labels_as_targets, merged_labels_note
 from fog_learning.data.lazy import lazy_rows
@@ -115,8 +115,7 @@ def _recordings_by_class(root: Path, labelled: bool) -> dict[str, list[Path]]:
         return {"": RECORDINGS.files_below(root) if root.is_dir() else [root]}
     classes = files_by_class(root, RECORDINGS) if root.is_dir() else {}
     if not any(classes.values()):
-        advice = "put the recordings into a folder for each class, or find anomalies in them with the model kmeans"
-        raise NoClassFolders(f"{root} has no classes; {advice}", f"it has no classes; {advice}")
+        raise no_class_folders_error(root, RECORDINGS)
     return classes
 
 

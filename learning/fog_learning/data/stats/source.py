@@ -123,7 +123,7 @@ def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
         dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(label or None, regression=True))
     y = np.concatenate([dataset.train_y, dataset.test_y])
     columns = _loudness_column(dataset) if dataset.sound else _channel_columns(dataset)
-    has_no_classes = dataset.sound is not None and dataset.classes == 1 and not dataset.class_names
+    has_no_classes = bool(dataset.sound or dataset.image) and dataset.classes == 1 and not dataset.class_names
     label = (label or "label") if y.ndim == 1 and not has_no_classes else ""
     if label and y.dtype.kind == "f":
         columns[label] = Column("number", y)

@@ -4,7 +4,11 @@ import pytest
 from PIL import Image
 
 from fog_learning.data.base import DataError, LoadOptions
+from fog_learning.data.contents import describe_dataset
+from fog_learning.data.images.rows import DEFAULT_SIZE
 from fog_learning.data.loading import load_dataset
+from fog_learning.data.stats.source import read_dataset_columns
+from fog_learning.job.table_format import TableFormat
 
 
 def write_photos(folder, count):
@@ -13,8 +17,9 @@ def write_photos(folder, count):
         Image.new("RGB", (8, 8), (number, count, 0)).save(folder / f"{number}.png")
 
 
-def load(folder, labelled=False):
-    return load_dataset("parts", {"parts": str(folder)}, {}, LoadOptions(labelled=labelled, input_shape=(3, 8, 8)))
+def load(folder, labelled=False, **keys):
+    options = LoadOptions(labelled=labelled, input_shape=(3, 8, 8), **keys)
+    return load_dataset("parts", {"parts": str(folder)}, {}, options)
 
 
 def test_photos_directly_in_the_folder_are_read(tmp_path):
@@ -30,7 +35,35 @@ def test_photos_directly_in_train_and_test_stay_apart(tmp_path):
     assert (len(dataset.train_x), len(dataset.test_x)) == (7, 4)
 
 
+def test_a_job_from_an_earlier_release_still_trains_on_both_of_these_folders(tmp_path):
+    write_photos(tmp_path / "train", 10)
+    write_photos(tmp_path / "test", 5)
+    dataset = load(tmp_path, legacy_rules=True)
+    assert (len(dataset.train_x), len(dataset.test_x)) == (12, 3)
+
+
+@pytest.mark.parametrize("headers_only", [False, True])
+def test_a_node_announces_such_photos_without_a_problem(tmp_path, headers_only):
+    write_photos(tmp_path, 10)
+    contents = describe_dataset("parts", str(tmp_path), headers_only)
+    assert not contents.problem and contents.rows + contents.test_rows == 10
+    assert "only to find anomalies" in contents.notes[0]
+
+
+def test_large_photos_are_described_at_the_default_size(tmp_path):
+    for number in range(5):
+        Image.new("RGB", (1600, 1200), (number, 0, 0)).save(tmp_path / f"{number}.jpg")
+    contents = describe_dataset("parts", str(tmp_path))
+    assert not contents.problem and contents.shape == (3, *DEFAULT_SIZE)
+
+
+def test_their_statistics_have_no_label(tmp_path):
+    write_photos(tmp_path, 10)
+    columns = read_dataset_columns("parts", tmp_path, "", TableFormat())
+    assert (columns.label, [*columns.columns]) == ("", ["channel 1", "channel 2", "channel 3"])
+
+
 def test_a_job_with_labels_still_needs_class_folders(tmp_path):
     write_photos(tmp_path, 10)
-    with pytest.raises(DataError, match="no folder of images per class"):
+    with pytest.raises(DataError, match="put the images into a folder for each class, or find anomalies"):
         load(tmp_path, labelled=True)
