@@ -7,8 +7,8 @@ from pathlib import Path
 from PIL import Image, ImageDraw
 
 COUNTS = {
-    "agent-1": {"good": 30, "cracked": 15, "rusty": 5},
-    "agent-2": {"good": 20, "cracked": 5, "rusty": 25},
+    "agent-1": {"good": 30, "cracked": 10, "rusty": 10},
+    "agent-2": {"good": 15, "cracked": 10, "rusty": 25},
     "agent-3": {"good": 25, "cracked": 25, "rusty": 0},
 }
 

@@ -40,7 +40,7 @@ PATIENCE_S: Final = 120.0
 """How long an event or an answer of the coordinator may take on a busy machine."""
 POLL_S: Final = 0.1
 MAX_EVENTS: Final = 1000
-TRAINING_LINES: Final = r"training begins|round \d*[05]/|finished|score above|model in the registry"
+TRAINING_LINES: Final = r"training begins|round (\d+)/\1|finished|score above|model in the registry"
 """The lines of `fogctl submit` that are shown. The costs of the training are no part of this story."""
 
 

@@ -174,7 +174,7 @@ def _run_sensor_demo(
     session: Session, folder: Path, broker: str, seed: int, *, keep: bool, stay: bool, ui: bool, write: bool
 ) -> None:
     """Tell the story of --sensor and print its summary. With `stay`, go on showing events until a signal arrives."""
-    require_extra("demo", "sqlalchemy", "torch", "pyarrow", "onnx", "onnxruntime", purpose="the demo")
+    require_extra("demo", "sqlalchemy", "pyarrow", "onnx", "onnxruntime", purpose="the demo")
     from fogctl.sensor_demo import start_sensor_demo
 
     with (

@@ -13,7 +13,13 @@ from fog_common.wire.text import format_list, group_nodes_by_text, printable
 from fogctl.show.output import format_bytes, format_duration, format_table
 
 MIN_PHOTOS: Final = 100
+MIN_GOOD_PHOTOS: Final = 500
+"""The photos over all nodes from which the threshold for defects holds."""
+PHOTO_BASE: Final = "facebook/dinov2-small"
 WINDOW_ROWS: Final = 30
+WINDOW_STEP: Final = 5
+MAX_WINDOW_VALUES: Final = 1024
+"""A sensor with many quantities gets shorter windows, because the sums grow with the square of a window's values."""
 _COLUMNS: Final = ("DATA SET", "NODE", "NUMBER", "SOURCE", "CLASS", "STATE", "COUNT", "SIZE", "LEFT")
 _YAML_WORDS: Final = ("true", "false", "yes", "no", "on", "off", "null")
 
@@ -82,7 +88,9 @@ def next_step_lines(report: RecordingReport) -> list[str]:
         f"then: fogctl submit {name}.yaml --wait",
         f"      fogctl serve {name} --source {first.source} --events BROKER    # as in agent.yaml",
     ]
-    if short_nodes := [node for node, dataset in usable.items() if _has_few_photos(dataset)]:
+    if _has_few_good_photos(list(usable.values())):
+        lines.append(f"fewer than {MIN_GOOD_PHOTOS} photos in all may give many false alarms; record for longer")
+    elif short_nodes := [node for node, dataset in usable.items() if _has_fewer_photos([dataset], MIN_PHOTOS)]:
         lines.append(f"fewer than {MIN_PHOTOS} photos on {format_list(short_nodes)} may not do; record for longer")
     if len(_classes_of(usable.values())) == 1:
         lines.append(f"or, for a classifier: fogctl data record {first.source} --as {name} --class OTHER --for 10m")
@@ -90,34 +98,56 @@ def next_step_lines(report: RecordingReport) -> list[str]:
 
 
 def job_file_lines(datasets: Mapping[str, RecordedDataset]) -> list[str]:
-    """Return a job file that trains on these nodes' data set: a classifier if it has classes, or else an autoencoder."""
+    """Return a job file for these nodes' data set. It learns the classes if there are any, or else finds anomalies."""
     first = next(iter(datasets.values()))
-    class_count = len(_classes_of(datasets.values()))
-    is_classifier = class_count > 1
-    is_private = any(dataset.private for dataset in datasets.values())
-    data = [f"  name: {first.name}", "  local: true"]
-    if is_private:
-        data.append("  scale: {shift: [0], divide: [255]}")
-    if first.kind == "camera":
-        shape = "3, 64, 64" if is_classifier else "3, 32, 32"
+    classes = sorted(_classes_of(datasets.values()))
+    data = ["data:", f"  name: {first.name}", "  local: true"]
+    if any(dataset.private for dataset in datasets.values()):
+        lines = _private_job_lines(data, classes)
+    elif first.kind == "camera":
+        lines = _camera_job_lines(data, classes)
     else:
-        features, feature_lines = _feature_lines(list(datasets.values()))
-        shape = f"{len(features)}, {WINDOW_ROWS}"
-        data += ["  label: class"] if is_classifier else []
-        data += [*feature_lines, f"  windows: {{length: {WINDOW_ROWS}, step: 5, time: time, group: recording}}"]
-    lines = [f"name: {first.name}", "method: {name: fedavg, local_steps: 30}"]
-    if is_classifier:
-        lines.append(f"model: {{name: cnn, input_shape: [{shape}], classes: {class_count}}}")
-    else:
-        lines += [f"model: {{name: autoencoder, input_shape: [{shape}]}}", "loss: reconstruction"]
-    lines += ["data:", *data, f"nodes: {{select: {{names: {_yaml_list(list(datasets))}}}}}"]
-    lines += ["train: {rounds: 20, optimizer: adam, lr: 0.003}", "evaluation: {where: federated}"]
-    if is_private:
-        classes = _yaml_list(sorted(_classes_of(datasets.values())))
-        lines.append(f"privacy: {{dp: {{epsilon: 2, classes: {classes}}}}}  # the source has a privacy budget")
-    if is_classifier and (lacking := [n for n, one in datasets.items() if len(_classes_of([one])) < class_count]):
+        lines = _sensor_job_lines(data, classes, list(datasets.values()))
+    lines = [f"name: {first.name}", *lines]
+    lines += [f"nodes: {{select: {{names: {_yaml_list(list(datasets))}}}}}", "evaluation: {where: federated}"]
+    lacking = [node for node, dataset in datasets.items() if len(_classes_of([dataset])) < len(classes)]
+    if len(classes) > 1 and lacking:
         lines.append(f"# Every node needs every class, so first record the missing ones on {format_list(lacking)}.")
     return lines
+
+
+def _private_job_lines(data: Sequence[str], classes: Sequence[str]) -> list[str]:
+    """Return the lines for a classifier of photos that trains in steps, since sums give no differential privacy."""
+    return [
+        "method: {name: fedavg, local_steps: 30}",
+        f"model: {{name: cnn, input_shape: [3, 64, 64], classes: {len(classes)}}}",
+        *data,
+        "  scale: {shift: [0], divide: [255]}",
+        "train: {rounds: 20, optimizer: adam, lr: 0.003}",
+        f"privacy: {{dp: {{epsilon: 2, classes: {_yaml_list(classes)}}}}}  # the source has a privacy budget",
+    ]
+
+
+def _camera_job_lines(data: Sequence[str], classes: Sequence[str]) -> list[str]:
+    if len(classes) > 1:
+        model = f"model: {{name: ridge, source: {PHOTO_BASE}, classes: {len(classes)}}}"
+    else:
+        model = f"model: {{name: kmeans, source: {PHOTO_BASE}}}"
+    return ["method: {name: fedavg}", "# The machine that submits this job needs the extra `models`.", model, *data]
+
+
+def _sensor_job_lines(data: Sequence[str], classes: Sequence[str], datasets: Sequence[RecordedDataset]) -> list[str]:
+    features, feature_lines = _feature_lines(datasets)
+    rows = WINDOW_ROWS
+    if len(classes) > 1:
+        model = f"model: {{name: ridge, input_shape: [{len(features)}, {rows}], classes: {len(classes)}}}"
+        data = [*data, "  label: class"]
+    else:
+        # The spectrum of slow readings differs so much between steady and changing times that it hides a shifted level.
+        rows = min(rows, MAX_WINDOW_VALUES // max(1, len(features)))
+        model = f"model: {{name: kmeans, features: values, input_shape: [{len(features)}, {rows}]}}"
+    windows = f"  windows: {{length: {rows}, step: {min(rows, WINDOW_STEP)}, time: time, group: recording}}"
+    return ["method: {name: fedavg}", model, *data, *feature_lines, windows]
 
 
 def _feature_lines(datasets: Sequence[RecordedDataset]) -> tuple[list[str], list[str]]:
@@ -132,9 +162,13 @@ def _feature_lines(datasets: Sequence[RecordedDataset]) -> tuple[list[str], list
     return features, lines
 
 
-def _has_few_photos(dataset: RecordedDataset) -> bool:
-    counts = [recording.count for recording in dataset.recordings]
-    return dataset.kind == "camera" and None not in counts and sum(filter(None, counts)) < MIN_PHOTOS
+def _has_few_good_photos(datasets: Sequence[RecordedDataset]) -> bool:
+    return len(_classes_of(datasets)) < 2 and _has_fewer_photos(datasets, MIN_GOOD_PHOTOS)
+
+
+def _has_fewer_photos(datasets: Sequence[RecordedDataset], limit: int) -> bool:
+    counts = [recording.count for dataset in datasets for recording in dataset.recordings]
+    return datasets[0].kind == "camera" and None not in counts and sum(filter(None, counts)) < limit
 
 
 def _classes_of(datasets: Iterable[RecordedDataset]) -> set[str]:

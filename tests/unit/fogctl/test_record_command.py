@@ -43,21 +43,35 @@ def coordinator(monkeypatch) -> SimpleNamespace:
 
 
 @pytest.mark.parametrize(
-    ("recorded", "model", "shape"),
+    ("recorded", "model"),
     [
-        (dataset(), "autoencoder", [1, 30]),
-        (dataset("good", "bad", "good", quantities=("y", "on", "1", 'a: "b", #c')), "cnn", [4, 30]),
-        (dataset("good", kind="camera"), "autoencoder", [3, 32, 32]),
-        (dataset("good", "bad", kind="camera", private=True), "cnn", [3, 64, 64]),
+        (dataset(), {"name": "kmeans", "features": "values", "input_shape": [1, 30]}),
+        (
+            dataset(quantities=tuple(f"q{number}" for number in range(64))),
+            {"name": "kmeans", "features": "values", "input_shape": [64, 16]},
+        ),
+        (
+            dataset("good", "bad", "good", quantities=("y", "on", "1", 'a: "b", #c')),
+            {"name": "ridge", "input_shape": [4, 30], "classes": 2},
+        ),
+        (dataset("good", kind="camera"), {"name": "kmeans", "source": "facebook/dinov2-small"}),
+        (dataset("good", "bad", kind="camera"), {"name": "ridge", "source": "facebook/dinov2-small", "classes": 2}),
+        (
+            dataset("good", "bad", kind="camera", private=True),
+            {"name": "cnn", "input_shape": [3, 64, 64], "classes": 2},
+        ),
     ],
 )
-def test_the_printed_job_file_is_valid_and_fits_the_recording(recorded, model, shape):
-    spec = yaml.safe_load("\n".join(job_file_lines({"pi-1": recorded, "007": recorded})))
+def test_the_printed_job_file_is_valid_and_fits_the_recording(recorded, model):
+    text = "\n".join(job_file_lines({"pi-1": recorded, "007": recorded}))
+    spec = yaml.safe_load(text)
     job = job_from(spec)
-    assert (spec["model"]["name"], spec["model"]["input_shape"]) == (model, shape)
+    assert spec["model"] == model
+    assert ("the extra `models`" in text) == ("source" in model)
     assert job.nodes.select.names == ["pi-1", "007"] and bool(job.privacy.dp) == recorded.private
     assert not recorded.private or spec["privacy"]["dp"]["classes"] == ["bad", "good"]
     assert recorded.kind == "camera" or tuple(job.data.features) == recorded.quantities
+    assert recorded.kind == "camera" or job.data.windows.length == model["input_shape"][1]
 
 
 def test_no_job_file_is_printed_that_the_budget_would_forbid():
@@ -104,8 +118,20 @@ def test_without_a_terminal_deleting_needs_yes(coordinator):
     assert [request.command for request in coordinator.requests] == ["data.recordings"]
 
 
-@pytest.mark.parametrize(("count", "is_short"), [(17, True), (400, False), (None, False)])
-def test_a_short_recording_of_photos_is_named(count, is_short):
-    recording = RecordingState(number=1, state="complete", count=count)
-    photos = RecordedDataset(name="day", source="belt", kind="camera", usable=True, recordings=(recording,))
+@pytest.mark.parametrize(
+    ("counts", "is_short"),
+    [
+        ({"": 400}, True),
+        ({"": 500}, False),
+        ({"": None}, False),
+        ({"good": 17, "bad": 17}, True),
+        ({"good": 50, "bad": 50}, False),
+    ],
+)
+def test_a_short_recording_of_photos_is_named(counts, is_short):
+    recordings = tuple(
+        RecordingState(number=number, class_name=name, state="complete", count=count)
+        for number, (name, count) in enumerate(counts.items(), 1)
+    )
+    photos = RecordedDataset(name="day", source="belt", kind="camera", usable=True, recordings=recordings)
     assert any("record for longer" in line for line in next_step_lines(report(photos))) == is_short

@@ -1,0 +1,72 @@
+"""The jobs that `fogctl data recordings` suggests learn from data that is laid out as a node records it."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import yaml
+
+import foglearn
+from fog_common.wire.data.recordings import RecordedDataset, RecordingState
+from fogctl.show.recordings import WINDOW_ROWS, job_file_lines
+from foglearn.demo.plant import READINGS_PER_S, Pump
+
+QUANTITIES = ("current", "flow", "pressure", "rpm")
+STEPS = 18 * READINGS_PER_S
+
+
+def readings(mode: str, seed: int) -> np.ndarray:
+    source = Pump("pump-1", seed)
+    source.mode = mode
+    return np.array([[reading[name] for name in QUANTITIES] for reading in map(source.reading, range(STEPS))])
+
+
+def windows(mode: str) -> torch.Tensor:
+    rows = readings(mode, seed=9)
+    return torch.from_numpy(rows.reshape(-1, WINDOW_ROWS, len(QUANTITIES)).transpose(0, 2, 1).copy())
+
+
+def record(folder: Path, classes: tuple[str, ...]) -> RecordedDataset:
+    """Write a short recording for each class. The class "" is normal running without a label."""
+    folder.mkdir(parents=True)
+    recordings = []
+    for number, name in enumerate(classes, 1):
+        lines = ["time,recording,quantity,value" + (",class" if name else "")]
+        for step, row in enumerate(readings(name or "normal", seed=number)):
+            time = datetime.fromtimestamp(1.8e9 + 100 * number + step / READINGS_PER_S, UTC)
+            start = f"{time:%Y-%m-%dT%H:%M:%S.%fZ},r{number}-1"
+            end = f",{name}" if name else ""
+            lines += [f"{start},{quantity},{value}{end}" for quantity, value in zip(QUANTITIES, row, strict=True)]
+        (folder / f"{number}.csv").write_text("\n".join([*lines, ""]))
+        recordings.append(RecordingState(number=number, class_name=name, state="complete"))
+    return RecordedDataset(
+        name="pumps", source="pump", kind="sensor", usable=True, quantities=QUANTITIES, recordings=tuple(recordings)
+    )
+
+
+@pytest.fixture
+def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
+
+    def run(*classes: str):
+        datasets = {"node-1": record(tmp_path / "pumps", classes)}
+        job = yaml.safe_load("\n".join(job_file_lines(datasets)))
+        return foglearn.simulate(job, 1, local=True).result().load()
+
+    return run
+
+
+def test_a_short_recording_of_a_healthy_pump_reveals_a_clogged_one(train):
+    model = train("")
+    assert model(windows("fault")).min() > 10 * model.threshold
+    assert model.is_anomaly(model(windows("normal"))).float().mean() < 0.25
+
+
+def test_recordings_of_two_classes_give_a_classifier(train):
+    model = train("fault", "normal")
+    assert model(windows("fault")).argmax(1).unique().tolist() == [0]
+    assert model(windows("normal")).argmax(1).unique().tolist() == [1]
