@@ -27,6 +27,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
+from fog_learning.data.merged_classes import renumbered_counts
 
 
 def update_table(
@@ -103,7 +104,9 @@ def update_table(
             if worker is not None and worker.examples is not None:
                 assignment.examples = assignment.examples or worker.examples.rows.get(assignment.slot, 0)
                 assignment.has_no_examples = worker.examples.rows.get(assignment.slot) == 0 and "learner" in job.spec
-                assignment.class_counts = worker.examples.class_counts.get(assignment.slot, ())
+                counts = worker.examples.class_counts.get(assignment.slot, ())
+                job_classes = job.inputs.classes if job.inputs is not None else ()
+                assignment.class_counts = renumbered_counts(counts, worker.examples.classes, job_classes)
         elif assignment.incarnation and old_peer is not None and not old_peer.live:
             restarted_nodes.add(assignment.node)
             suffix = _absence_suffix(now, node_table.get(assignment.node), rules)

@@ -26,9 +26,11 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import group_by_value
+from fog_learning.data.merged_classes import merged_class_names
 from fog_learning.data.scaling import columns_losing_precision, derive_model_inputs
 from fog_learning.data.tables.columns import column_kinds
 from fog_learning.job.sections import Data
+from fog_learning.job.sums import is_from_sums
 
 
 def consistency_problem(job: Job, node_table: NodeTable) -> str | None:
@@ -80,9 +82,24 @@ def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> In
     if "" not in sets:
         raise ConfigError(f"no node with data set {data.name} takes part")
     inputs_by_dataset = {
-        name: derive_model_inputs(data, summary_by_node.values()) for name, summary_by_node in sets.items()
+        name: derive_model_inputs(data, summary_by_node.values(), must_share=_fits_from_sums(job))
+        for name, summary_by_node in sets.items()
     }
-    return replace(inputs_by_dataset.pop(""), others=inputs_by_dataset)
+    inputs = replace(inputs_by_dataset.pop(""), others=inputs_by_dataset)
+    return replace(inputs, classes=_all_class_names(sets)) if _merges_classes(job) else inputs
+
+
+def _fits_from_sums(job: Job) -> bool:
+    return is_from_sums(job.spec.get("model") or {})
+
+
+def _merges_classes(job: Job) -> bool:
+    """Whether the job's classes are those that any node names. Each node then numbers its labels by them."""
+    return _fits_from_sums(job) and _data_section(job).local and "retrain" not in job.spec
+
+
+def _all_class_names(sets: Mapping[str, Mapping[str, ExampleSummary]]) -> tuple[str, ...]:
+    return merged_class_names([summary.classes for summary in sets.get("", {}).values()])
 
 
 def _majority_layout(reported_layouts: Mapping[str, str], root: str) -> str:
@@ -107,9 +124,10 @@ def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
     flattened_columns = {
         name: columns_losing_precision(summary, inputs) for name, summary, inputs in node_inputs if inputs is not None
     }
+    remedy = "set data.ignore" if _fits_from_sums(job) else "set data.scale: per_node or data.ignore"
     return [
         f"{name}: after scaling, all its samples have nearly the same {format_list(columns)}, "
-        "because the values differ far more between the nodes; set data.scale: per_node or data.ignore"
+        f"because the values differ far more between the nodes; {remedy}"
         for name, columns in flattened_columns.items()
         if columns
     ]
@@ -134,7 +152,10 @@ def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
         return late_learner_problem(job, worker)
     worker_classes, job_classes = worker.classes, job.classes
     if worker_classes is not None and job_classes is not None:
-        if worker_classes.digest != job_classes.digest:
+        if _merges_classes(job) and worker_classes.digest and job_classes.digest:
+            if worker.examples and job.inputs and (unknown := set(worker.examples.classes) - set(job.inputs.classes)):
+                return f"it has classes that the job began without ({format_list(sorted(unknown))}); submit it again"
+        elif worker_classes.digest != job_classes.digest:
             return (
                 f"its labels mean {_describe_classes(worker_classes)}, but those of the job mean "
                 f"{_describe_classes(job_classes)}; give it the same classes under the same names and restart its agent"
@@ -279,12 +300,19 @@ def _shape_mismatch(data: str, examples: Mapping[str, ExampleSummary]) -> str | 
 def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
     """Return a problem unless labels mean the same on all nodes.
 
-    Each node numbers its class names itself, so all need the same names.
+    Each node numbers its class names itself, so all need the same names, unless the job merges them.
     """
     classes = {name: worker.classes for name, worker in workers_of(job, node_table).items() if worker.classes}
     output_count_groups = group_by_value({name: class_set.output_count for name, class_set in classes.items()})
     meaning_groups = group_by_value({name: class_set.digest for name, class_set in classes.items()})
-    if len(meaning_groups) > 1:
+    if _merges_classes(job) and all(class_set.digest for class_set in classes.values()):
+        names = _all_class_names(example_sets(job, node_table))
+        if any(class_set.output_count < len(names) for class_set in classes.values()):
+            return (
+                f"the nodes have {len(names)} classes between them ({format_list(names, 8)}); "
+                f"set model.classes: {len(names)}, or correct the names that should be the same"
+            )
+    elif len(meaning_groups) > 1:
         groups = "; ".join(
             f"{_format_nodes_have(nodes)} {_describe_classes(classes[nodes[0]])}" for nodes in meaning_groups
         )

@@ -27,11 +27,12 @@ FLOAT32_EPSILON: Final = 2.0**-23
 """The relative distance between neighbouring float32 values."""
 
 
-def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Inputs:
+def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary], must_share: bool = False) -> Inputs:
     """Derive a job's model inputs from the summaries of its nodes, of which there must be at least one.
 
     Summaries have `columns` if the data is a table with non-numeric or missing values. The result then describes the
     rows before their encoding, and `fog_learning.data.tables.columns.with_encoded_columns` completes it.
+    `must_share` says that the job's model accepts no other scale than `shared`, so that no error suggests one.
 
     Raises:
         ConfigError: The scale needs moments, but no node has enough rows to be allowed to share them.
@@ -51,10 +52,11 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary]) -> Input
             scale = Scale(first.shift, first.divide)
         case _:
             if total is None:
+                other_scales = "" if must_share else ", or set scale: none, or scale: {shift: [..], divide: [..]}"
                 raise ConfigError(
                     "data.scale: shared needs the mean and standard deviation of some node's data, but no node "
                     f"has the {data.min_rows} training examples (data.min_rows) that it needs to share them; "
-                    "lower data.min_rows, or set scale: none, or scale: {shift: [..], divide: [..]}"
+                    f"lower data.min_rows{other_scales}"
                 )
             scale = scale_from_moments(total)
     targets = target_scale(total) if total is not None else Scale((), ())

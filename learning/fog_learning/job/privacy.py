@@ -18,6 +18,8 @@ from fog_common.wire.data.consent import SharingScope
 MIN_GROUP_SIZE: Final = 3
 """The fewest nodes in a secure sum. With only two, each could subtract its own update and learn the other's."""
 MAX_GROUP_SIZE: Final = 32
+MAX_MASKED_BUFFER: Final = 2.0**34
+"""The largest change of a tensor that is not trained, such as a Strategy's sums, that fits under a mask."""
 
 
 class SecureAggregation(Struct, frozen=True, forbid_unknown_fields=True):

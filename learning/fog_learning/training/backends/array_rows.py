@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from math import prod
 from typing import Any, Final
 
 import numpy as np
 
-from fog_common.wire.data.inputs import Scale
+from fog_common.wire.data.inputs import Inputs, Scale
+from fog_learning.data import Dataset
 from fog_learning.data.lazy import LazyRows
+from fog_learning.data.merged_classes import needs_renumbering
 from fog_learning.training.backends.file_rows import FileRows
 
 Array = np.ndarray[Any, Any]
@@ -53,7 +55,38 @@ class ArrayExamples:
 
 
 class ArrayRows(FileRows[ArrayExamples]):
-    """The rows of this node's files as numpy arrays."""
+    """The rows of this node's files as numpy arrays. The job's inputs may name classes that the files lack."""
+
+    _class_names: tuple[str, ...] = ()
+    """The names by which the labels of the stored rows are numbered."""
+
+    def dataset(self) -> Dataset:
+        dataset = super().dataset()
+        self._class_names = dataset.class_names
+        return dataset
+
+    def apply_inputs(self, inputs: Inputs) -> None:
+        if (new_labels := _job_labels(self._class_names, inputs.classes)) is not None:
+            for rows in self._rows.values():
+                rows.y = new_labels[rows.y]
+            self._class_names = inputs.classes
+            self._dataset = None
+        super().apply_inputs(inputs)
 
     def _attach_scale(self, x: Array | LazyRows, y: Array, slot: int) -> ArrayExamples:
         return ArrayExamples(x, y, *self._scales_in_use())
+
+
+def with_job_classes(dataset: Dataset, inputs: Inputs | None) -> Dataset:
+    """Number the labels by the job's classes, if the data set has only some of them."""
+    if inputs is None or (new_labels := _job_labels(dataset.class_names, inputs.classes)) is None:
+        return dataset
+    train_y, test_y = new_labels[dataset.train_y], new_labels[dataset.test_y]
+    return replace(dataset, train_y=train_y, test_y=test_y, classes=len(inputs.classes), class_names=inputs.classes)
+
+
+def _job_labels(names: Sequence[str], job_names: Sequence[str]) -> Array | None:
+    """Return the job's number for each of these classes, or None if the labels stay as they are."""
+    if not needs_renumbering(names, job_names):
+        return None
+    return np.array([job_names.index(name) for name in names], np.int64)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from fog_common.disclosure import problem_of, public, wrap_problem
 from fog_common.errors import FogError, OpError
@@ -26,6 +27,8 @@ from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.registry import method_of
 from fog_learning.data import NoData
+from fog_learning.data.merged_classes import needs_renumbering, renumbered_counts
+from fog_learning.job.privacy import MAX_MASKED_BUFFER
 from fog_learning.job.sections import JobFile
 from fog_learning.job.sums import MIN_EXAMPLES, RIDGE
 from fog_learning.models import ModelSpec
@@ -45,6 +48,10 @@ from fog_learning.training.backends.sums_rows import open_rows
 from fog_learning.validation.job_reader import missing_shape_reason
 
 DTYPE: Final = np.dtype(np.float64)
+TOO_FAR_FOR_MASKS: Final = (
+    "this node's values lie too far from those that set the job's scale, so its sums do not fit under a mask; "
+    "lower data.min_rows to let them count for the scale, or look for extreme values with `fogctl data stats`"
+)
 
 
 class SumsBackend(BackendDefaults):
@@ -125,6 +132,7 @@ class SumsBackend(BackendDefaults):
         if inputs is not None:
             self._job_inputs = inputs
             self.rows.apply_inputs(inputs)
+            self._renumber_class_counts(inputs.classes)
         self._slots = dict(slots)
         self.rows.assign(self._slots.values(), roster_size)
 
@@ -145,8 +153,10 @@ class SumsBackend(BackendDefaults):
             return {}, evaluate_rows(self.job, self.spec, weights, self.rows.held_out(slot), self.rows.job_inputs)
         examples = self.count_rows(slot)
         sums = self._model.local_sums(weights, int(params["round"]), self._batches(slot), self._min_examples)
-        # The protocols compute a mean that is weighted by examples. Means of scaled values also fit under any mask.
+        # The protocols compute a mean that is weighted by examples.
         means = {name: total / examples for name, total in sums.items()}
+        if self.job.privacy.secure and any(np.abs(mean).max() > MAX_MASKED_BUFFER for mean in means.values()):
+            raise OpError(public(TOO_FAR_FOR_MASKS))
         sidecar = Arrays({name: array for name, array in received.items() if name not in weights})
         update = Arrays(
             {name: array.copy() for name, array in weights.items()} | build_returned_sidecar(sidecar, means)
@@ -196,6 +206,15 @@ class SumsBackend(BackendDefaults):
             for text in exposure_warnings(self._targets_by_origin(slot), width, class_names):
                 self.warnings.setdefault(text, set()).add(slot)
         return []
+
+    def _renumber_class_counts(self, job_classes: tuple[str, ...]) -> None:
+        """Count by the job's classes. Secure aggregation compares the counts of nodes to find a class that few have."""
+        if self.examples is not None and needs_renumbering(self.examples.classes, job_classes):
+            counts = {
+                slot: renumbered_counts(slot_counts, self.examples.classes, job_classes)
+                for slot, slot_counts in self.examples.class_counts.items()
+            }
+            self.examples = replace(self.examples, classes=job_classes, class_counts=counts)
 
     def _targets_by_origin(self, slot: int) -> tuple[Array, Array]:
         """Return the targets of the slot's own rows, and of the captured rows that follow them."""

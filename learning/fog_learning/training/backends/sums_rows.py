@@ -10,8 +10,8 @@ from fog_common.wire.data.inputs import Inputs
 from fog_learning.data import Dataset
 from fog_learning.data.loading import load_dataset
 from fog_learning.job.pretrained import frozen_base_of
-from fog_learning.job.sections import JobFile
-from fog_learning.training.backends.array_rows import ArrayRows
+from fog_learning.job.sections import Data, JobFile
+from fog_learning.training.backends.array_rows import ArrayRows, with_job_classes
 from fog_learning.training.backends.base_features import BaseFeatures, BaseHost
 from fog_learning.training.backends.captured_rows import captured_dataset, read_captured_only, read_matching_version
 from fog_learning.training.backends.model_outline import job_dataset
@@ -43,11 +43,13 @@ def open_rows(
         read = partial(features.read_as_features, read)
         captured = captured and features.of_dataset(captured)
 
+    def read_section(data: Data) -> Dataset:
+        return with_job_classes(job_dataset(job, read, paths, env, data), rows.job_inputs)
+
     def read_dataset() -> Dataset:
-        read_section = partial(job_dataset, job, read, paths, env)
         return read_section(job.data) if inherited is None else read_matching_version(inherited, read_section, job.data)
 
-    rows = ArrayRows(job, roster_size, read_dataset)
+    rows: ArrayRows = ArrayRows(job, roster_size, read_dataset)
     if inherited is not None:
         rows.apply_inputs(inherited)
         rows.captured = captured

@@ -28,6 +28,7 @@ from fog_learning.core.arrays import Array, Arrays, cast_to, to_float64
 from fog_learning.core.baselines import BASELINE_PREFIX
 from fog_learning.core.class_counts import COUNT_PREFIX, MAX_CLASSES, MAX_MATRIX_CLASSES, ClassTotals
 from fog_learning.core.evaluation_sums import EXAMPLES, TARGET_PREFIX, VARIANCE_PREFIX, is_number_in_range
+from fog_learning.job.privacy import MAX_MASKED_BUFFER
 from fog_learning.privacy.noise import BLOCK_VALUES
 from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC
 from fog_learning.protocols.secure.messages import EncodingScale, LocalUpdate, SummedMetrics
@@ -35,7 +36,7 @@ from fog_learning.protocols.secure.metric_choice import EVALUATION_PREFIX, TRAIN
 
 VALUES, BUFFERS, METRICS = "values", "buffers", "metrics"
 VECTORS: Final = (VALUES, BUFFERS)
-BUFFER_BOUND, BUFFER_STEP = 2.0**34, 2.0**-28
+BUFFER_BOUND, BUFFER_STEP = MAX_MASKED_BUFFER, 2.0**-28
 """The magnitude at which the change of a buffer is clipped, and its resolution."""
 SUM_BITS, COUNT_BITS, SUM_UNIT = 352, 48, 2**96
 """The widths of a digit that holds a sum and of one that holds a count, and the integer for 1.0 in a sum."""

@@ -112,3 +112,11 @@ def test_summing_takes_no_more_memory_for_more_examples(tmp_path):
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
     assert peaks[1] < 1.3 * peaks[0]
+
+
+def test_sums_that_a_mask_would_cut_are_not_sent(tmp_path):
+    x, y = rows([5, 5])
+    with pytest.raises(OpError, match=r"do not fit under a mask; lower data\.min_rows"):
+        sent_sums(node(tmp_path, x + 30_000, y, **MASKED))
+    assert sent_sums(node(tmp_path, x + 3000, y, **MASKED))["xx"].all()
+    assert sent_sums(node(tmp_path, x + 30_000, y))["xx"].all()
