@@ -298,12 +298,12 @@ def measure_step_costs(job: Job, history: RoundHistory, sums: Mapping[int, Round
 def step_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> StepBytes | None:
     """Return the bytes of a training step according to the method's formula, beside the measured ones.
 
-    Return None if the method has no formula, or a fact about the model or data is unknown. The measured fields are set
-    only once the job has finished, when all bytes have been reported. `error` is (measured - formula) / formula, and
-    `tensors` is the part of the measured bytes that tensors take. `paper` is the bytes as the paper that introduced the
-    method counts them.
+    Return None if the job takes no steps, its method has no formula, or a fact about the model or data is unknown.
+    The measured fields are set only once the job has finished, when all bytes have been reported. `error` is
+    (measured - formula) / formula, and `tensors` is the part of the measured bytes that tensors take. `paper` is the
+    bytes as the paper that introduced the method counts them.
     """
-    if (traffic := _predicted_traffic(job, file, records)) is None:
+    if file.fits_from_sums or (traffic := _predicted_traffic(job, file, records)) is None:
         return None
     paper_bytes = traffic.paper_bytes / traffic.steps if traffic.paper_bytes else traffic.paper_bytes
     compared = {title: sent / traffic.steps for title, sent in traffic.comparison_bytes.items()}

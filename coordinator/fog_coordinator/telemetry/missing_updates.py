@@ -21,6 +21,7 @@ from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.jobs.job import WorkerCrashes
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.problem_texts import group_similar, truncate_text
+from fog_learning.job.sums import is_from_sums
 from fog_learning.protocols.rounds.quorum_and_deadline import quorum_size
 
 CRASH_LOOP_THRESHOLD: Final = 2
@@ -146,6 +147,8 @@ def missing_update_lines(entry: JobEntry) -> list[str]:
             rounds = f"the last {rounds}"
         if missing.expected_rounds < entry.history.newest_round:
             rounds += " in which it was expected"
+        if missing.missed_rounds >= missing.expected_rounds and is_from_sums(entry.job.spec.get("model") or {}):
+            rounds += ", so the model lacks its examples"
         problems.append((missing.node, f"contributed nothing in {rounds}: {missing.reason}"))
     return [f"{format_list(list(group.nodes))} {group.text}" for group in group_similar(problems)]
 

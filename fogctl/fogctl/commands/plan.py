@@ -16,6 +16,7 @@ import typer
 from fog_common.wire.api.plans import DryRun, PlannedTask
 from fog_common.wire.text import format_list
 from fog_learning.job.objectives import OBJECTIVES
+from fog_learning.job.sums import is_from_sums
 from fogctl.jobfile import NameOption, SetOption, read_job_spec
 from fogctl.session import Session
 from fogctl.show.output import format_bytes, format_duration, format_step_time, format_table
@@ -52,10 +53,11 @@ def plan(
     spec = read_job_spec(file, name=name, overrides=sets)
     with session.client() as client:
         reply = submission.plan(client, spec)
-    session.out.result(reply, [*_plan_lines(reply), *(f"  {line}" for line in planned_movement_lines(spec, reply))])
+    lines = _plan_lines(reply, takes_steps=not is_from_sums(spec.get("model") or {}))
+    session.out.result(reply, [*lines, *(f"  {line}" for line in planned_movement_lines(spec, reply))])
 
 
-def _plan_lines(reply: DryRun) -> Iterator[str]:
+def _plan_lines(reply: DryRun, takes_steps: bool = True) -> Iterator[str]:
     """Yield the lines to print.
 
     `reply.choice` is the best placement with its predicted costs. `reply.automatic` says that the job lets the
@@ -97,7 +99,7 @@ def _plan_lines(reply: DryRun) -> Iterator[str]:
     if reply.codecs:
         yield "  compression chosen from the announced links; the job measures them and may choose again:"
         yield from (f"    {line}" for line in reply.codecs)
-    if reply.choice is None:  # the method has no cost model
+    if reply.choice is None or not takes_steps:  # the costs are modelled for a training step, and not for every method
         return
     plans = [("choice", reply.choice)]
     if reply.runner_up is not None:

@@ -18,6 +18,7 @@ from fog_common.wire.api.plans import PlanReport, StepBytes
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ENDED_STATES, FAILED, FINISHED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
 from fog_common.wire.text import mask_paths_and_numbers
+from fog_learning.job.sums import is_from_sums
 from fogctl.show.baselines import baseline_lines
 from fogctl.show.classes import class_metric_lines
 from fogctl.show.heat_map import heat_map_lines
@@ -293,7 +294,7 @@ def summary_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str
     rows += participation_rows(status)
     rows += movement_summary_rows(status.rows_moved)
     if details:
-        rows += prediction_rows(status.plan)
+        rows += prediction_rows(status.plan, takes_steps=not is_from_sums(status.spec.get("model") or {}))
     rows += [("transfer", line) for line in transfer_lines(status)]
     if status.link_bytes:
         rows += link_rows(status.link_bytes)
@@ -331,7 +332,7 @@ def _budget_use_text(use: BudgetUse) -> str:
     return f"{text}, including preparation and idle time" if is_energy and use.used else text
 
 
-def prediction_rows(plan: PlanReport | None) -> list[tuple[str, str]]:
+def prediction_rows(plan: PlanReport | None, takes_steps: bool = True) -> list[tuple[str, str]]:
     """Return rows with the plan that places the job's work on nodes, and with the time of one training step.
 
     The time reads like '14.0 ms measured, 12.3 ms predicted (-12 %)'. The percentage is left out if the fixed costs of
@@ -339,6 +340,8 @@ def prediction_rows(plan: PlanReport | None) -> list[tuple[str, str]]:
     """
     if plan is None:
         return []
+    if not takes_steps:
+        return [("plan", plan.predicted.title)]
     text = f"{format_step_time(plan.predicted.step_s)} predicted"
     if plan.measured is not None:
         text = f"{format_step_time(plan.measured.step_s)} measured, {text}"

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
+from fog_learning.job.privacy import SecureAggregation
 from fog_learning.job.sections import JobFile, Train
 from fog_learning.job.sums import KMEANS, RIDGE, ROUNDS, is_from_sums
 from fog_learning.models.groups import model_sections
@@ -35,7 +36,7 @@ def _with_implied_keys(job: JobFile) -> JobFile:
     name = job.model["name"]
     rounds = ROUNDS[name]
     if job.train.rounds not in (rounds, Train().rounds):
-        raise ConfigError(f"train.rounds: {name} is always fitted in {rounds} round(s); remove the key")
+        raise ConfigError(f"train.rounds: {name} chooses its own number of rounds, {rounds}; remove the key")
     model, loss = job.model, job.loss
     is_forecast = bool(job.data.windows and job.data.windows.forecast)
     if is_forecast and model.get("features", "auto") == "auto":
@@ -53,6 +54,10 @@ def _with_implied_keys(job: JobFile) -> JobFile:
 
 def _has_other_evaluation_rounds(job: JobFile) -> bool:
     return job.evaluation.every not in (1, ROUNDS[job.model["name"]])
+
+
+def _has_own_bound(job: JobFile) -> bool:
+    return job.privacy.secure is not None and job.privacy.secure.bound != SecureAggregation().bound
 
 
 def _key_without_source(key: str) -> Conflict:
@@ -101,6 +106,11 @@ FEATURE: Final = Feature(
         Conflict("stragglers.late: accept", f"{_WHOLE_SUMS}; remove the key"),
         Conflict(
             "aggregation", f"{_WHOLE_SUMS}, and not $rule; remove the key", lambda job: job.averaging.rule != "mean"
+        ),
+        Conflict(
+            "privacy.secure_aggregation.bound",
+            "it limits changes of the weights, and the nodes send sums, which are never cut; remove the key",
+            _has_own_bound,
         ),
         Conflict("compression", "rounded sums would give another model; remove the section"),
         Conflict("contributions", "it values changes of the weights, and the nodes send sums; remove the key"),

@@ -57,7 +57,7 @@ def _feature_layer(parameters: SumsParameters, shape: Shape) -> Flatten | Spectr
         if len(shape) == 3:
             remedy = "for photos, set `model.source: facebook/dinov2-small`"
         else:
-            remedy = "use fewer columns or shorter windows, or another model such as mlp"
+            remedy = "use fewer columns, fewer words in them or shorter windows, or another model such as mlp"
         raise ConfigError(
             f"examples of shape {shape} give {width} features, and a model from sums takes {MAX_FEATURES}; {remedy}"
         )

@@ -1,5 +1,7 @@
 """Jobs with a model from sums on a simulated fleet: the job file, the topologies and placement."""
 
+import json
+
 import numpy as np
 import pytest
 from msgspec.structs import replace
@@ -8,10 +10,13 @@ import foglearn
 from fog_common.errors import ConfigError
 from fog_lab.campaigns import chaos
 from fog_learning.core.arrays import Arrays
+from fog_learning.core.costs.demands import shared_parameter_count
 from fog_learning.job.sections import job_spec
+from fog_learning.training.backends.sums import SumsBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.world import Simulation
+from support.cli import run as fogctl
 
 RIDGE = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "ridge"}, "data": {"name": "digits"}}
 KMEANS = RIDGE | {"model": {"name": "kmeans"}}
@@ -70,7 +75,8 @@ def test_a_forecast_needs_no_loss_and_sees_the_values_of_its_window():
         ({"method": {"name": "gossip"}}, "method.name: gossip does not add up"),
         ({"method": {"name": "fog", "period": 2}}, "method.period: a model from sums takes no training steps"),
         ({"train": {"lr": 0.5}}, "train.lr: a model from sums takes no training steps"),
-        ({"train": {"rounds": 5}}, "train.rounds: ridge is always fitted in 1 round"),
+        ({"train": {"rounds": 5}}, "train.rounds: ridge chooses its own number of rounds, 1"),
+        ({"privacy": {"secure_aggregation": {"bound": 100}}}, "privacy.secure_aggregation.bound: it limits changes"),
         ({"aggregation": "median"}, "aggregation: a model from sums needs the plain sum"),
         ({"compression": {"up": "float16"}}, "compression: rounded sums"),
         ({"data": {"name": "digits", "scale": "none"}}, "data.scale: all nodes must add up the same"),
@@ -91,3 +97,33 @@ def test_nodes_without_torch_take_every_role_but_an_older_agent_takes_none():
     status = world.run(world.submit(RIDGE), 600.0)
     nodes = {assignment.node for assignment in world.coordinator.core.job_table["j"].job.assignments}
     assert (status["state"], nodes) == ("finished", {"cloud-1", "node-2", "node-3", "node-4"})
+
+
+def test_a_node_that_misses_the_only_round_is_named():
+    world = Simulation(4, chaos.SLOW, torch_backend, seed=1)
+    status = world.run(world.submit(RIDGE | {"stragglers": {"deadline_s": 0.001}}), 600.0)
+    assert "contributed nothing in 1 of 1 rounds, so the model lacks its examples" in status["line"]
+
+
+def test_the_summary_speaks_of_no_steps(tmp_path, capsys):
+    (tmp_path / "job.yaml").write_text(json.dumps(RIDGE))
+    _, summary, _ = fogctl(capsys, "sim", str(tmp_path / "job.yaml"), "--level", "message")
+    assert "bytes in all" in summary and "step" not in summary and "formula" not in summary
+
+
+@pytest.mark.parametrize("job", [RIDGE, KMEANS], ids=["ridge", "kmeans"])
+def test_the_estimate_of_an_update_counts_the_sums(job):
+    backend = SumsBackend(job_from(job), {}, 1)
+    values = sum(array.size for array in backend.initial_arrays().values())
+    assert shared_parameter_count(backend.spec, []) == pytest.approx(values, rel=0.05)
+
+
+def test_the_widest_ridge_is_placed_with_room_for_its_matrices_and_its_messages():
+    world = Simulation(4, chaos.SLOW, torch_backend, seed=1)
+    world.kernel.run(10.0)
+    wide = {"model": {"name": "ridge", "input_shape": [4096], "classes": 3}, "data": {"name": "wide"}}
+    plan = world.coordinator.request("job.plan", spec=RIDGE | wide).body
+    update_bytes, summing_bytes, fitting_bytes = 67e6, 304e6, 762e6
+    assert plan["memory_bytes"]["trainer"] > summing_bytes + 3 * update_bytes
+    assert plan["memory_bytes"]["server"] > fitting_bytes + 3 * update_bytes
+    assert plan["checkpoint_bytes"] > update_bytes

@@ -28,7 +28,7 @@ from msgspec import Struct
 
 from fog_common.buffers import is_large
 from fog_common.compat.deprecation import alias_deprecated_names
-from fog_learning.core.costs.sums import exchanged_values, working_bytes
+from fog_learning.core.costs.sums import FITTING_COPIES, SUMMING_COPIES, exchanged_values, working_bytes
 from fog_learning.data.known import DATASETS
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.pretrained import SUMS_MODELS, pretrained_of
@@ -156,10 +156,10 @@ def value_bytes(job: JobFile) -> int:
 
 def shared_parameter_count(spec: ModelSpec, layers: Sequence[str]) -> int:
     """Return the number of parameters in the blocks that nodes exchange."""
-    if not layers:
-        return spec.exchanged  # all that are not frozen
     if spec.name in SUMS_MODELS and not spec.factory:
         return exchanged_values(spec)
+    if not layers:
+        return spec.exchanged  # all that are not frozen
     blocks = {block.name: block.parameters for block in spec.facts() if block.parameters}
     return sum(blocks.get(name, 0) for name in shared_blocks(layers, blocks))
 
@@ -179,7 +179,8 @@ def role_memory_bytes(
     """
     if job.fits_from_sums:
         reads_examples = trains or not torch_free  # otherwise the task only adds up what others send
-        return (TORCH_FREE_WORKER_BYTES + working_bytes(job, spec, reads_examples)) // 1000 * 1000 + TORCH_FREE_MARKER
+        sums_bytes = working_bytes(job, spec, copies + (SUMMING_COPIES if trains else FITTING_COPIES), reads_examples)
+        return (TORCH_FREE_WORKER_BYTES + sums_bytes) // 1000 * 1000 + TORCH_FREE_MARKER
     activations = activation_count(spec) * job.train.batch_size * 2 if trains else 0
     memory_bytes = worker_memory_bytes(job, spec.parameters, activations, copies)
     pretrained = None if torch_free else pretrained_of(job.model)

@@ -15,8 +15,10 @@ READER_BYTES: Final = 60_000_000
 """The memory of the libraries that read data, and of one batch."""
 RUNTIME_BYTES: Final = 120_000_000
 """The memory of ONNX Runtime and of one example's activations in a pretrained base."""
-SUM_COPIES: Final = 12
-"""How often a worker holds the exchanged values, in messages, full matrices and their decomposition."""
+SUMMING_COPIES: Final = 5
+"""The memory of a node's full matrices, in multiples of the exchanged values. The protocol's copies come on top."""
+FITTING_COPIES: Final = 11
+"""The same for the server's matrices and their decomposition."""
 
 
 def exchanged_values(spec: ModelSpec) -> int:
@@ -27,9 +29,9 @@ def exchanged_values(spec: ModelSpec) -> int:
     return spec.parameters + products + (groups + 1) * (width + 2)
 
 
-def working_bytes(job: JobFile, spec: ModelSpec, reads_examples: bool) -> int:
-    """Return a worker's memory beyond the interpreter."""
-    memory_bytes = SUM_COPIES * 8 * exchanged_values(spec)
+def working_bytes(job: JobFile, spec: ModelSpec, copies: float, reads_examples: bool) -> int:
+    """Return a worker's memory beyond the interpreter, if it holds the exchanged values `copies` times."""
+    memory_bytes = int(copies * 8 * exchanged_values(spec))
     if not reads_examples:
         return memory_bytes
     pretrained = pretrained_of(job.model)
