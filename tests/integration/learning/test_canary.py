@@ -358,8 +358,12 @@ REVIEWED = {
     "'the label' if options.id == label else 'in data.features'",
     *("error.name", "error.strerror or type(error).__name__", "format_column_names((text.name for text in texts))"),
     *("TABLE_SUFFIXES_HINT", "needed_by", "advice", "REMEDY"),
-    *("title", "problem.public"),
+    *("title", "problem.public", "kind.plural", "MASK_HINT", "MIN_VERSION_FOR_NEW_DATA_RULES"),
+    *("self._job.data.name", "feature_count"),
+    # Names of classes. Only a job with a model from sums has this warning, and it cannot have DP.
+    "_what_is_left_out(small_classes, class_names)",
 }
+BACKEND_MODULES = ("preflight", "data_checks", "file_rows", "pretrained_rows", "captured_rows", "sums_disclosure")
 
 
 def public_texts(tree: ast.AST) -> list[ast.expr]:
@@ -385,7 +389,7 @@ def test_every_public_text_of_the_readers_and_the_preflight_is_made_of_reviewed_
     root = Path(fog_learning.__file__).parent
     files = [
         *(root / "data").rglob("*.py"),
-        *(root / "training/backends" / f"{name}.py" for name in ("preflight", "pretrained_rows", "captured_rows")),
+        *(root / "training/backends" / f"{name}.py" for name in BACKEND_MODULES),
     ]
     texts = [(file.name, text) for file in files for text in public_texts(ast.parse(file.read_text()))]
     parts = {

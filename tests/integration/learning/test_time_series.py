@@ -57,7 +57,7 @@ def test_no_node_trains_on_a_row_that_any_node_holds_out(log: Path, kind: str):
 def served(fleet: ExportFleet, file: Path) -> tuple[Any, Any]:
     """The windows that `fogctl infer` makes of a file by the signature alone, and what the exported graph answers."""
     export = fleet.version.exports["float32"]
-    asked, arrays = _load_inputs([str(file)], export.signature, TableFormat())
+    asked, arrays = _load_inputs([str(file)], export.signature, TableFormat(), None)
     return asked, ProbeSession(bytes(fleet.world.coordinator.files.contents[export.whole.digest])).run(
         {"input": arrays[0]}
     )[0]

@@ -36,19 +36,25 @@ def exposure_warnings(parts: Sequence[Array], feature_count: int, class_names: S
         {number for y in parts for number, count in enumerate(np.bincount(_classes(y))) if 0 < count < MIN_EXAMPLES}
     )
     reason = f"fewer than {MIN_EXAMPLES} examples here, which their sum would reveal; add examples, or {MASK_HINT}"
-    if small_classes and class_names is None:
-        yield public(f"this node's examples are left out, because there are {reason}")
-    elif small_classes and class_names is not None:
-        names = [class_names[number] if number < len(class_names) else str(number) for number in small_classes]
-        listing = ", ".join(names[:MAX_NAMED_CLASSES]) + (" and others" if len(names) > MAX_NAMED_CLASSES else "")
-        subject = f"class {listing} is left out, because it has" if len(names) == 1 else ""
-        yield public(f"{subject or f'the classes {listing} are left out, because each has'} {reason}")
+    if small_classes:
+        yield public(f"{_what_is_left_out(small_classes, class_names)} {reason}")
     used_count = sum(len(rows_in_large_classes(y, MIN_EXAMPLES)) for y in parts)
     if 0 < used_count < feature_count:
         yield public(
             f"this node has fewer examples than the {feature_count} features, so its sums reveal much about them "
             f"to the server; to hide them, {MASK_HINT}"
         )
+
+
+def _what_is_left_out(classes: Sequence[int], class_names: Sequence[str] | None) -> str:
+    """Return the beginning of the warning, up to the number of examples."""
+    if class_names is None:
+        return "this node's examples are left out, because there are"
+    names = [class_names[number] if number < len(class_names) else str(number) for number in classes]
+    if len(names) == 1:
+        return f"class {names[0]} is left out, because it has"
+    others = " and others" if len(names) > MAX_NAMED_CLASSES else ""
+    return f"the classes {', '.join(names[:MAX_NAMED_CLASSES])}{others} are left out, because each has"
 
 
 def _classes(y: Array) -> Array:
