@@ -7,6 +7,7 @@ complete once `counted` is no longer "pending", that is, once all nodes have rep
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Callable
 from typing import Final, Protocol
@@ -226,5 +227,8 @@ def require_finished(status: JobStatus) -> JobStatus:
         raise JobFailed(f"{status.job} was cancelled in round {status.round} of {status.rounds}")
     if status.refused:
         raise ConfigError(f"{status.job}: {'; '.join(status.problems) or reason}")
-    when = f"in round {status.round} of {status.rounds}" if status.started_at is not None else "before its first round"
+    failed_round = status.round
+    if named_round := re.match(r"round (\d+): ", reason):
+        failed_round, reason = int(named_round[1]), reason[named_round.end() :]
+    when = f"in round {failed_round} of {status.rounds}" if status.started_at is not None else "before its first round"
     raise JobFailed(f"{status.job} failed {when}: {reason}; see `fogctl job logs {status.job}`")

@@ -229,7 +229,8 @@ class DirectTasks:
         return "; ".join(["no task can continue", *(descriptions or ["none reports what it is waiting for"]), *failure])
 
     def _job_failure(self, reason: str) -> JobFailed:
-        return JobFailed(f"{self._job.name} failed in round {self.machines[self._root].progress()}: {reason}")
+        when = f"round {self.machines[self._root].progress()}"
+        return JobFailed(f"{self._job.name} failed in {when}: {reason.removeprefix(f'{when}: ')}")
 
     def _collect_garbage(self) -> None:
         handles: set[tuple[str, str]] = set()

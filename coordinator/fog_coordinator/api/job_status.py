@@ -44,6 +44,7 @@ from fog_coordinator.api.contributions import contribution_report
 from fog_coordinator.api.link_traffic import link_bytes, transfers
 from fog_coordinator.api.nodes import format_elapsed
 from fog_coordinator.api.primary_metrics import missing_metric_problems, primary_metric_infos
+from fog_coordinator.api.result_warnings import result_warnings
 from fog_coordinator.api.row_movement import row_movement_report
 from fog_coordinator.api.secure_aggregation import secure_aggregation_problems
 from fog_coordinator.api.serving_status import abridge_serving_info, serving_info, serving_line
@@ -229,7 +230,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         byte_parts=_bytes_by_use(entry, records),
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
-        warnings=(*warning_lines(job), *unread_source_warnings(job, core.node_table)),
+        warnings=(*warning_lines(job), *unread_source_warnings(job, core.node_table), *result_warnings(entry)),
         notes=note_lines(job) or UNSET,
         energy_j=job.energy(),
         # A slot without data, as in reinforcement learning, can move to another node.

@@ -331,6 +331,8 @@ def _simulate(
         setting, on_progress, trace, lambda: show_progress(0.0, "the nodes start")
     )
     on_progress(simulation, status.round, status.rounds, ended=True)
+    for warning in warnings.new_in_status(status) if output else ():  # those about the result
+        write_note(f"warning: {warning}")
     on_finished(simulation)
     summarise = _local_result if setting.local else _simulated_result
     result = summarise(setting, simulation, status, real_s)

@@ -1,6 +1,6 @@
 """Finds and checks the recordings that `fogctl predict` and `fogctl infer` pass to a model that takes WAV files.
 
-The model takes a fixed number of audio samples (`SoundInput.length`), so the user gets a note about longer recordings.
+The model takes a fixed number of audio samples (`SoundInput.length`), so the user gets a note about other lengths.
 """
 
 from __future__ import annotations
@@ -45,14 +45,24 @@ def _sounds_in(folder: Path) -> list[Path]:
 
 
 def _sound_samples(files: dict[str, Path], labels: tuple[str, ...], sound: SoundInput) -> PredictionInputs:
-    max_duration_s = sound.length / sound.rate
-    # A recording may be too long by one audio sample, which lasts 1 / rate seconds.
-    truncated_files = [name for name, file in files.items() if _wav_duration_s(file) > max_duration_s + 1 / sound.rate]
-    notes: tuple[str, ...] = ()
-    if truncated_files:
-        others = f" and of {len(truncated_files) - 1} more" if len(truncated_files) > 1 else ""
-        notes = (f"the model takes {max_duration_s:.3g} s, so it got only the start of {truncated_files[0]}{others}",)
-    return PredictionInputs(np.array([*files.values()], object), tuple(files), labels, notes=notes)
+    seconds = sound.length / sound.rate
+    durations_s = {name: _wav_duration_s(file) for name, file in files.items()}
+    # A recording may be off by one audio sample, which lasts 1 / rate seconds.
+    longer = [name for name, duration_s in durations_s.items() if duration_s > (sound.length + 1) / sound.rate]
+    shorter = [name for name, duration_s in durations_s.items() if duration_s < (sound.length - 1) / sound.rate]
+    notes = []
+    if longer:
+        notes.append(f"the model takes {seconds:.3g} s, so it got only the start of {_first_and_others(longer)}")
+    if shorter:
+        notes.append(
+            f"the model takes {seconds:.3g} s, so silence was added at the end of {_first_and_others(shorter)}, "
+            "which can change the answer or look like an anomaly"
+        )
+    return PredictionInputs(np.array([*files.values()], object), tuple(files), labels, notes=tuple(notes))
+
+
+def _first_and_others(names: list[str]) -> str:
+    return f"{names[0]} and of {len(names) - 1} more" if len(names) > 1 else names[0]
 
 
 def _wav_duration_s(file: Path) -> float:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from fog_common.wire.text import printable
-from fogctl.show.output import align_columns, format_full_table, format_number
+from fogctl.show.output import align_columns, format_full_table, format_number, format_score
 from fogctl.show.tensors import is_shortened, shape_of, value_lines
 
 MAX_ANSWER_VALUES: Final = 100
@@ -91,11 +91,11 @@ def _answer_cells(answer: dict[str, Any]) -> tuple[str, ...]:
         return (
             answer["row"],
             predicted,
-            format_number(answer["score"]),
+            format_score(answer["score"]),
             box_text(answer["box"]) if answer["anomaly"] else "",
         )
     if "score" in answer:
-        return answer["row"], predicted, format_number(answer["score"])
+        return answer["row"], predicted, format_score(answer["score"])
     if "scores" in answer:
         return (
             answer["row"],

@@ -16,7 +16,7 @@ from typing import Any, Final
 from fog_common.cli import json_envelope
 from fog_common.wire.text import printable
 from fogctl.show.answers import box_text
-from fogctl.show.output import Output, align_columns, format_duration, format_number, write_line
+from fogctl.show.output import Output, align_columns, format_duration, format_number, format_score, write_line
 from fogctl.show.tensors import shape_of
 from fogctl.stopping import interrupt_on_signals
 
@@ -121,7 +121,7 @@ def _cells(answer: dict[str, Any]) -> list[str]:
     cells = [] if verdict is None else [verdict]
     for key, value in _other_fields(answer).items():
         if verdict is not None and key in ("probability", "score") and isinstance(value, float):
-            cells.insert(1, format_number(value))
+            cells.insert(1, format_score(value) if key == "score" else format_number(value))
         elif key == "box" and _has_anomaly_box(answer):
             cells += [box_text(value)] if answer["anomaly"] else []
         else:

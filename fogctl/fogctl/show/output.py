@@ -8,6 +8,7 @@ for a pipe. Text may come from other nodes, so `printable` keeps control charact
 from __future__ import annotations
 
 import json
+import math
 import shutil
 import sys
 import time
@@ -176,10 +177,17 @@ def format_number(value: float | None, digits: int = 4) -> str:
     return "-" if value is None else f"{value:.{digits}f}"
 
 
+def format_score(value: float | None) -> str:
+    """Format a number with four decimals, or with three significant digits if it is small, as in '0.00123'."""
+    if value is not None and 1e-6 <= abs(value) < 0.01:
+        return format_number(value, 2 - math.floor(math.log10(abs(value))))
+    return format_number(value)
+
+
 def format_metric_value(value: float | None, unit: str) -> str:
     """Format a metric for its unit, as in '0.9125', '1.5 KiB', '1 min 15 s' or '12 J'. None becomes '-'."""
     if value is None or not unit:
-        return format_number(value)
+        return format_score(value)
     if unit == "B":
         return format_bytes(value)
     if unit == "s":

@@ -27,7 +27,7 @@ from fogctl.show.output import (
     error_bar_rows,
     format_bytes,
     format_named_metrics,
-    format_number,
+    format_score,
     format_table,
     format_timestamp,
 )
@@ -180,7 +180,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     yield "classes", classes_text
     if (threshold := card.threshold) is not UNSET:  # the score above which an anomaly detector raises an alarm
         false_alarms_text = f"{100 * threshold.false_alarms:g} % false alarms"
-        yield "threshold", f"{format_number(threshold.score)}, for {false_alarms_text}, from round {threshold.round}"
+        yield "threshold", f"{format_score(threshold.score)}, for {false_alarms_text}, from round {threshold.round}"
     # `scale` says how the inputs were normalised. If each node did that separately, `scales` has the values by node.
     scale = card.scale
     # The old result format (version 1) did not store the input scaling that all nodes shared.

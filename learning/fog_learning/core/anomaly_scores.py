@@ -16,6 +16,8 @@ from fog_common.runtime.machine import Metrics
 
 MEAN_SCORE: Final = "mean_score"
 THRESHOLD: Final = "threshold"
+TOO_FEW_EXAMPLES: Final = "threshold/examples"
+"""The number of examples behind the threshold. It is recorded if they are too few for the share of false alarms."""
 SCORES_PREFIX: Final = "scores/"
 BINS_PER_OCTAVE: Final = 16
 """Bins between a score and its double, so each is 4.4 % wide."""
@@ -91,5 +93,8 @@ def with_threshold(metrics: Metrics, false_alarm_share: float) -> Metrics:
     for bin_index, count in bins:
         count_above += count
         if count_above >= rank:
-            return other_metrics if bin_index == HIGHEST_BIN else {**other_metrics, THRESHOLD: upper_edge(bin_index)}
+            if bin_index == HIGHEST_BIN:
+                break
+            shortage = {} if rank else {TOO_FEW_EXAMPLES: example_count}
+            return {**other_metrics, THRESHOLD: upper_edge(bin_index), **shortage}
     return other_metrics

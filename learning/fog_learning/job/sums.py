@@ -19,6 +19,7 @@ ROUNDS: Final = {RIDGE: 1, KMEANS: 6}
 """The number of rounds in which each model is fitted. Stored jobs hold it as `train.rounds`."""
 MIN_EXAMPLES: Final = 5
 """The fewest examples of one class, or around one centre, whose sum a node sends without a mask."""
+MORE_EXAMPLES_REMEDY: Final = "add examples, use fewer nodes, or set `privacy: {secure_aggregation: true}`"
 
 
 class SumsParameters(Struct, frozen=True, forbid_unknown_fields=True):

@@ -58,6 +58,8 @@ def _feature_layer(parameters: SumsParameters, shape: Shape) -> Flatten | Spectr
             remedy = "for photos, set `model.source: facebook/dinov2-small`"
         else:
             remedy = "use fewer columns, fewer words in them or shorter windows, or another model such as mlp"
+        if len(shape) == 1:
+            remedy += f"; for WAV files, set `model.input_shape: [1, {shape[0]}]`"
         raise ConfigError(
             f"examples of shape {shape} give {width} features, and a model from sums takes {MAX_FEATURES}; {remedy}"
         )

@@ -12,11 +12,15 @@ from typing import Final
 
 import numpy as np
 
+from fog_common.disclosure import public
+from fog_common.errors import OpError
+from fog_learning.job.label_hints import measurement_hint
+from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.strategies.base import Arrays, Updates
 from fog_learning.sums.base import Batch, SumsModel, total_sums, upper_triangle
 from fog_learning.sums.ridge_classes import class_layer
-from fog_learning.sums.ridge_moments import SUM_SCALE, Scaling, moments_of
+from fog_learning.sums.ridge_moments import NOISE, SUM_SCALE, Scaling, moments_of
 from fog_learning.sums.ridge_solution import solve_ridge
 
 PHOTO_DIMENSIONS: Final = 3
@@ -59,8 +63,13 @@ class Ridge(SumsModel):
         return sums
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
-        """Return the linear layer. Raise OpError if the sums hold no example, or if no examples could have them."""
-        moments = moments_of(total_sums(updates), updates.examples, self._scaling)
+        """Return the linear layer. Raise OpError if the sums hold too little, or if no examples could have them."""
+        sums = total_sums(updates)
+        if sums["w"][0] == sums["ww"][0] == 0:
+            raise self._too_few_examples("no node has sent an example")
+        moments = moments_of(sums, updates.examples, self._scaling)
+        if not self.regression and self.spec.classes > 1 and (np.abs(moments.target_mean) > NOISE).sum() == 1:
+            raise self._too_few_examples("the nodes have sent only one class, which the model would always answer")
         solution = solve_ridge(moments)
         if self.regression:
             weight, bias = solution.weight, moments.target_mean
@@ -69,6 +78,15 @@ class Ridge(SumsModel):
         # So far the layer takes standardised features.
         weight = weight * moments.inverse_scale[:, None]
         return {LINEAR_WEIGHT: np.ascontiguousarray(weight.T), LINEAR_BIAS: bias - moments.mean @ weight}
+
+    def _too_few_examples(self, finding: str) -> OpError:
+        hint = "" if self.regression else measurement_hint(self.spec.classes)
+        return OpError(
+            public(
+                f"{finding}; without secure aggregation, a node leaves out what it has fewer than {MIN_EXAMPLES} "
+                f"training examples of; {MORE_EXAMPLES_REMEDY}{hint}"
+            )
+        )
 
     @property
     def _scaling(self) -> Scaling:

@@ -40,7 +40,7 @@ def class_layer(moments: Moments, solution: Solution) -> tuple[Array, Array]:
     shares = all_shares[is_present]
     weight = np.zeros_like(solution.weight)
     bias = np.where(is_present, 0.0, ABSENT_SCORE)
-    if len(shares) == 1:
+    if len(shares) == 1:  # the job has only one class
         return weight, bias
 
     # Divided by its share, the regression's output for a class measures how much an example resembles that class.

@@ -8,7 +8,6 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
-from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.strategies.base import Arrays
 from fog_learning.sums.base import Array, symmetric_matrix
 
@@ -30,11 +29,6 @@ Scaling = Literal["each", "within_classes", "common"]
 
 The penalty weighs most on the features with a large scale. Within the classes, it spares those that tell them apart.
 """
-
-NO_EXAMPLES: Final = (
-    f"no node has sent an example, because without secure aggregation each leaves out what it has fewer than "
-    f"{MIN_EXAMPLES} examples of; add examples, use fewer nodes, or set `privacy: {{secure_aggregation: true}}`"
-)
 
 
 class Moments(NamedTuple):
@@ -66,8 +60,6 @@ def moments_of(sums: Arrays, examples: float, scaling: Scaling) -> Moments:
     limit = MAX_MEAN * SUM_SCALE * examples
     require_possible(all(-limit <= total.min() <= total.max() <= limit for total in sums.values()), "a huge value")
     total_weight, squared_weights = float(sums["w"][0]), float(sums["ww"][0])
-    if total_weight == squared_weights == 0:
-        raise OpError(public(NO_EXAMPLES))
     require_possible(min(total_weight, squared_weights) > NOISE, "a wrong number of examples")
     count = total_weight**2 / squared_weights / SUM_SCALE
     require_possible(0.99 < count < 1.01 * examples, "a wrong number of examples")

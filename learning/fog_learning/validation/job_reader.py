@@ -88,9 +88,9 @@ def missing_shape_reason(job: JobFile) -> str | None:
         and not job.states_model_shape
         and "registry" not in job.model
     ):
-        if is_pretrained(job.model) or (job.data.image and job.data.image.size):
+        if "input_shape" in job.model or is_pretrained(job.model) or (job.data.image and job.data.image.size):
             keys = "model.classes"
-        elif job.regression or job.finds_anomalies:
+        elif job.regression or job.finds_anomalies or "classes" in job.model:
             keys = "model.input_shape"
         else:
             keys = "model.input_shape and model.classes"

@@ -19,7 +19,7 @@ from fog_agent.worker.devices.formats import detect_format
 from fog_agent.worker.http.flat_response import AnswerOrigin
 from fog_common.errors import ConfigError
 from fog_common.wire.data.conventions import TableConventions
-from fog_common.wire.data.inputs import InputColumn, Inputs
+from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn, Inputs
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.messages import MIXED_UP_ORDER, InferRequest, InputWarning
@@ -95,7 +95,7 @@ def test_codes_that_are_sent_as_numbers_get_the_scores_of_their_texts(tmp_path: 
 def test_an_unknown_word_is_reported_with_its_column_and_row(tmp_path: Path) -> None:
     model = model_of(tmp_path, CODES)
     rows = {"code": ["007", None] * 150 + ["pump"] * 300, "level": [20] * 600}
-    text = "column 'code', row 301 and 299 more: the model does not know this word, and answers without it"
+    text = "column 'code', row 301 and 299 more: the model does not know this word, and " + UNKNOWN_WORD_EFFECT
     assert by_python(model, rows).warnings == (text,)
     assert by_json(model, "BYTES", **rows)["parameters"] == {"warning": text}
     assert text in by_file(model, "a.csv", pd.DataFrame(rows).to_csv(index=False))[1]["notes"]

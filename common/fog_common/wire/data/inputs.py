@@ -39,6 +39,8 @@ from fog_common.wire.types import (
 Vector = Annotated[tuple[Finite, ...], Meta(max_length=MAX_FLEET_ITEMS)]
 """One value for each channel, feature or output."""
 Means = Annotated[tuple[Moment, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+UNKNOWN_WORD_EFFECT: Final = "takes it as none of its words, which an anomaly detector may report"
+"""What a model does with an unknown or missing word, for the end of a warning."""
 MAX_COUNTED_CLASSES: Final = 128
 """A job keeps class counts for its slots only if it has at most this many classes."""
 ClassCounts = Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_COUNTED_CLASSES)]

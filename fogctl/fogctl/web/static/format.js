@@ -18,11 +18,12 @@ export const duration = known((seconds) => {
 });
 
 export const short = known((value) => (typeof value === "number" ? String(Number(value.toPrecision(4))) : String(value)));
+const decimals = (value) => (Math.abs(value) >= 1e-6 && Math.abs(value) < 0.01 ? value.toPrecision(3) : value.toFixed(4));
 export const figure = known((value, unit) =>
-  !unit ? value.toFixed(4) : unit === "B" ? size(value) : unit === "s" ? duration(value) : `${short(value)} ${unit}`,
+  !unit ? decimals(value) : unit === "B" ? size(value) : unit === "s" ? duration(value) : `${short(value)} ${unit}`,
 );
 export const errorBar = (metrics, name) =>
-  name === "accuracy" && metrics.accuracy_error_bar != null ? ` ± ${figure(metrics.accuracy_error_bar)}` : "";
+  name === "accuracy" && metrics.accuracy_error_bar != null ? ` ± ${metrics.accuracy_error_bar.toFixed(4)}` : "";
 export const metric = (metrics, { name, unit }) => figure(metrics[name], unit) + errorBar(metrics, name);
 export const joules = known((value) => (value >= 1e4 ? `${(value / 1e3).toFixed(1)} kJ` : `${value.toFixed(1)} J`));
 export const percent = known((ratio) => `${(100 * ratio).toFixed(0)} %`);

@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.data.conventions import TableConventions
-from fog_common.wire.data.inputs import InputColumn
+from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_learning.data.requests.served_columns import convert_cells, format_names
 from fog_learning.data.tables.encoding import encode_columns
@@ -103,8 +103,8 @@ def _convert_words(input_column: InputColumn, values: list[Any], conventions: Ta
         )
     if unknown:
         warnings.warn(
-            f"column {input_column.name}: the model does not know {_quote(unknown)}, and answers without this column; "
-            f"it knows {format_names(input_column.words)}",
+            f"column {input_column.name}: the model does not know {_quote(unknown)}, "
+            f"and {UNKNOWN_WORD_EFFECT}; it knows {format_names(input_column.words)}",
             stacklevel=1,
         )
     return Column("word", np.array(codes, np.int32), words)

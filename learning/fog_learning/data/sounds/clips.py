@@ -14,6 +14,7 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from fog_common.disclosure import as_problem
 from fog_common.wire.data.media import SoundInput
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.class_folders import broken_file_notes, format_file_count
@@ -80,7 +81,11 @@ class ClipReader:
             )
         if rates[-1] > rate:
             notes.append(f"the recordings are resampled to {rate} samples a second, without sound above {rate // 2} Hz")
-        return [*broken_file_notes(self._folder, self._broken), *(f"{self._folder}: {note}" for note in notes)]
+        # Their numbers are settings and formats, and no values of the recordings, so they may leave the node.
+        return [
+            *broken_file_notes(self._folder, self._broken),
+            *(as_problem(f"{self._folder}: {note}") for note in notes),
+        ]
 
     def read(self, rows: Array, seeds: Array | None = None) -> Array:
         x = np.empty((len(rows), *self.row_shape), self.dtype)

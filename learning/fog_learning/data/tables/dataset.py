@@ -22,7 +22,7 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace as replace_in_struct
 
-from fog_common.disclosure import Problem, problem_of
+from fog_common.disclosure import Problem, problem_of, wrap_problem
 from fog_common.wire.data.conventions import TableConventions, common_conventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
 from fog_learning.data.arrays import FLOAT32_MAX, fits_float32, float32_problem, smallest_float_dtype
@@ -328,7 +328,14 @@ def read_selected_columns(source: TableFiles, selection: ColumnSelection, option
         kinds[selection.id] = "word"
     if selection.label is not None:
         kinds[selection.label] = "number" if options.regression else "word"
-    table = source.read(kinds, options.conventions)
+    try:
+        table = source.read(kinds, options.conventions)
+    except DataError as error:
+        problem = problem_of(error)
+        label_name = None if selection.label is None else source.names[selection.label]
+        if options.regression and problem.public.startswith(f"in column {label_name}, a value is not a number"):
+            raise DataError(wrap_problem("", problem, "; if the labels are classes, remove `loss: mse`")) from None
+        raise
     if not table.rows:
         raise DataError(f"{source.files[0]} has no rows", "the table has no rows")
     return table

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace as replace_in_struct
 
-from fog_common.wire.data.inputs import ColumnKind, InputColumn
+from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, ColumnKind, InputColumn
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.tables.column_roles import (
@@ -240,7 +240,7 @@ def _check_input_column(table: Table, position: int, input_column: InputColumn) 
             words = format_column_names((repr(column.words[code]) for code in unknown), 5)
             notes.append(
                 f"{_locate_first_row(table, rows, input_column)}: the model does not know {words}, "
-                f"and answers without this column; it knows {format_column_names(input_column.words)}"
+                f"and {UNKNOWN_WORD_EFFECT}; it knows {format_column_names(input_column.words)}"
             )
     else:
         values = column.values if input_column.fill is None else np.where(missing, input_column.fill, column.values)
@@ -251,7 +251,7 @@ def _check_input_column(table: Table, position: int, input_column: InputColumn) 
             "correct or remove the row",
         )
     if missing.any():
-        fallback_text = "answers without it" if input_column.kind == "word" else "fills it in as in training"
+        fallback_text = UNKNOWN_WORD_EFFECT if input_column.kind == "word" else "fills it in as in training"
         notes.append(
             f"{_locate_first_row(table, missing, input_column)}: the value is missing, and the model {fallback_text}"
         )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import describe_column_order, mixed_up_warning
@@ -27,7 +28,7 @@ def warning_texts(warnings: Iterable[InputWarning], signature: Signature, by_nam
         more = f" and {other_rows} more" if other_rows > 0 else ""
         place = f"column {printable(column, 128)!r}, row {group[0].first_row + 1}{more}"
         if kind == UNKNOWN_WORD:
-            texts.append(f"{place}: the model does not know this word, and answers without it")
+            texts.append(f"{place}: the model does not know this word, and {UNKNOWN_WORD_EFFECT}")
         elif kind == AMBIGUOUS_NUMBER:
             texts.append(f"{place}: several of the model's words have this number's value, so send the word as written")
         elif kind == MIXED_UP_ORDER and not by_name:

@@ -26,6 +26,7 @@ from fog_learning.data.splits.public import public_digest
 from fog_learning.data.tables.columns import UNSCALED_KINDS, vocabulary_size_problem
 from fog_learning.data.tables.label_warnings import likely_label_mistakes
 from fog_learning.features.differential_privacy import MEASURED_SCALE_REASON
+from fog_learning.job.label_hints import MSE_HINT, measurement_hint
 from fog_learning.job.sections import Data, FixedScale, JobFile
 from fog_learning.job.views import describe_shape_mismatch
 from fog_learning.models import is_custom_model
@@ -200,7 +201,7 @@ def check_dataset(
         problems.append(
             public(
                 f"data set {dataset.name} has no test part on this node, which evaluates; "
-                "set evaluation.where: federated"
+                f"set evaluation.where: federated{'' if job.regression else measurement_hint(dataset.classes)}"
             )
         )
     if isinstance(job.data.scale, FixedScale):
@@ -249,15 +250,16 @@ def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, out
     end-to-end encryption. The last may name the largest label, since the node announces its data sets' class counts
     anyway. If the job chooses the label column, however, its maximum is a value from the data, and must stay hidden.
     """
+    hint = "" if dataset.has_class_names else measurement_hint(max_label + 1)
     text = (
         f"data set {dataset.name} has labels up to {max_label}, the model has {outputs} outputs; set model.classes: "
-        f"{max_label + 1} or more"
+        f"{max_label + 1} or more{hint}"
     )
     where = f" in column {job.data.label}" if job.data.label and dataset.features else ""
     return Problem(
         "; ".join((text, *likely_label_mistakes(dataset))),
         f"data set {dataset.name} has a label{where} that is too large for the model's {outputs} outputs; "
-        "check data.label, or raise model.classes",
+        f"check data.label, or raise model.classes; {MSE_HINT}",
         None if job.data.label else text,
     )
 

@@ -35,9 +35,12 @@ def exposure_warnings(parts: Sequence[Array], feature_count: int, class_names: S
     small_classes = sorted(
         {number for y in parts for number, count in enumerate(np.bincount(_classes(y))) if 0 < count < MIN_EXAMPLES}
     )
-    reason = f"fewer than {MIN_EXAMPLES} examples here, which their sum would reveal; add examples, or {MASK_HINT}"
     if small_classes:
-        yield public(f"{_what_is_left_out(small_classes, class_names)} {reason}")
+        effect = "" if class_names is None else "; the model never answers a class that all nodes leave out"
+        yield public(
+            f"{_what_is_left_out(small_classes, class_names)} fewer than {MIN_EXAMPLES} training examples here, "
+            f"which their sum would reveal{effect}; add examples, or {MASK_HINT}"
+        )
     used_count = sum(len(rows_in_large_classes(y, MIN_EXAMPLES)) for y in parts)
     if 0 < used_count < feature_count:
         yield public(

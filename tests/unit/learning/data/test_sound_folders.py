@@ -8,6 +8,7 @@ import pytest
 
 from fog_common.disclosure import problem_of
 from fog_common.wire.data.media import SoundInput
+from fog_common.wire.data.notes import with_unsealed_form
 from fog_learning.data import DataError, LoadOptions
 from fog_learning.data.contents import describe_dataset
 from fog_learning.data.loading import load_dataset
@@ -69,6 +70,12 @@ def test_a_long_recording_is_cut_into_clips(tmp_path, clips, starts):
     assert np.array_equal(np.asarray(dataset.train_x)[:, 0], [samples[start : start + CLIP] for start in starts])
     assert dataset.class_names == ("only",)
     assert noted(dataset, "cut into examples of 0.1 s") == (len(starts) > 1)
+
+
+def test_the_notes_keep_their_settings_when_they_leave_the_node(tmp_path):
+    write(tmp_path, {"only/a.wav": wav(tone(440, 44_100, 1.0), 44_100)})
+    sent = "; ".join(with_unsealed_form(note).unsealed for note in load(tmp_path, hold_out_test=False).notes)
+    assert "examples of 0.1 s" in sent and "[1, 16000 x SECONDS]" in sent and "resampled to 16000 samples" in sent
 
 
 def test_a_private_job_takes_one_clip_of_each_recording(tmp_path):

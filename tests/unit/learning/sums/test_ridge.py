@@ -201,9 +201,11 @@ def test_a_class_that_no_node_sent_is_never_predicted(is_masked):
 
 
 @pytest.mark.parametrize("count", [1, 20])
-def test_the_only_class_is_always_predicted(count):
+def test_one_class_of_several_gives_no_model(count):
     x, _ = blobs(count)
-    assert probabilities_of(fit(x, np.ones(count, int), classes=3), -x)[:, 1] == pytest.approx(1)
+    with pytest.raises(OpError, match=r"only one class, .* use fewer nodes, or set `privacy"):
+        fit(x, np.ones(count, int), classes=3)
+    assert probabilities_of(fit(x, np.zeros(count, int), classes=1), -x)[:, 0] == pytest.approx(1)
 
 
 @pytest.mark.parametrize("is_masked", [False, True])
@@ -269,7 +271,7 @@ def test_examples_with_hardly_any_weight_do_not_count_as_evidence():
 
 def test_sums_without_examples_are_refused_with_a_public_remedy():
     model = model_for(*DATA["classes"])
-    with pytest.raises(OpError, match=r"fewer than 5 examples.*secure_aggregation") as raised:
+    with pytest.raises(OpError, match=r"fewer than 5 training examples.*secure_aggregation") as raised:
         model.aggregate({}, Updates([Update({}, 8, model.local_sums({}, 1, [], 5))]), {})
     assert problem_of(raised.value).public == str(raised.value)
 

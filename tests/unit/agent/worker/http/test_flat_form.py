@@ -128,7 +128,8 @@ def test_warnings_are_kept():
     warned = replace(ANSWER, warnings=(InputWarning("unknown_word", "mode", 0, 1),))
     assert json.loads(request_format.encode_answer(ORIGIN, PUMP, warned)) == HEAD | {
         "value": 1.5,
-        "warning": "column 'mode', row 1: the model does not know this word, and answers without it",
+        "warning": "column 'mode', row 1: the model does not know this word, "
+        "and takes it as none of its words, which an anomaly detector may report",
     }
 
 

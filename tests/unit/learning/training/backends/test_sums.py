@@ -51,7 +51,7 @@ def test_a_class_of_four_examples_leaves_no_trace_in_unmasked_sums(tmp_path):
     assert are_equal(sent_sums(backend), sent_sums(node(tmp_path / "without", x[:25], y[:25])))
     assert not are_equal(sent_sums(backend), sent_sums(node(tmp_path / "first", x[:20], y[:20])))
     (warning,) = backend.warnings
-    assert warning.startswith("class 2 is left out, because it has fewer than 5 examples here")
+    assert warning.startswith("class 2 is left out, because it has fewer than 5 training examples here")
 
 
 def test_masked_sums_hold_every_example(tmp_path):

@@ -1,0 +1,52 @@
+"""Warns in a finished job's status if its model cannot do all that the job asks for."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from typing import Final
+
+from fog_common.wire.api.states import FINISHED
+from fog_common.wire.text import format_list, printable
+from fog_coordinator.api.primary_metrics import primary_metrics_of
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_learning.core.anomaly_scores import TOO_FEW_EXAMPLES
+from fog_learning.core.evaluation_sums import is_number_in_range
+from fog_learning.job.label_hints import measurement_hint
+from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
+
+MAX_NAMED_CLASSES: Final = 5
+
+
+def result_warnings(entry: JobEntry) -> list[str]:
+    # Without primary metrics, the job file may be one that this version cannot read.
+    if entry.job.state != FINISHED or not primary_metrics_of(entry):
+        return []
+    job, file = entry.job, entry.file
+    warnings = []
+    leaves_out_classes = file.fits_from_sums and file.loss == "cross_entropy" and not file.privacy.secure
+    if leaves_out_classes and (lost := _lost_classes(job)):
+        warnings.append(
+            f"the model never answers {format_list(lost, MAX_NAMED_CLASSES)}, because no node has {MIN_EXAMPLES} "
+            f"training examples of {'that class' if len(lost) == 1 else 'any of these classes'}; "
+            f"{MORE_EXAMPLES_REMEDY}{measurement_hint(len(lost))}"
+        )
+    if is_number_in_range(examples := job.metrics.get(TOO_FEW_EXAMPLES, 0.0), 1.0):
+        warnings.append(
+            f"the threshold rests on too few held-out examples ({examples:.0f}), so expect about "
+            f"{100 / (examples + 1):.2g} % false alarms, and not {100 * file.evaluation.false_alarm_share:g} %; "
+            "add normal examples"
+        )
+    return warnings
+
+
+def _lost_classes(job: Job) -> list[str]:
+    """Return the classes that every node has left out of its sums, or none if a node keeps its counts to itself."""
+    senders = [assignment for assignment in job.assignments if assignment.examples >= MIN_EXAMPLES]
+    if not senders or any(sum(assignment.class_counts) != assignment.examples for assignment in senders):
+        return []
+    counts_by_class = zip_longest(*(assignment.class_counts for assignment in senders), fillvalue=0)
+    largest_counts = dict(enumerate(map(max, counts_by_class)))
+    names = dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
+    names = names or {label: str(label) for label, count in largest_counts.items() if count}
+    return [printable(name, 64) for label, name in names.items() if largest_counts.get(label, 0) < MIN_EXAMPLES]

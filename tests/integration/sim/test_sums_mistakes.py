@@ -1,0 +1,95 @@
+"""What a user is told whose data or job file does not give the model that they expect."""
+
+import json
+import re
+
+import numpy as np
+import pytest
+
+from fog_common.wire.data.media import SoundInput
+from fogctl.prediction.sound_rows import load_sound_samples
+from fogctl.show.output import format_metric_value
+from support.cli import run as fogctl
+from support.wav import wav
+
+JOB = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "ridge"}, "data": {"name": "rows"}}
+
+
+@pytest.fixture
+def simulate(tmp_path, monkeypatch, capsys):
+    """Return a function that runs a job on a table with these labels, and returns its exit code and all its output."""
+
+    def run(labels, *flags, **sections):
+        x = np.random.default_rng(0).normal(size=(len(labels), 2))
+        (tmp_path / "rows").mkdir()
+        lines = [f"{a},{b},{label}\n" for (a, b), label in zip(x, labels, strict=True)]
+        (tmp_path / "rows/rows.csv").write_text("a,b,label\n" + "".join(lines))
+        (tmp_path / "job.yaml").write_text(json.dumps(JOB | sections))
+        monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
+        code, out, err = fogctl(capsys, "sim", str(tmp_path / "job.yaml"), *(flags or ("--level", "message")))
+        return code, " ".join((out + err).split())
+
+    return run
+
+
+@pytest.mark.parametrize("flags", [(), ("--local",)], ids=["simulated", "local"])
+def test_a_classifier_that_is_left_with_one_class_fails(simulate, flags):
+    code, text = simulate(["ok"] * 100 + ["leak"] * 4, *flags)
+    assert code and "the nodes have sent only one class" in text and "use fewer nodes" in text
+    assert text.partition("j failed in round 1")[2].count("round 1") == 0 and "j failed in round 1" in text
+    assert "loss: mse" not in text
+
+
+@pytest.mark.parametrize(("is_masked", "flags"), [(False, ()), (False, ("--local",)), (True, ())])
+def test_a_class_that_all_nodes_leave_out_is_named(simulate, is_masked, flags):
+    code, text = simulate(["ok", "worn"] * 60 + ["leak"] * 4, *flags, privacy={"secure_aggregation": is_masked})
+    assert code == 0
+    assert ("the model never answers leak, because no node has 5 training examples" in text) != is_masked
+
+
+@pytest.mark.parametrize(
+    ("model", "error"), [({}, "no node has sent an example"), ({"classes": 2}, "has labels up to 99")]
+)
+def test_whole_measurements_that_are_taken_for_classes_point_to_the_loss(simulate, model, error):
+    code, text = simulate([*range(100)] * 4, model={"name": "ridge"} | model)
+    assert code and error in text and "add `loss: mse`" in text
+
+
+def test_words_that_are_taken_for_measurements_point_to_the_loss(simulate):
+    code, text = simulate(["ok", "worn"] * 20, loss="mse")
+    assert code and "'ok' is not a number" in text and "remove `loss: mse`" in text
+
+
+@pytest.mark.parametrize(("false_alarms", "warns"), [(0.01, True), (0.05, False)])
+def test_a_threshold_from_too_few_examples_says_what_to_expect(simulate, false_alarms, warns):
+    code, text = simulate(["ok"] * 200, model={"name": "kmeans"}, evaluation={"false_alarms": false_alarms})
+    assert code == 0
+    assert text.count("too few held-out examples (40), so expect about 2.4 % false alarms, and not 1 %") == warns
+    assert ("too few held-out" in text) == warns
+
+
+def test_a_small_score_keeps_three_digits():
+    texts = [format_metric_value(value, "") for value in (0.0012345, 0.5, 0.0, 1e-12)]
+    assert texts == ["0.00123", "0.5000", "0.0000", "0.0000"]
+
+
+def test_a_recording_that_is_too_short_gets_a_note(tmp_path):
+    for name, length in (("short.wav", 70), ("whole.wav", 100)):
+        (tmp_path / name).write_bytes(wav(np.zeros(length), 100))
+    (note,) = load_sound_samples(tmp_path, SoundInput(100, 100)).notes
+    assert note.startswith("the model takes 1 s, so silence was added at the end of short.wav, which")
+
+
+@pytest.mark.parametrize(
+    ("model", "error"),
+    [
+        ({"input_shape": [4]}, r"; set model\.classes$"),
+        ({"classes": 2}, r"; set model\.input_shape$"),
+        ({"input_shape": [16000], "classes": 2}, r"for WAV files, set `model\.input_shape: \[1, 16000\]`"),
+    ],
+)
+def test_an_error_about_the_shape_names_what_to_write(tmp_path, capsys, model, error):
+    job = JOB | {"model": {"name": "ridge"} | model, "data": {"name": "rows", "local": True}}
+    (tmp_path / "job.yaml").write_text(json.dumps(job | {"evaluation": {"where": "federated"}}))
+    code, _, text = fogctl(capsys, "sim", str(tmp_path / "job.yaml"))
+    assert code and re.search(error, " ".join(text.split()))
