@@ -16,6 +16,8 @@ from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
 
 MAX_NAMED_CLASSES: Final = 5
+TOLERATED_FACTOR: Final = 1.1
+"""Up to this many times the false alarms that the job asks for need no warning."""
 
 
 def result_warnings(entry: JobEntry) -> list[str]:
@@ -31,7 +33,8 @@ def result_warnings(entry: JobEntry) -> list[str]:
             f"training examples of {'that class' if len(lost) == 1 else 'any of these classes'}; "
             f"{MORE_EXAMPLES_REMEDY}{measurement_hint(len(lost))}"
         )
-    if is_number_in_range(examples := job.metrics.get(TOO_FEW_EXAMPLES, 0.0), 1.0):
+    examples = job.metrics.get(TOO_FEW_EXAMPLES, 0.0)
+    if is_number_in_range(examples, 1.0) and 1 / (examples + 1) > TOLERATED_FACTOR * file.evaluation.false_alarm_share:
         warnings.append(
             f"the threshold rests on too few held-out examples ({examples:.0f}), so expect about "
             f"{100 / (examples + 1):.2g} % false alarms, and not {100 * file.evaluation.false_alarm_share:g} %; "

@@ -60,7 +60,7 @@ def test_words_that_are_taken_for_measurements_point_to_the_loss(simulate):
     assert code and "'ok' is not a number" in text and "remove `loss: mse`" in text
 
 
-@pytest.mark.parametrize(("false_alarms", "warns"), [(0.01, True), (0.05, False)])
+@pytest.mark.parametrize(("false_alarms", "warns"), [(0.01, True), (0.024, False), (0.05, False)])
 def test_a_threshold_from_too_few_examples_says_what_to_expect(simulate, false_alarms, warns):
     code, text = simulate(["ok"] * 200, model={"name": "kmeans"}, evaluation={"false_alarms": false_alarms})
     assert code == 0
