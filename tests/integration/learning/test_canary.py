@@ -359,7 +359,7 @@ REVIEWED = {
     *("error.name", "error.strerror or type(error).__name__", "format_column_names((text.name for text in texts))"),
     *("TABLE_SUFFIXES_HINT", "needed_by", "advice", "REMEDY"),
     *("title", "problem.public", "kind.plural", "MASK_HINT", "MIN_VERSION_FOR_NEW_DATA_RULES"),
-    *("self._job.data.name", "feature_count"),
+    *("self._job.data.name", "feature_count", "MIN_EXAMPLES", "MSE_HINT", "effect"),
     # Names of classes. Only a job with a model from sums has this warning, and it cannot have DP.
     "_what_is_left_out(small_classes, class_names)",
 }

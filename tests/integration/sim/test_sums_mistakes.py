@@ -48,10 +48,11 @@ def test_a_class_that_all_nodes_leave_out_is_named(simulate, is_masked, flags):
 
 
 @pytest.mark.parametrize(
-    ("model", "error"), [({}, "no node has sent an example"), ({"classes": 2}, "has labels up to 99")]
+    ("model", "repeats", "error"),
+    [({}, 4, "no node has sent an example"), ({}, 1, "has no test part"), ({"classes": 2}, 4, "has labels up to 99")],
 )
-def test_whole_measurements_that_are_taken_for_classes_point_to_the_loss(simulate, model, error):
-    code, text = simulate([*range(100)] * 4, model={"name": "ridge"} | model)
+def test_whole_measurements_that_are_taken_for_classes_point_to_the_loss(simulate, model, repeats, error):
+    code, text = simulate([*range(100)] * repeats, model={"name": "ridge"} | model)
     assert code and error in text and "add `loss: mse`" in text
 
 

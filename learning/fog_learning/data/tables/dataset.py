@@ -333,7 +333,8 @@ def read_selected_columns(source: TableFiles, selection: ColumnSelection, option
     except DataError as error:
         problem = problem_of(error)
         label_name = None if selection.label is None else source.names[selection.label]
-        if options.regression and problem.public.startswith(f"in column {label_name}, a value is not a number"):
+        word_as_label = f"in column {label_name}, a value is not a number"
+        if options.regression and problem.public.startswith(word_as_label):
             raise DataError(wrap_problem("", problem, "; if the labels are classes, remove `loss: mse`")) from None
         raise
     if not table.rows:

@@ -198,12 +198,12 @@ def check_dataset(
         problems.append(_too_few_outputs_problem(job, dataset, max_label, spec.classes))
     # With "data_node", the central evaluation runs on one of the nodes that train, so any of them may need test rows.
     if (evaluates_here or job.evaluation.by == "data_node") and not len(dataset.test_y):
-        problems.append(
-            public(
-                f"data set {dataset.name} has no test part on this node, which evaluates; "
-                f"set evaluation.where: federated{'' if job.regression else measurement_hint(dataset.classes)}"
-            )
+        no_test_part = public(
+            f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated"
         )
+        # The hint depends on the labels, so a private job does not send it.
+        with_hint = no_test_part + ("" if job.regression else measurement_hint(dataset.classes))
+        problems.append(Problem(with_hint, no_test_part.public, with_hint))
     if isinstance(job.data.scale, FixedScale):
         width = dataset.input_shape[0]
         scale_lengths = {len(job.data.scale.shift), len(job.data.scale.divide)}
