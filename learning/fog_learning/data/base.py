@@ -57,6 +57,8 @@ class LoadOptions:
     """
     labelled: bool = field(default=True, kw_only=True)
     """Whether the rows need labels. If not, every row gets class 0."""
+    boxes: bool = field(default=False, kw_only=True)
+    """Whether the labels are boxes around the objects in photos."""
     missing: Literal["refuse", "drop", "keep"] = field(default="refuse", kw_only=True)
     """What happens to a row of a table that lacks a value; with `keep` the value is NaN."""
     kinds: tuple[tuple[str, ColumnKind], ...] = field(default=(), kw_only=True)
@@ -96,7 +98,8 @@ class Dataset:
 
     The `x` arrays have shape (rows, *input_shape) with channels first. They keep the stored dtype, since uint8 takes a
     quarter of the memory of float32. The `y` arrays hold either int64 class indices in 0..classes-1, or float64
-    regression targets of shape (rows,) or (rows, classes).
+    regression targets of shape (rows,) or (rows, classes), or boxes. Boxes are an array of objects, with a float32
+    array (objects, 5) for each photo: the left, top, right and bottom edge in fractions of x, and the class index.
 
     Raises:
         DataError: The arrays do not match each other, or hold NaN or infinity.

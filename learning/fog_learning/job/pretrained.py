@@ -19,6 +19,9 @@ from fog_common.wire.serving.deployment import StoredFile
 PRETRAINED: Final = "pretrained"
 SUMS_MODELS: Final = ("ridge", "kmeans")
 """The models that are fixed by sums. They too can have a base, which then only computes their features."""
+DETECTOR: Final = "detector"
+NUMPY_MODELS: Final = (*SUMS_MODELS, DETECTOR)
+"""The models that nodes train with numpy alone. Their base is frozen, and is an ONNX graph."""
 MAX_PATCHES_PER_SIDE: Final = 64
 PatchCount = Annotated[int, Meta(ge=1, le=MAX_PATCHES_PER_SIDE)]
 POOLED_OUTPUT, PATCHES_OUTPUT = "base/pooled", "base/patches"
@@ -90,7 +93,11 @@ class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
 
 def is_pretrained(model: Mapping[str, Any]) -> bool:
     """Whether the model has a pretrained base, either to fine-tune or to compute features."""
-    return model.get("name") == PRETRAINED or (model.get("name") in SUMS_MODELS and bool(model.get("source")))
+    return model.get("name") == PRETRAINED or (is_numpy_model(model) and bool(model.get("source")))
+
+
+def is_numpy_model(model: Mapping[str, Any]) -> bool:
+    return model.get("name") in NUMPY_MODELS
 
 
 def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:
@@ -109,6 +116,6 @@ def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:
 
 
 def frozen_base_of(model: Mapping[str, Any]) -> Pretrained | None:
-    """Return what `pretrained_of` does for a model from sums, whose base is an ONNX graph, and None for any other."""
+    """Return what `pretrained_of` does for a model whose base is an ONNX graph, and None for any other."""
     card = model.get("card") or {}
-    return pretrained_of(model) if card.get("model", model).get("name") in SUMS_MODELS else None
+    return pretrained_of(model) if is_numpy_model(card.get("model", model)) else None

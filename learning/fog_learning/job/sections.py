@@ -36,7 +36,7 @@ from fog_learning.job.learner import LearnerSection
 from fog_learning.job.lr_schedule import Schedule, ScheduleKind
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.participation import Participation
-from fog_learning.job.pretrained import is_pretrained
+from fog_learning.job.pretrained import is_numpy_model, is_pretrained
 from fog_learning.job.privacy import Privacy as Privacy  # noqa: PLC0414
 from fog_learning.job.retraining import Retrain
 from fog_learning.job.strategy import StrategySection
@@ -687,10 +687,11 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """The length of the job and the settings of the training loop. A job with `learner` reads only `rounds`. If the
     method does not support a key, `fogctl validate` rejects it and gives the reason.
     """
-    loss: Literal["cross_entropy", "mse", "reconstruction"] = "cross_entropy"
+    loss: Literal["cross_entropy", "mse", "reconstruction", "boxes"] = "cross_entropy"
     """The loss for training and evaluation. `cross_entropy` is for classification, and the job reports accuracy. `mse`
     is for regression, and the job reports `rmse`, in the unit of the target, and `r2`. `reconstruction` trains the
     model `kmeans` or `autoencoder` without labels to find anomalies, and the job reports `mean_score` and `threshold`.
+    The model `detector` implies `boxes`, and the job reports `map50`.
     """
     nodes: Nodes = Nodes()
     """The nodes that hold the job's data, one for each slot. They are chosen when the job is submitted."""
@@ -847,6 +848,16 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     def finds_anomalies(self) -> bool:
         """Whether the job reads no labels, and scores examples by how far they are from normal ones."""
         return self.loss == "reconstruction"
+
+    @property
+    def finds_objects(self) -> bool:
+        """Whether the labels are boxes around the objects in photos."""
+        return self.loss == "boxes"
+
+    @property
+    def trains_with_numpy(self) -> bool:
+        """Whether no node needs torch for the job's built-in model."""
+        return is_numpy_model(self.model)
 
     @property
     def fits_from_sums(self) -> bool:

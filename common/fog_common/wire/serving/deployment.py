@@ -18,6 +18,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.ids import Id
+from fog_common.wire.data.boxes import Detector
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, Scale
 from fog_common.wire.data.media import DeclaredImage, ImageInput, SoundInput, TextInput
@@ -175,6 +176,8 @@ class Signature(Struct, frozen=True):
     """As `image`, for WAV files."""
     conventions: TableConventions | UnsetType = UNSET
     """How the training tables wrote times and missing values, so that a client reads its tables in the same way."""
+    detector: Detector | UnsetType = UNSET
+    """A photo is answered with named boxes. A request with tensors still gets `outputs`, as the graph gives them."""
 
     @property
     def missing_numbers(self) -> tuple[float, ...]:

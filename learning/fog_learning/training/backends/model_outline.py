@@ -76,6 +76,7 @@ def full_dataset(
         data.id,
         data.columns == "as_written",  # every column but the label is a feature, in the file's order
         labelled=not job.finds_anomalies,
+        boxes=job.finds_objects,
         format=data.format or TableFormat(),
         windows=data.windows.windowing if data.windows else None,
         missing=missing,
