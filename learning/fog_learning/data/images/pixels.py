@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from io import BytesIO
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, get_args
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, get_args
 
 import numpy as np
 
@@ -44,7 +44,8 @@ MAX_EXACT_PIXELS: Final = 4_000_000
 GREY_MODES: Final = ("1", "L", "I", "F", "I;16", "I;16B", "I;16L", "I;16N")
 """Pillow's modes of images with one channel."""
 EXIF_ORIENTATION_TAG: Final = 0x0112
-"""For orientations of 5 and above, width and height are swapped."""
+TURNED_ORIENTATIONS: Final = (5, 6, 7, 8)
+"""For these orientations, width and height are swapped."""
 MAX_CLIPPED_FRACTION: Final = 0.5
 """An image with more of its values above the model's bits is not overexposed, but comes from another camera."""
 _JPEG_SCAN_MARKER: Final = b"\xff\xda"
@@ -53,6 +54,15 @@ _HEIF_BRANDS: Final = (b"heic", b"heix", b"hevc", b"heim", b"heis", b"mif1", b"m
 
 class BadImage(DataError):
     """An image cannot be used. The message is meant to follow the image's name, and quotes none of its content."""
+
+
+class Framing(NamedTuple):
+    """How a photo was fitted to a model's input."""
+
+    seen: Region
+    """The part of the photo that the input covers."""
+    size: tuple[int, int]
+    """The width and height of the upright photo, even if it was decoded at a fraction of that."""
 
 
 def decode_image(
@@ -70,14 +80,34 @@ def decode_image_and_region(
     source: Path | bytes, image_input: ImageInput, formats: Sequence[str] | None = None, max_pixels: int = MAX_PIXELS
 ) -> tuple[Array, Region]:
     """Do the same as `decode_image`, and also return the `fitted_region`."""
+    pixels, framing = decode_photo(source, image_input, formats, max_pixels)
+    return pixels, framing.seen
+
+
+def decode_photo(
+    source: Path | bytes, image_input: ImageInput, formats: Sequence[str] | None = None, max_pixels: int = MAX_PIXELS
+) -> tuple[Array, Framing]:
+    """Do the same as `decode_image`, and also return how the photo was fitted."""
     if isinstance(source, bytes) and (shortage := memory_shortage(opening_bytes(source))):
         raise BadImage(f"has metadata or an animation that may take {shortage}; save it without them")
     with open_image(source, formats) as image:
         is_progressive = image.info.get("progressive")
         if isinstance(source, bytes) and is_progressive and source.count(_JPEG_SCAN_MARKER) > MAX_JPEG_SCANS:
             raise BadImage(f"has more than {MAX_JPEG_SCANS} progressive scans; save it again")
-        upright, _ = load_upright(image, image_input, max_pixels)
-        return fit_image(upright, image_input), fitted_region(upright.size, image_input)
+        upright, size = load_upright_and_size(image, image_input, max_pixels)
+        return fit_image(upright, image_input), Framing(fitted_region(upright.size, image_input), size)
+
+
+def load_upright_and_size(
+    image: Image, image_input: ImageInput, max_pixels: int = MAX_PIXELS
+) -> tuple[Image, tuple[int, int]]:
+    """Return the image of `load_upright`, which may be reduced, and the full width and height of the upright photo."""
+    width, height = image.size
+    is_turned = exif_orientation(image) in TURNED_ORIENTATIONS
+    upright, _ = load_upright(image, image_input, max_pixels)
+    if image.format not in ("JPEG", "MPO"):  # only these are reduced, and others may state their orientation late
+        return upright, upright.size
+    return upright, (height, width) if is_turned else (width, height)
 
 
 def load_upright(

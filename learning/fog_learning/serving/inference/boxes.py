@@ -16,6 +16,7 @@ from fog_common.wire.data.anomalies import BOX_OUTPUT, PATCHES_BOX_OUTPUT
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
 from fog_learning.data.images.pixels import Region
+from fog_learning.models.boxes import Detections
 from fog_learning.serving.inference.flat_answers import locates_anomalies
 from fog_learning.serving.inference.messages import InferTensor, InferTensors
 
@@ -25,6 +26,16 @@ def boxes_in_photos(boxes: Array, seen: Sequence[Region]) -> Array:
     regions = np.array(seen)
     corners, sizes = regions[:, :2], regions[:, 2:] - regions[:, :2]
     return np.asarray(np.tile(corners, 2) + boxes * np.tile(sizes, 2))
+
+
+def detections_in_photo(found: Detections, seen: Region, size: tuple[int, int]) -> Detections:
+    """Convert boxes from fractions of the input to pixels of the upright photo, which has this width and height.
+
+    The boxes are clipped to the photo. Those that lie wholly outside it, as in the black bars, are dropped.
+    """
+    boxes = (boxes_in_photos(found.boxes, [seen]).clip(0, 1) * np.tile(size, 2)).astype(np.float32)
+    has_area = (boxes[:, 2:] > boxes[:, :2]).all(1)
+    return found._replace(boxes=boxes).select(has_area)
 
 
 def with_boxes_in_photos(signature: Signature, outputs: InferTensors, seen: Sequence[Region]) -> InferTensors:
