@@ -6,8 +6,9 @@ those examples: `loss`, `accuracy`, and for each target k of a regression `error
 
 If the job chooses its metrics (`job_metrics`), a partial result may also hold sums named `count/NAME`, and a Learner (a
 user's own training code) may name its means freely. The partial result of an autoencoder holds `mean_score` and a
-histogram (`anomaly_scores`). Under differential privacy it holds only a noisy accuracy (`noisy_accuracy`). A name with
-a `/` is a breakdown, such as the value for one class or target. The breakdowns of `baselines` are optional.
+histogram (`anomaly_scores`), and that of a detector holds `box_histograms`. Under differential privacy it holds only a
+noisy accuracy (`noisy_accuracy`). A name with a `/` is a breakdown, such as the value for one class or target. The
+breakdowns of `baselines` are optional.
 
 Partial results come from other nodes, so they are validated before they are pooled.
 """
@@ -31,6 +32,7 @@ from fog_learning.core.anomaly_scores import (
     sum_histograms,
     without_histogram,
 )
+from fog_learning.core.average_precision import class_values_of, detection_metrics, mean_average_precision
 from fog_learning.core.baselines import (
     baselines_of,
     class_baseline,
@@ -38,6 +40,15 @@ from fog_learning.core.baselines import (
     regression_baselines,
     valid_baselines,
     without_baselines,
+)
+from fog_learning.core.box_histograms import (
+    BOXES_PREFIX,
+    ClassHistogram,
+    add_histograms,
+    pack_histograms,
+    packed_histograms_of,
+    unpack_histograms,
+    without_box_histograms,
 )
 from fog_learning.core.class_counts import (
     COUNT_PREFIX,
@@ -101,6 +112,8 @@ def _is_valid_partial_result(partial_result: Metrics) -> bool:
         return False
     if not is_histogram_consistent(partial_result, partial_result[EXAMPLES]):
         return False
+    if packed_histograms_of(partial_result) and not _box_histograms(partial_result):
+        return False
     errors, targets, variances = (
         {name.removeprefix(prefix) for name in partial_result if name.startswith(prefix)}
         for prefix in (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX)
@@ -110,12 +123,17 @@ def _is_valid_partial_result(partial_result: Metrics) -> bool:
     )
 
 
+def _box_histograms(partial_result: Metrics) -> list[ClassHistogram]:
+    """Return a detector's histogram of each class, or [] if the result has no valid ones."""
+    return unpack_histograms(partial_result, partial_result.get(EXAMPLES, 0.0)) or []
+
+
 def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | UnsetType = UNSET) -> Metrics:
     """Return another node's evaluation of the test set without unexpected names, or {} if it is invalid."""
     if job_metrics is not UNSET:
         return _sanitise_partial_result(partial_result, job_metrics)
     scalar_names = ("accuracy", "loss", MEAN_SCORE, EXAMPLES)
-    prefixes = (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX, SCORES_PREFIX)
+    prefixes = (ERROR_PREFIX, TARGET_PREFIX, VARIANCE_PREFIX, SCORES_PREFIX, BOXES_PREFIX)
     known_values = {
         name: value for name, value in partial_result.items() if name in scalar_names or name.startswith(prefixes)
     }
@@ -190,8 +208,9 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     valid_results = [result for result in partial_results if _is_valid_partial_result(result)]
     if not valid_results:
         return {}
-    most_common_names, _ = Counter(map(_sorted_names, valid_results)).most_common(1)[0]
-    valid_results = [result for result in valid_results if _sorted_names(result) == most_common_names]
+    forms = list(map(_form, valid_results))
+    most_common_form, _ = Counter(forms).most_common(1)[0]
+    valid_results = [result for result, form in zip(valid_results, forms, strict=True) if form == most_common_form]
     # Results with an implausible value, such as NaN, are used only if there are no others.
     plausible_results = [
         result for result in valid_results if all(map(is_number_in_range, without_baselines(result).values()))
@@ -200,7 +219,7 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     total_examples = math.fsum(result[EXAMPLES] for result in valid_results)
     total = {
         name: _mean_by_examples(valid_results, [result[name] for result in valid_results], total_examples)
-        for name in without_baselines(without_histogram(valid_results[0]))
+        for name in _means_and_examples(valid_results[0])
         if name != EXAMPLES
     }
     # The pooled variance is the mean of the variances plus the variance of the means.
@@ -209,11 +228,18 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
         squared_deviations = [(result[mean_name] - total[mean_name]) ** 2 for result in valid_results]
         total[name] += _mean_by_examples(valid_results, squared_deviations, total_examples)
     baselines = pool_baselines(valid_results, [result[EXAMPLES] for result in valid_results])
+    if box_histograms := add_histograms(map(_box_histograms, valid_results)):
+        total |= pack_histograms(box_histograms)
     return {**total, **sum_histograms(valid_results), **baselines, EXAMPLES: total_examples}
 
 
-def _sorted_names(partial_result: Metrics) -> tuple[str, ...]:
-    return tuple(sorted(without_baselines(without_histogram(partial_result))))
+def _means_and_examples(partial_result: Metrics) -> Metrics:
+    return without_baselines(without_histogram(without_box_histograms(partial_result)))
+
+
+def _form(partial_result: Metrics) -> tuple[frozenset[str], int]:
+    """Return what results must share to be pooled: their names, and the number of a detector's classes."""
+    return frozenset(_means_and_examples(partial_result)), len(_box_histograms(partial_result))
 
 
 def pool_into_subtotals(
@@ -255,13 +281,15 @@ def evaluation_metrics(partial_result: Metrics) -> Metrics:
     1 - squared error / variance, and is absent if no target varies.
 
     The counts, with the examples as one of them, are kept for `JobMetrics.for_round_record`, and a histogram of anomaly
-    scores is kept for `RoundLog.record_evaluation`. The best trivial baselines are added as breakdowns.
+    scores is kept for `RoundLog.record_evaluation`. The best trivial baselines are added as breakdowns, and so are the
+    values of a detector's classes.
     """
     if is_valid_noisy_result(partial_result):
         return noisy_metrics(partial_result)
     metrics = {
         recorded_name(name): value for name, value in partial_result.items() if name != EXAMPLES and "/" not in name
     } | histogram_of(partial_result)
+    metrics |= detection_metrics(_box_histograms(partial_result))
     if counts := extract_counts(partial_result):
         metrics |= with_count_prefix({**counts, EXAMPLES: partial_result.get(EXAMPLES, 0.0)})
     errors = {
@@ -291,10 +319,13 @@ def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMe
     The first MAX_REPORTED_SLOTS slots also get their primary metric as `own/SLOT`, unless it would be noisy.
     """
     if job_metrics is UNSET:
-        pooled_metrics = evaluation_metrics(pool_partial_results(partial_results.values()))
+        results = list(partial_results.values())
+        if any(map(packed_histograms_of, results)):  # boxes with the same score count in the order of the slots
+            results = [partial_results[slot] for slot in sorted(partial_results)]
+        pooled_metrics = evaluation_metrics(pool_partial_results(results))
         overall_metrics = (
             without_breakdowns(pooled_metrics) | histogram_of(pooled_metrics) | baselines_of(pooled_metrics)
-        )
+        ) | class_values_of(pooled_metrics)
         slot_values = ((slot, primary_metric_value(partial_result)) for slot, partial_result in partial_results.items())
     else:
         valid_results = {
@@ -314,9 +345,14 @@ def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMe
 
 
 def primary_metric_value(partial_result: Metrics) -> float | None:
-    """Return a regression's rmse, an autoencoder's mean score, or else the accuracy. None if invalid or noisy."""
+    """Return the rmse, an autoencoder's mean score, a detector's map50, or else the accuracy.
+
+    The result is None if the evaluation is invalid or noisy.
+    """
     if not _is_valid_partial_result(partial_result):
         return None
+    if box_histograms := _box_histograms(partial_result):
+        return mean_average_precision(box_histograms)
     errors = [value for name, value in partial_result.items() if name.startswith(ERROR_PREFIX)]
     if errors:
         return math.sqrt(sum(errors) / len(errors))

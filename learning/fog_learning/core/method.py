@@ -24,6 +24,7 @@ from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD
+from fog_learning.core.average_precision import MAP50, MAP50_95
 from fog_learning.core.class_counts import TRAIN_PREFIX
 from fog_learning.core.costs.demands import Requirements
 from fog_learning.core.costs.traffic import TrafficEstimate
@@ -86,6 +87,10 @@ RMSE: Final = PrimaryMetric("rmse", "rmse (root mean squared error) on held-out 
 R2: Final = PrimaryMetric("r2", "r2 (share of the variance that is explained) on held-out data", most=1.0)
 ANOMALY_SCORE: Final = PrimaryMetric(MEAN_SCORE, "mean anomaly score on held-out data", better="less")
 ANOMALY_THRESHOLD: Final = PrimaryMetric(THRESHOLD, "score above which an example is an anomaly", better="less")
+MEAN_PRECISION: Final = PrimaryMetric(MAP50, "map50 (how well objects are found) on held-out data", most=1.0)
+STRICT_MEAN_PRECISION: Final = PrimaryMetric(
+    MAP50_95, "map50_95 (like map50, but boxes must fit more closely) on held-out data", most=1.0
+)
 LOSS: Final = PrimaryMetric("loss", "training loss", better="less", metric="fog_job_loss")
 EVALUATION_METRICS: Final = PrimaryMetric("rating", "metrics of the job's loss on held-out data")
 """A placeholder in `Method.headline`, which `Method.headline_of` replaces with the job's evaluation metrics."""
@@ -93,6 +98,7 @@ METRICS_BY_LOSS: Final[dict[str, tuple[PrimaryMetric, ...]]] = {
     "cross_entropy": (ACCURACY,),
     "mse": (RMSE, R2),
     "reconstruction": (ANOMALY_SCORE, ANOMALY_THRESHOLD),
+    "boxes": (MEAN_PRECISION, STRICT_MEAN_PRECISION),
 }
 """The metrics that an evaluation gives for each value of the job's key `loss`, the most important first."""
 HELD_OUT_LOSS: Final = PrimaryMetric(EVALUATION_LOSS, "evaluation loss", better="less")

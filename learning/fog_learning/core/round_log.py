@@ -16,6 +16,7 @@ from fog_common.compat.deprecation import alias_deprecated_names, keep_old_membe
 from fog_common.runtime.machine import CloseRound, Command, Finish, Metrics, Ref, ReportMetric, RoundRecord
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.anomaly_scores import with_threshold
+from fog_learning.core.average_precision import class_values_of
 from fog_learning.core.baselines import baselines_of
 from fog_learning.core.class_counts import confusion_matrix_or_class_totals, extract_counts, with_count_prefix
 from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND, JobMetrics
@@ -73,6 +74,8 @@ class RoundLog(Struct):
 
     They go with the result, not with a record.
     """
+    object_classes: tuple[int, Metrics] | UnsetType = UNSET
+    """Like `classes`, for the values of a detector's classes."""
 
     def open(self) -> int:
         """Open the next round and return its number, counted from 1."""
@@ -147,6 +150,11 @@ class RoundLog(Struct):
         """
         # An anomaly detector's histogram of scores is replaced by the threshold that follows from it.
         metrics = with_threshold(metrics, self.evaluation.false_alarm_share)
+        if class_values := class_values_of(metrics):
+            is_newest = self.object_classes is UNSET or round_number >= self.object_classes[0]
+            if is_newest and round_number in self.unrated:
+                self.object_classes = (round_number, class_values)
+            metrics = {name: value for name, value in metrics.items() if name not in class_values}
         if self.metrics is not UNSET:
             class_counts = confusion_matrix_or_class_totals(extract_counts(metrics))
             is_newest_with_counts = self.classes is UNSET or round_number >= self.classes[0]
@@ -214,6 +222,9 @@ class RoundLog(Struct):
             # A message holds only MAX_ITEMS values, so the metrics that the job has chosen go first.
             by_priority = configured_values | without_breakdowns(metrics) | baselines_of(metrics)
             metrics = dict(islice(by_priority.items(), MAX_ITEMS - len(counts))) | counts
+        if self.object_classes is not UNSET:
+            values_round, class_values = self.object_classes
+            metrics = without_breakdowns(metrics) | {CLASS_COUNTS_ROUND: float(values_round)} | class_values
         return [Finish({"weights": weights}, metrics)]
 
     def fail(self, why: str) -> list[Command]:
