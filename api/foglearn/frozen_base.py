@@ -1,4 +1,4 @@
-"""Exports the frozen base of a model from sums once on this machine, and describes it for the job.
+"""Exports the frozen base of a model from sums or a detector once on this machine, and describes it for the job.
 
 The base's file goes into the same cache as other bases. Beside that cache, a small record for each export leads from
 the checkpoint and the settings to that file, so that a later job needs neither torch nor transformers.
@@ -17,12 +17,14 @@ from blake3 import blake3
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.api.models import Provenance
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import StoredFile
+from fog_learning.job.detector import DEFAULT_SIZE, DetectorParameters, is_detector
 from fog_learning.job.images import ImageSection
-from fog_learning.job.pretrained import MAX_PATCHES_PER_SIDE, PinnedBase
+from fog_learning.job.pretrained import DETECTOR, MAX_PATCHES_PER_SIDE, PinnedBase
 from fog_learning.job.sums import KMEANS, SumsParameters, sums_parameters
 from fog_learning.models.pretrained.base_file import BaseDescription, base_cache, file_matches, hash_file, store_base
 from fog_learning.models.pretrained.hub import HubCheckpoint
@@ -38,7 +40,9 @@ def export_base(model: dict[str, Any], overrides: ImageSection, log: Callable[[s
 
     `overrides` is the job's `data.image`. The errors are those of `with_pretrained_base`.
     """
-    parameters = sums_parameters(model)
+    parameters = _parameters(model)
+    if is_detector(model):
+        overrides = replace(overrides, size=overrides.size or DEFAULT_SIZE)
     if not Path(parameters.source).is_dir():
         _require_packages(parameters.source, "huggingface_hub")
     checkpoint = HubCheckpoint(parameters.source, log)
@@ -53,19 +57,28 @@ def export_base(model: dict[str, Any], overrides: ImageSection, log: Callable[[s
     from fog_learning.models.pretrained.network import translate_transformers_errors
     from fog_learning.models.pretrained.packing import open_checkpoint
     from fog_learning.serving.export.base_graph import export_frozen_base
+    from fog_learning.serving.export.detector_base import export_detector_base
 
     description, _, backbone = open_checkpoint(checkpoint, parameters.source)
-    shape: tuple[int, ...] = (parameters.max_tokens,)
+    shape: tuple[int, ...] = (parameters.max_tokens,) if isinstance(parameters, SumsParameters) else ()
     if description.preprocessing is not None:
         image = description.preprocessing.image
         shape = replace(image, size=overrides.height_and_width or image.size).shape
+    export = export_detector_base if is_detector(model) else export_frozen_base
     with translate_transformers_errors(parameters.source):
-        content = export_frozen_base(replace(description, provenance=provenance), backbone, shape, parameters.precision)
+        content = export(replace(description, provenance=provenance), backbone, shape, parameters.precision)
     with translate_transformers_errors(f"the folder {base_cache().folder}"):
         file = store_base(lambda path: path.write_bytes(content))
         record.parent.mkdir(exist_ok=True)
         record.write_bytes(msgspec.json.encode(file))
     return file
+
+
+def _parameters(model: dict[str, Any]) -> SumsParameters | DetectorParameters:
+    if not is_detector(model):
+        return sums_parameters(model)
+    keys = {key: model[key] for key in DetectorParameters.__struct_fields__ if key in model}
+    return config.convert(keys, DetectorParameters, key="model")
 
 
 def _require_packages(source: str, *names: str) -> None:
@@ -78,7 +91,7 @@ def _require_packages(source: str, *names: str) -> None:
 def _export_key(
     checkpoint: HubCheckpoint,
     provenance: Provenance | msgspec.UnsetType,
-    parameters: SumsParameters,
+    parameters: SumsParameters | DetectorParameters,
     image: ImageSection,
 ) -> str:
     """Return a digest of everything that decides the exported file. On the hub, the commit stands for the files."""
@@ -89,15 +102,16 @@ def _export_key(
             files = {path.name: hash_file(path) for path in paths if path.is_file()}
         except OSError as error:
             raise ConfigError(f"{error.filename} cannot be read: {error.strerror}") from None
-    settings = (parameters.precision, parameters.max_tokens, image.height_and_width)
+    variant = parameters.max_tokens if isinstance(parameters, SumsParameters) else DETECTOR
+    settings = (parameters.precision, variant, image.height_and_width)
     return str(blake3(msgspec.json.encode((EXPORT_VERSION, provenance or None, files, settings))).hexdigest())
 
 
 def default_image_settings(model: dict[str, Any], description: BaseDescription, given: ImageSection) -> ImageSection:
-    """Return the job's `data.image` with the size of the base's graph, and without a crop if defects are sought."""
+    """Return the job's `data.image` with the size of the base's graph, and no crop if anything is to be located."""
     assert description.graph is not UNSET
     _, height, width = description.graph.input_shape
-    fit = "stretch" if model["name"] == KMEANS and not given.fit else given.fit
+    fit = "stretch" if model["name"] in (KMEANS, DETECTOR) and not given.fit else given.fit
     return replace(given, size=given.size or (height, width), fit=fit)
 
 
@@ -107,10 +121,16 @@ def pin_frozen_base(
     """Return the keys of the `model` section that follow from the base's file.
 
     Raises:
-        ConfigError: The base was exported with other settings than the job has, or has no patches for `kmeans`.
+        ConfigError: The base was exported for another model or with other settings, or has no patches for `kmeans`.
     """
     graph = description.graph
     assert graph is not UNSET
+    if bool(graph.for_detector) != is_detector(model):
+        made_for = "the model detector" if graph.for_detector else "ridge or kmeans"
+        raise ConfigError(
+            f"model.source: {source} is a base for {made_for}, and {model['name']} needs it in another form; "
+            "give the model's name on the hub, or its folder"
+        )
     remedy = "remove the key, or give the model's name on the hub or its folder as the source"
     if model.get("precision", graph.precision) != graph.precision:
         raise ConfigError(f"model.precision: {source} has {graph.precision} weights; {remedy}")
@@ -123,7 +143,7 @@ def pin_frozen_base(
     if image.shape != graph.input_shape:
         _, height, width = graph.input_shape
         raise ConfigError(f"data.image.size: {source} was exported for [{height}, {width}] pixels; {remedy}")
-    if model["name"] != KMEANS:
+    if model["name"] not in (KMEANS, DETECTOR):
         return keys | {"base": PinnedBase(file, description.width, image)}
     if graph.patches is None:
         raise ConfigError(
@@ -131,4 +151,4 @@ def pin_frozen_base(
             f"which {KMEANS} needs; lower data.image.size, or choose a model such as facebook/dinov2-small"
         )
     patch_width, rows, columns = graph.patches
-    return keys | {"base": PinnedBase(file, patch_width, image, (rows, columns))}
+    return keys | {"base": PinnedBase(file, patch_width, image, (rows, columns), graph.for_detector)}

@@ -39,6 +39,8 @@ class PinnedBase(Struct, frozen=True):
     """How an image becomes the base's input. A text model has none."""
     grid: tuple[PatchCount, PatchCount] | UnsetType = UNSET
     """The rows and columns of patches, if the base computes `width` features for each patch of an image."""
+    for_detector: bool | UnsetType = UNSET
+    """The features are those that the model `detector` reads, which are whole numbers that fit into a byte."""
 
     @property
     def feature_shape(self) -> tuple[int, ...]:

@@ -161,7 +161,50 @@ class NearestCentre(Struct, frozen=True, tag="nearest_centre"):
         return 2 * self.centres * prod(shape)
 
 
-Layer = Linear | Conv | MaxPool | GroupNorm | Relu | Flatten | Spectral | NearestCentre
+class BoxHead(Struct, frozen=True, tag="box_head"):
+    """The head of a detector, as `detector.py` describes it. It gives a box and the class scores for each cell."""
+
+    name: str
+    classes: int
+    fine_features: int
+    patch_channels: int
+    cell_channels: int
+    dilations: tuple[int, ...]
+
+    def output(self, shape: Shape) -> Shape:
+        if len(shape) != 3 or shape[0] <= 4 * self.fine_features:
+            raise ConfigError(f"a detector needs the features of a base that was made for it, not shape {shape}")
+        return (4 + self.classes, 4 * prod(shape[1:]))
+
+    def parameters(self, shape: Shape) -> dict[str, Shape]:
+        shapes: dict[str, Shape] = {}
+        for name, kernel in (self._patch_kernels(shape) | self._cell_kernels()).items():
+            shapes |= {f"{name}.weight": kernel, f"{name}.bias": kernel[:1]}
+        return shapes
+
+    def flops(self, shape: Shape) -> int:
+        for_patch = sum(map(prod, self._patch_kernels(shape).values()))
+        for_cell = sum(map(prod, self._cell_kernels().values()))
+        return 2 * prod(shape[1:]) * (for_patch + 4 * for_cell)
+
+    def _patch_kernels(self, shape: Shape) -> dict[str, Shape]:
+        channels = self.patch_channels
+        return {
+            "coarse": (channels, shape[0] - 4 * self.fine_features, 1, 1),
+            **{f"context{index}": (channels, channels, 3, 3) for index in range(len(self.dilations))},
+            "spread": (self.cell_channels, channels, 1, 1),
+        }
+
+    def _cell_kernels(self) -> dict[str, Shape]:
+        channels = self.cell_channels
+        return {
+            "fine": (channels, self.fine_features, 1, 1),
+            "mix": (channels, channels, 3, 3),
+            "output": (4 + self.classes, channels, 1, 1),
+        }
+
+
+Layer = Linear | Conv | MaxPool | GroupNorm | Relu | Flatten | Spectral | NearestCentre | BoxHead
 
 
 def _window_output_shape(shape: Shape, kernel: int, stride: int, padding: int, layer_description: str) -> Shape:

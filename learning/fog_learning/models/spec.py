@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.files.modules import ShippedModule
-from fog_learning.models.layers import Layer, Shape
+from fog_learning.models.layers import BoxHead, Layer, Shape
 
 
 class Block(Struct, frozen=True):
@@ -161,5 +161,6 @@ class ModelSpec(Struct, frozen=True):
         if len(set(self.block_names)) != len(self.blocks):
             raise ConfigError(f"model {self.name}: two blocks have one name")
         output = self.facts()[-1].output_shape
-        if output != (self.classes,):
+        gives_boxes = any(isinstance(layer, BoxHead) for block in self.blocks for layer in block.layers)
+        if output != (self.classes,) and not gives_boxes:
             raise ConfigError(f"model {self.name} gives {output} per example, the data has {self.classes} classes")

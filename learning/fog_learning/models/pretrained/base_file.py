@@ -53,6 +53,8 @@ class GraphDescription(Struct, frozen=True):
     """The floating-point operations for one example."""
     patches: tuple[Annotated[int, Meta(ge=1, le=1 << 16)], PatchCount, PatchCount] | None = None
     """The width, rows and columns of the features of an image's patches, if the network has such."""
+    for_detector: bool | UnsetType = UNSET
+    """The graph gives only the patches, in the form that the model `detector` reads."""
 
 
 class BaseDescription(Struct, frozen=True):

@@ -37,7 +37,8 @@ def matching_graph(description: BaseDescription, section: Pretrained) -> GraphDe
     """Return the description of a base's graph. Raise ConfigError unless it takes and gives what the job says."""
     if graph := description.graph:
         feature_shape = graph.patches if section.pinned.grid else (description.width,)
-        if (graph.input_shape, feature_shape) == (section.raw_shape, section.pinned.feature_shape):
+        has_shapes = (graph.input_shape, feature_shape) == (section.raw_shape, section.pinned.feature_shape)
+        if has_shapes and bool(graph.for_detector) == bool(section.pinned.for_detector):
             return graph
     raise ConfigError(f"model.base does not describe the file of {section.source}; submit the job file again")
 

@@ -65,8 +65,12 @@ class _Features(nn.Module):  # type: ignore[misc]
         rows, columns = height // patch_size, width // patch_size
         if tokens.shape[1] < rows * columns:
             return None
-        # The class token and any registers come first.
-        return tokens[:, -rows * columns :].transpose(1, 2).unflatten(2, (rows, columns))
+        return token_map(tokens, rows, columns)
+
+
+def token_map(tokens: Tensor, rows: int, columns: int) -> Tensor:
+    """Arrange the tokens of the patches as a map. The class token and any registers come before them."""
+    return tokens[:, -rows * columns :].transpose(1, 2).unflatten(2, (rows, columns))
 
 
 def export_frozen_base(
@@ -79,7 +83,7 @@ def export_frozen_base(
     """
     takes_images = description.preprocessing is not None
     network = _Features(backbone, takes_images).eval().requires_grad_(False)
-    examples = _test_images(shape) if takes_images else _test_tokens(shape, backbone.model.config.vocab_size)
+    examples = random_images(shape) if takes_images else _test_tokens(shape, backbone.model.config.vocab_size)
     try:
         with FlopCounterMode(display=False) as counter:
             expected = [features.numpy() for features in network(examples)]
@@ -87,19 +91,14 @@ def export_frozen_base(
         remedy = "remove data.image.size" if takes_images else "lower model.max_tokens"
         raise ConfigError(f"it does not take examples of shape {shape}; {remedy} ({str(error)[:200]})") from None
     output_names = (POOLED_OUTPUT, PATCHES_OUTPUT)[: len(expected)]
-    writer = _write_graph(network, examples, output_names)
-    if precision == "int8":
-        _store_weights_in_int8(writer.graph)
-    graph = writer.proto.SerializeToString(deterministic=True)
-    screen_graph(graph)  # as every node will
-    for name, features in zip(output_names, expected, strict=True):
-        _check_features(graph + output_ending(name), examples.numpy(), features, precision)
+    writer = write_graph(network, examples, output_names)
+    graph = checked_graph(writer, examples, dict(zip(output_names, expected, strict=True)), precision)
     patches = expected[1].shape[1:] if len(expected) > 1 else None
     flops = counter.get_total_flops() // len(examples)
     return pack_frozen_base(replace(description, graph=GraphDescription(shape, precision, flops, patches)), graph)
 
 
-def _test_images(shape: tuple[int, ...]) -> Tensor:
+def random_images(shape: tuple[int, ...]) -> Tensor:
     """Return random images that, like photos, have large areas of one colour and fainter detail."""
     rng = torch.Generator().manual_seed(0)
     images = torch.full((TEST_EXAMPLES, *shape), 128.0)
@@ -116,7 +115,7 @@ def _test_tokens(shape: tuple[int, ...], vocabulary_size: int) -> Tensor:
     return tokens.float()
 
 
-def _write_graph(network: _Features, examples: Tensor, output_names: tuple[str, ...]) -> GraphWriter:
+def write_graph(network: nn.Module, examples: Tensor, output_names: tuple[str, ...]) -> GraphWriter:
     """Export the network to a graph that has tensors of these names, but declares no output."""
     free_batch = ({0: torch.export.Dim.DYNAMIC},)
     exported = strip_source_info(export_to_onnx(network, (examples,), free_batch, "it", OPSET, [GRAPH_INPUT]))
@@ -129,6 +128,17 @@ def _write_graph(network: _Features, examples: Tensor, output_names: tuple[str, 
     for name, output in zip(output_names, graph.output, strict=True):
         writer.node("Identity", [output.name], name)
     return writer
+
+
+def checked_graph(writer: GraphWriter, examples: Tensor, expected: dict[str, Any], precision: str) -> bytes:
+    """Return the graph's bytes in this precision. Raise ConfigError unless its tensors have the `expected` values."""
+    if precision == "int8":
+        _store_weights_in_int8(writer.graph)
+    graph: bytes = writer.proto.SerializeToString(deterministic=True)
+    screen_graph(graph)  # as every node will
+    for name, features in expected.items():
+        _check_features(graph + output_ending(name), examples.numpy(), features, precision)
+    return graph
 
 
 def _store_weights_in_int8(graph: GraphProto) -> None:

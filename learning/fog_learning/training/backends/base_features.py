@@ -1,4 +1,4 @@
-"""Replaces a node's examples by the features of a frozen base, for a model from sums. Does not import torch.
+"""Replaces a node's examples by the features of a frozen base, for a numpy model. Does not import torch.
 
 Features are computed when a batch first needs them, and are cached on disk only, so that memory does not grow with the
 number of examples.
@@ -21,7 +21,7 @@ from blake3 import blake3
 from fog_common.errors import ConfigError
 from fog_learning.data import Dataset, LoadOptions
 from fog_learning.data.lazy import LazyRows, lazy_rows
-from fog_learning.job.pretrained import Pretrained
+from fog_learning.job.pretrained import PinnedBase, Pretrained
 from fog_learning.models.pretrained.base_session import Accelerate, BaseSession
 from fog_learning.training.backends.feature_cache import FeatureCache
 from fog_learning.training.backends.model_outline import ReadDataset
@@ -57,8 +57,7 @@ class BaseFeatures:
         self._threads = threads
         self._host = host
         self.shape = section.pinned.feature_shape
-        # Patches are many, and half precision keeps their unit length to three digits.
-        self.dtype: np.dtype[Any] = np.dtype(np.float16 if section.pinned.grid else np.float32)
+        self.dtype = _stored_dtype(section.pinned)
         self._key_prefix = f"{section.pinned.file.digest} {section.pinned.output_name} {self.dtype} ".encode()
         if cache is None:
             folder = tempfile.mkdtemp(prefix="foglearn-features-")
@@ -94,6 +93,13 @@ class BaseFeatures:
             if self._host.on_missing is not None:
                 self._host.on_missing()
             raise
+
+
+def _stored_dtype(base: PinnedBase) -> np.dtype[Any]:
+    if base.for_detector:
+        return np.dtype(np.int8)  # the graph has rounded them
+    # Patches are many, and half precision keeps their unit length to three digits.
+    return np.dtype(np.float16 if base.grid else np.float32)
 
 
 class _FeatureReader:
