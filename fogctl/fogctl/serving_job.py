@@ -30,6 +30,7 @@ def serving_spec(
     objective: str | None = None,
     sources: Sequence[str] = (),
     hold: float | None = None,
+    count_classes: Sequence[str] = (),
     **method_keys: Any,
 ) -> dict[str, Any]:
     """Build and validate the serving job that these options describe.
@@ -48,6 +49,8 @@ def serving_spec(
         document = document.with_override("--source", "method.sources", source_names)
     if hold is not None:
         document = document.with_override("--hold", "method.hold_s", hold)
+    if count_classes:
+        document = document.with_override("--count", "method.count_classes", list(count_classes))
     document = document.with_override("--precision", "model.precision", precision)
     for key, value in method_keys.items():
         if value is not None:

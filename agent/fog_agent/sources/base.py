@@ -44,6 +44,10 @@ class Example(NamedTuple):
     """Further fields for the event, such as the `file` of a photo."""
     seen: Region | None = None
     """The part of the whole photo or frame that the inputs show."""
+    size: tuple[int, int] = (0, 0)
+    """The width and height of the whole upright photo or frame."""
+    region: Region | None = None
+    """The source's region in it."""
 
 
 class Source(Protocol):

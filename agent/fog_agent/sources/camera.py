@@ -94,7 +94,8 @@ class Camera:
         if not taken.content:
             return []
         pixels = np.frombuffer(taken.content, np.uint8).reshape(image_input.shape)
-        return [Example(taken.time, taken.arrived_at, model_inputs(pixels, signature), seen=taken.seen)]
+        inputs = model_inputs(pixels, signature)
+        return [Example(taken.time, taken.arrived_at, inputs, {}, taken.seen, taken.size, self._settings.region)]
 
     def health(self) -> SourceHealth:
         with self._changed:

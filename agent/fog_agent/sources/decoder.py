@@ -51,7 +51,8 @@ def _take(request: Take, newest: NewestFrame, converter: FrameConverter) -> Take
     image_input = request.declared_image or request.image
     if image_input is not None:
         content = converter.pixels(arrived.frame, image_input).tobytes()
-        return Taken(content, arrived.time, arrived.arrived_at, seen=converter.seen(arrived.frame, image_input))
+        seen, size = converter.framing(arrived.frame, image_input)
+        return Taken(content, arrived.time, arrived.arrived_at, size, seen)
     image = converter.image(arrived.frame)
     return Taken(jpeg_bytes(image), arrived.time, arrived.arrived_at, image.size)
 

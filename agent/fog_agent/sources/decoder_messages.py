@@ -49,7 +49,7 @@ class Taken(Struct, frozen=True, tag=True):
     arrived_at: float = 0.0
     """By `time.monotonic`, which all processes of a machine share."""
     size: tuple[int, int] = (0, 0)
-    """The width and height of a JPEG."""
+    """The width and height of a JPEG, or for fitted pixels those of the whole upright frame."""
     seen: Region | None = None
     """The part of the whole frame that fitted pixels show."""
 

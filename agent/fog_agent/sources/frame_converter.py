@@ -18,7 +18,7 @@ from PIL import Image
 
 from fog_agent.sources.image_rows import WHOLE_IMAGE, region_box, seen_region
 from fog_common.wire.data.media import ImageInput
-from fog_learning.data.images.pixels import OVERSAMPLING, Region, fit_image
+from fog_learning.data.images.pixels import OVERSAMPLING, Framing, Region, fit_image
 
 # Bilinear and area filters blur enough to cost accuracy.
 # Without the last two flags, FFmpeg's colours are one or two levels too dark.
@@ -46,10 +46,11 @@ class FrameConverter:
         scale = oversampling * (min(scales) if image_input.fit == "pad" else max(scales))
         return fit_image(self.image(frame, min(scale, _FULL_SCALE)), image_input)
 
-    def seen(self, frame: VideoFrame, image_input: ImageInput) -> Region:
-        """Return the part of the whole frame that `pixels` shows."""
-        left, top, right, bottom = region_box(self._region, *_upright_size(frame))
-        return seen_region(self._region, (right - left, bottom - top), image_input)
+    def framing(self, frame: VideoFrame, image_input: ImageInput) -> Framing:
+        """Return the part of the whole frame that `pixels` shows, and the size of the upright frame."""
+        size = _upright_size(frame)
+        left, top, right, bottom = region_box(self._region, *size)
+        return Framing(seen_region(self._region, (right - left, bottom - top), image_input), size)
 
     def image(self, frame: VideoFrame, scale: Fraction = _FULL_SCALE) -> Image.Image:
         """Return the upright region, at `scale` times the camera's resolution."""

@@ -20,7 +20,7 @@ from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth
 from fog_learning.data.errors import DataError
-from fog_learning.data.images.pixels import BadImage, decode_image_and_region, fit_image, load_upright, open_image
+from fog_learning.data.images.pixels import BadImage, decode_photo, fit_image, load_upright_and_size, open_image
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -208,21 +208,25 @@ class PhotoFolder:
         image_input = signature.accepted_image
         assert image_input is not None
         if self._region == WHOLE_IMAGE:
-            pixels, seen = decode_image_and_region(content, image_input)
+            pixels, (seen, size) = decode_photo(content, image_input)
         else:
-            image = self._region_image(content, image_input)
+            image, size = self._region_image(content, image_input)
             pixels, seen = fit_image(image, image_input), seen_region(self._region, image.size, image_input)
         details = {"file": _printable(arrival.path)}
-        return Example(arrival.time, arrival.arrived_at, model_inputs(pixels, signature), details, seen)
+        inputs = model_inputs(pixels, signature)
+        return Example(arrival.time, arrival.arrived_at, inputs, details, seen, size, self._region)
 
     def _photo(self, arrival: _Arrival, content: bytes) -> Photo:
-        image = self._region_image(content, None)
+        image, _ = self._region_image(content, None)
         if self._region == WHOLE_IMAGE:
             return Photo(arrival.time, content, os.path.splitext(arrival.path)[1].lower(), image.size)
         return Photo(arrival.time, jpeg_bytes(image), ".jpg", image.size)
 
-    def _region_image(self, content: bytes, image_input: ImageInput | None) -> Image:
-        """Decode the upright region, at a resolution that suffices for `image_input`, or else at the photo's own."""
+    def _region_image(self, content: bytes, image_input: ImageInput | None) -> tuple[Image, tuple[int, int]]:
+        """Decode the upright region, at a resolution that suffices for `image_input`, or else at the photo's own.
+
+        Also return the full size of the upright photo.
+        """
         with open_image(content) as image:
             needed = ImageInput(size=(image.height, image.width))
             if image_input is not None:
@@ -230,8 +234,8 @@ class PhotoFolder:
                 side = math.ceil(max(image_input.resize or image_input.size) / min(right - left, bottom - top))
                 side = min(side, max(image.size))
                 needed = ImageInput(size=(side, side), bits=image_input.bits)
-            upright, _ = load_upright(image, needed)
-            return upright.crop(region_box(self._region, *upright.size))
+            upright, size = load_upright_and_size(image, needed)
+            return upright.crop(region_box(self._region, *upright.size)), size
 
     def _count_unusable(self, path: str, error: Exception) -> None:
         if isinstance(error, OSError):

@@ -16,7 +16,7 @@ from fog_agent.sources.decoder_messages import Report, VideoKind
 from fog_agent.sources.image_rows import model_row
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Signature
-from fog_learning.data.images.pixels import Region
+from fog_learning.data.images.pixels import Framing
 
 if TYPE_CHECKING:
     from av import VideoFrame
@@ -32,8 +32,8 @@ class FrameRow(NamedTuple):
     seconds: float
     """Since the first frame."""
     row: NDArray[Any]
-    seen: Region
-    """The part of the frame that the row shows."""
+    framing: Framing
+    """The part of the frame that the row shows, and the size of the frame."""
 
 
 def video_rows(location: str, signature: Signature, rate: float | None) -> Iterator[FrameRow]:
@@ -56,7 +56,7 @@ def video_rows(location: str, signature: Signature, rate: float | None) -> Itera
     frames = _file_frames(location, rate) if kind == "video" else _live_frames(kind, location, shown, rate)
     for seconds, frame in frames:
         row = model_row(converter.pixels(frame, image_input), signature)
-        yield FrameRow(seconds, row, converter.seen(frame, image_input))
+        yield FrameRow(seconds, row, converter.framing(frame, image_input))
 
 
 def _describe(location: str) -> tuple[VideoKind, str]:

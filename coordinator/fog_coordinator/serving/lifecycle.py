@@ -22,7 +22,7 @@ from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.preflight.readiness import wait_reason_of
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.serving.members import assign_first_nodes
-from fog_coordinator.serving.sources import check_source_names
+from fog_coordinator.serving.sources import check_counting_fits, check_source_names
 from fog_coordinator.serving.versions import new_split_state, served_version
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobTable
@@ -126,4 +126,7 @@ def _new_serving_state(file: JobFile, models: ModelRegistry, start: bool) -> Ser
     assert requested is not None
     split_state = new_split_state(file)
     served = served_version(models, models.resolve(requested.registry), requested.precision, split_state, start)
-    return None if served is None else ServingJobState(requested.name, served, split_state=split_state)
+    if served is None:
+        return None
+    check_counting_fits(job_spec(file)["method"], f"{requested.name}:{served.version}", served.export.signature)
+    return ServingJobState(requested.name, served, split_state=split_state)

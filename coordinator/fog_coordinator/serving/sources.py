@@ -7,13 +7,13 @@ names that its agent.yaml has. Each node reads those of the job's sources that i
 from __future__ import annotations
 
 import difflib
-from collections.abc import Collection, Iterable, Iterator
-from typing import Final
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, Final
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.serving.sources import source_mismatch
+from fog_common.wire.serving.sources import counting_mismatch, source_mismatch
 from fog_common.wire.text import format_list
 from fog_common.wire.versions import source_refusal
 from fog_coordinator.placement import node_selection
@@ -78,10 +78,17 @@ def _mismatches(job: Job, node: Node, signature: Signature) -> Iterator[str]:
 
 def check_sources_fit(job: Job, version_ref: str, signature: Signature, node_table: NodeTable) -> None:
     """Raise Refused if a source of the job cannot feed this version. Offline nodes count, since they follow later."""
+    check_counting_fits(job.spec["method"], version_ref, signature)
     nodes = filter(None, map(node_table.get, job.roster))
     lines = merge_problems((node.node, text) for node in nodes for text in _mismatches(job, node, signature))
     if lines:
         raise Refused(f"{version_ref} cannot be fed on {'; '.join(lines[:3])}")
+
+
+def check_counting_fits(method: Mapping[str, Any], version_ref: str, signature: Signature) -> None:
+    """Raise Refused if the job's `method` section asks for objects that this version does not find."""
+    if reason := counting_mismatch(signature, method.get("count_classes", ()), method.get("min_score")):
+        raise Refused(f"{version_ref} {reason}")
 
 
 def check_source_names(file: JobFile, names: Collection[str], node_table: NodeTable) -> None:

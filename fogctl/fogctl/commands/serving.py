@@ -59,6 +59,21 @@ def serve(
             metavar="SECONDS", help="Publish only changes that have lasted for this long (default: every answer)."
         ),
     ] = None,
+    count: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--count",
+            metavar="CLASS",
+            help="The classes that a detector reports for the sources, such as person,car (default: all).",
+        ),
+    ] = None,
+    min_score: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SCORE",
+            help="The score from which a detector's box counts for the sources, up to 1 (default: the model's).",
+        ),
+    ] = None,
     precision: Annotated[str, typer.Option(help="Precision of the weights: float32, float16 or int8.")] = "float32",
     cut: Annotated[
         str | None,
@@ -125,6 +140,8 @@ def serve(
         sources=source or (),
         events=events,
         hold=hold,
+        count_classes=count or (),
+        min_score=min_score,
         **method_keys,
     )
     with session.client() as client:

@@ -92,10 +92,10 @@ def frame_answers(
     if duration_s is not None and not source.video:
         frames = _ending_after(frames, duration_s)
     seconds = 0.0
-    for seconds, row, seen in frames:
+    for seconds, row, framing in frames:
         if duration_s is not None and seconds >= duration_s:
             return
-        outputs = with_boxes_in_photos(model.signature, model.run(row.reshape(1, *row_shape)), [seen])
+        outputs = with_boxes_in_photos(model.signature, model.run(row.reshape(1, *row_shape)), [framing.seen])
         (answer,) = flat_answers(model.signature, outputs, max_values=MAX_FRAME_VALUES)
         yield {"time": round(seconds, 3), **answer}
     if source.video:

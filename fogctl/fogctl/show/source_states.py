@@ -6,8 +6,10 @@ import shlex
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from msgspec import UNSET
+
 from fog_common.wire.api.serving import ServingInfo
-from fog_common.wire.serving.sources import EventDelivery, SourceState
+from fog_common.wire.serving.sources import MAX_REPORTED_CLASSES, EventDelivery, SourceState
 from fog_common.wire.text import format_list, group_nodes_by_text
 from fogctl.show.output import format_table
 
@@ -65,6 +67,8 @@ def source_notes(source: SourceState) -> Iterator[str]:
     """Yield what the figures of a source cannot say."""
     if source.state != "live":
         yield f"{source.name} {_state_text(source)}"
+    if source.counts is not UNSET:
+        yield f"{source.name} sees {_counts_text(source.counts)}"
     if any(source.faults.values()):
         yield f"{source.name} {_faults_text(source)}"
     if source.events is not None and (delivery := ", ".join(_delivery_facts(source.events))):
@@ -86,6 +90,11 @@ def _delivery_facts(events: EventDelivery) -> Iterator[str]:
 def _state_text(source: SourceState) -> str:
     state = {"connecting": "has delivered nothing yet", "silent": "is silent", "failed": "has failed"}[source.state]
     return f"{state}: {source.problem}" if source.problem else state
+
+
+def _counts_text(counts: dict[str, int]) -> str:
+    text = ", ".join(f"{count} × {name}" for name, count in counts.items()) or "no objects"
+    return f"mostly {text}" if len(counts) == MAX_REPORTED_CLASSES else text
 
 
 def _faults_text(source: SourceState) -> str:

@@ -61,6 +61,27 @@ def features_of(signature: Signature, inputs: Mapping[str, Array], first_output:
     return of_output | of_inputs
 
 
+def object_detector_features(signature: Signature, inputs: Mapping[str, Array]) -> dict[str, Array]:
+    """Return the features of a detector's pictures. Its answers are not watched, because objects come and go."""
+    spec = signature.inputs[0]
+    pictures = _as_pictures(spec, inputs[spec.name])
+    if pictures is None:
+        return _input_features(signature, inputs)
+    image = signature.accepted_image
+    is_padded = image is not None and image.fit == "pad"
+    rows = [_picture_features(spec, (_without_bars(picture) if is_padded else picture)[None]) for picture in pictures]
+    return {name: np.concatenate([row[name] for row in rows]) for name in rows[0]}
+
+
+def _without_bars(picture: Array) -> Array:
+    """Cut off the padding of a picture (channels, height, width), since grey bars give a black frame a contrast."""
+    differs = (picture != picture[:, -1:, -1:]).any(0)
+    lines, columns = np.flatnonzero(differs.any(1)), np.flatnonzero(differs.any(0))
+    if not len(lines):
+        return picture
+    return picture[:, lines[0] : lines[-1] + 1, columns[0] : columns[-1] + 1]
+
+
 def _input_features(signature: Signature, inputs: Mapping[str, Array]) -> dict[str, Array]:
     features: dict[str, Array] = {}
     columns_by_input = {spec.name: columns for spec, columns in column_inputs(signature)}

@@ -1,7 +1,8 @@
 """Decides which answers become events, and knows the state that they add up to. It uses no clock.
 
 The state of an answer is its `anomaly` or its `class`. For other models it is the values. Real numbers hardly ever
-repeat, so for them the state is only whether they differ from those of the last event.
+repeat, so for them the state is only whether they differ from those of the last event. A detector's state is its
+counts, which `HeldCounts` follows.
 
 A new state is an event once it leads by the hold time. Its lead grows while the answers have it, and shrinks while they
 have another. So a fault whose score dips under the threshold now and then is an event too, only later.
@@ -19,7 +20,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_agent.worker.events.messages import Answer
+from fog_agent.worker.events.held_counts import ROUNDING_S, HeldCounts
+from fog_agent.worker.events.messages import Answer, object_counts
 
 MAX_SERIES: Final = 1024
 """How many series are followed. Beyond that, the one that has been silent for longest is forgotten."""
@@ -32,7 +34,6 @@ UNSETTLED_HOLDS: Final = 2.0
 """A series is unsettled once its answers have contradicted the last event for this many hold times."""
 DOUBT_DECAY: Final = 0.25
 """How much of the doubt an agreeing answer takes back. So doubt grows if over a fifth of the answers disagree."""
-_ROUNDING_S: Final = 1e-4
 _DETAILS: Final = frozenset(("file", "series", "warning", "omitted"))
 
 
@@ -47,6 +48,13 @@ def verdict(answer: Answer) -> bool | str | None:
 def model_outputs(answer: Answer) -> dict[str, Any]:
     """Return the fields of an answer without the details of its example."""
     return {name: value for name, value in answer.fields.items() if name not in _DETAILS}
+
+
+def _without_boxes(answer: Answer) -> Answer:
+    """Return the answer without a detector's boxes, which move with every frame."""
+    if object_counts(answer.fields) is None:
+        return answer
+    return answer._replace(fields={name: value for name, value in answer.fields.items() if name != "boxes"})
 
 
 @dataclass(slots=True)
@@ -87,6 +95,21 @@ class _Series:
     """How long the answers have contradicted the last event, less what agreeing ones have taken back."""
     differs_since: float = inf
     """The monotonic time since which no answer has agreed with the last event."""
+    classes: tuple[str, ...] = ()
+    """The classes that a detector counts."""
+    held_counts: HeldCounts | None = None
+
+    def agree(self, step_s: float) -> None:
+        self.doubt_s = max(0.0, self.doubt_s - DOUBT_DECAY * step_s)
+        self.differs_since = inf
+
+    def contradict(self, answer: Answer, step_s: float, hold_s: float) -> None:
+        self.doubt_s = min(self.doubt_s + step_s, (UNSETTLED_HOLDS + 1) * hold_s)
+        self.differs_since = min(self.differs_since, answer.arrived_at)
+
+    def settle(self) -> None:
+        self.doubt_s = 0.0
+        self.differs_since = inf
 
 
 class ChangeFilter:
@@ -99,20 +122,30 @@ class ChangeFilter:
         self.changes = 0
         """How often the state of a series has changed. Without a hold time, changed values do not count."""
 
-    def passes(self, answer: Answer) -> bool:
-        """Take the next answer, and return whether it is an event."""
+    def event(self, answer: Answer) -> Answer | None:
+        """Take the next answer, and return the event that it makes, if any. A detector's has the lasting counts."""
         name = str(answer.fields.get("series", ""))
         series = self._series.pop(name) if name in self._series else _Series()
+        classes = tuple(object_counts(answer.fields) or ())
+        if classes != series.classes:  # a version with other classes begins anew
+            self.changes += series.current is not None
+            series = _Series(classes=classes)
         self._series[name] = series
         if len(self._series) > MAX_SERIES:
             del self._series[next(iter(self._series))]
         before = series.current
-        is_event = self._hold_s is None or _completes_change(series, answer, self._hold_s)
-        if is_event:
+        if self._hold_s is None:
             series.current = answer
-            if self._hold_s is not None or before is None or verdict(before) != verdict(answer):
-                self.changes += 1
-        return is_event
+        elif classes:
+            if not _changes_counts(series, answer, self._hold_s):
+                return None
+        elif _completes_change(series, answer, self._hold_s):
+            series.current = answer
+        else:
+            return None
+        if self._hold_s is not None or before is None or verdict(before) != verdict(answer):
+            self.changes += 1
+        return series.current
 
     def forget(self) -> None:
         """Begin anew, so that the next lasting state is an event even if it is the old one."""
@@ -120,7 +153,7 @@ class ChangeFilter:
 
     def current(self) -> dict[str, Answer]:
         """Return the newest answer with the lasting state of each series. Without series there is one, with no name."""
-        return {name: series.current for name, series in self._series.items() if series.current is not None}
+        return {name: _without_boxes(series.current) for name, series in self._series.items() if series.current}
 
     def is_unsettled(self, now: float) -> bool:
         """Whether the answers of a series contradict its last event, but make no new one. `now` is monotonic.
@@ -138,19 +171,35 @@ def _completes_change(series: _Series, answer: Answer, hold_s: float) -> bool:
     _update_leads(series, state, step_s)
     if series.current is not None and state == _state(series.current, series.current):
         series.current = answer
-        series.doubt_s = max(0.0, series.doubt_s - DOUBT_DECAY * step_s)
-        series.differs_since = inf
+        series.agree(step_s)
         series.leads_s.pop(state, None)
         return False
-    if series.leads_s.get(state, 0.0) < hold_s - _ROUNDING_S:
-        series.doubt_s = min(series.doubt_s + step_s, (UNSETTLED_HOLDS + 1) * hold_s)
-        series.differs_since = min(series.differs_since, answer.arrived_at)
+    if series.leads_s.get(state, 0.0) < hold_s - ROUNDING_S:
+        series.contradict(answer, step_s, hold_s)
         return False
     series.newest_state = _state(answer, answer)
     series.leads_s.clear()
-    series.doubt_s = 0.0
-    series.differs_since = inf
+    series.settle()
     return True
+
+
+def _changes_counts(series: _Series, answer: Answer, hold_s: float) -> bool:
+    """Follow a detector by one answer, and return whether the lasting counts in `series.current` have changed."""
+    step_s = series.pace.step_s(answer)
+    series.held_counts = series.held_counts or HeldCounts(hold_s)
+    has_changed = series.held_counts.follow(answer.fields, step_s)
+    lasting = series.held_counts.fields()
+    if lasting is None:
+        series.contradict(answer, step_s, hold_s)
+        return False
+    series.current = answer._replace(fields=answer.fields | lasting)
+    if has_changed:
+        series.settle()
+    elif lasting["counts"] == answer.fields["counts"]:
+        series.agree(step_s)
+    else:
+        series.contradict(answer, step_s, hold_s)
+    return has_changed
 
 
 def _update_leads(series: _Series, state: Hashable, step_s: float) -> None:

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from fog_agent.worker.events.messages import Topics
+from fog_agent.worker.events.messages import MAX_LISTED_CLASSES, Topics
 from fog_common.compat.version import VERSION
 from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.sources import counted_classes
+from fog_common.wire.text import printable
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 
 EXPIRE_AFTER_S: Final = 60
@@ -53,6 +55,7 @@ _CLASS: Final = _Entity(
     "{{ None if value_json.unsettled else (value_json.get('class') | string)" + f"[:{MAX_STATE_CHARS}]" + " }}",
     {},
 )
+_COUNT: Final = _Entity("sensor", "count", "Count", "{{ value_json.get('count') }}", {"state_class": "measurement"})
 _RUNNING: Final = _Entity(
     "binary_sensor",
     "running",
@@ -62,18 +65,24 @@ _RUNNING: Final = _Entity(
 )
 
 
-def discovery_messages(topics: Topics, signature: Signature, outputs: Mapping[str, Any]) -> dict[str, bytes]:
+def discovery_messages(
+    topics: Topics, signature: Signature, outputs: Mapping[str, Any], count_classes: Sequence[str] = ()
+) -> dict[str, bytes]:
     """Return the message for each entity, by its topic.
 
     `outputs` is a recent answer, if there is one. Only a model that gives plain values needs it, for their names.
+    `count_classes` is the job's key, which chooses among a detector's classes.
     """
     return {
         topics.discovery(entity.platform, entity.object_id): msgspec.json.encode(_config(topics, entity))
-        for entity in (*_answer_entities(signature, outputs), _RUNNING)
+        for entity in (*_answer_entities(signature, outputs, count_classes), _RUNNING)
     }
 
 
-def _answer_entities(signature: Signature, outputs: Mapping[str, Any]) -> list[_Entity]:
+def _answer_entities(signature: Signature, outputs: Mapping[str, Any], count_classes: Sequence[str]) -> list[_Entity]:
+    if signature.detector:
+        names = counted_classes(signature.detector, count_classes)[:MAX_LISTED_CLASSES]
+        return [_COUNT, *map(_class_count, names)]
     if is_anomaly_detector(signature):
         return [_ANOMALY, _number("score")]
     if signature.classes:
@@ -96,15 +105,21 @@ def _text(field: str) -> _Entity:
     return _Entity("sensor", _object_id(field), field.capitalize(), template, {})
 
 
-def _lookup(field: str) -> str:
+def _class_count(name: str) -> _Entity:
+    template = "{{ " + _lookup(name, "value_json.get('counts', {})") + " }}"
+    label = f"{printable(name, _MAX_NAME_CHARS)} count"
+    return _Entity("sensor", f"count_{_object_id(name)}", label, template, _COUNT.options)
+
+
+def _lookup(field: str, parent: str = "value_json") -> str:
     """Return the Jinja expression for a field. Its name comes from a model, so it is escaped."""
     escaped = re.sub(r"[^A-Za-z0-9_]", lambda match: f"\\U{ord(match[0]):08x}", field)
-    return f"value_json.get('{escaped}')"
+    return f"{parent}.get('{escaped}')"
 
 
 def _object_id(field: str) -> str:
     """Return a name that a discovery topic may have, and that no other field of the model gets."""
-    plain = re.sub(r"[^A-Za-z0-9_]", "_", field)
+    plain = re.sub(r"[^A-Za-z0-9_]", "_", field[:_MAX_NAME_CHARS])
     return plain if plain == field and field else f"{plain}_{zlib.crc32(field.encode()):08x}"
 
 

@@ -19,17 +19,28 @@ from functools import partial
 from math import inf
 from typing import Final, Protocol
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from fog_agent.shared.captured_rows import row_id
 from fog_agent.sources.base import Example, Source
+from fog_agent.worker.events.messages import object_counts
+from fog_agent.worker.events.objects import object_fields
 from fog_agent.worker.events.publisher import Answer, EventPublisher
 from fog_agent.worker.events.throughput import Throughput
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_common.errors import ConfigError
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceKind, SourceState, source_mismatch
+from fog_common.wire.serving.sources import (
+    MAX_PROBLEM_CHARS,
+    SourceHealth,
+    SourceKind,
+    SourceState,
+    counting_mismatch,
+    reported_counts,
+    source_mismatch,
+)
 from fog_common.wire.text import printable
 from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.flat_answers import flat_answers
@@ -64,6 +75,8 @@ class FeedPlan(Protocol):
     sources: tuple[str, ...]
     events: str | None
     hold_s: float | None
+    count_classes: tuple[str, ...]
+    min_score: float | None
     deadline_s: float
     queue_requests: int
     queue_bytes: int
@@ -73,7 +86,7 @@ class Feed:
     """One source, one model and a thread between them. Any thread may call `state` and `close`.
 
     `make_source` and `make_publisher` may raise ConfigError, and are then called again later. The latter is None if the
-    job publishes no events.
+    job publishes no events. Without `reports_counts`, a detector's counts stay out of `state`.
     """
 
     def __init__(
@@ -84,6 +97,7 @@ class Feed:
         worker: InferenceWorker,
         make_source: Callable[[], Source],
         make_publisher: Callable[[], EventPublisher] | None,
+        reports_counts: bool = True,
     ) -> None:
         self._name = name
         self._kind: SourceKind = kind
@@ -91,6 +105,9 @@ class Feed:
         self._worker = worker
         self._make_source = make_source
         self._make_publisher = make_publisher
+        self._reports_counts = reports_counts
+        self._counts: dict[str, int] | None = None
+        """Those of a detector's newest answer."""
         self._source: Source | None = None
         self._publisher: EventPublisher | None = None
         self._opening_problem: str | None = None
@@ -121,6 +138,7 @@ class Feed:
 
     def state(self) -> SourceState:
         health = self._health()
+        counts = self._counts if self._reports_counts and health.state == "live" else None
         return SourceState(
             **asdict(health),
             name=self._name,
@@ -129,6 +147,7 @@ class Feed:
             rate=self._throughput.rate(time.monotonic()) if health.state == "live" else 0.0,
             lag_s=self._throughput.lag_s,
             events=self._publisher.delivery() if self._publisher is not None else None,
+            counts=UNSET if counts is None else reported_counts(counts),
         )
 
     def _run(self) -> None:
@@ -191,6 +210,7 @@ class Feed:
         answers = self._ask([examples] if shares_requests else [[example] for example in examples])
         now = time.monotonic()
         if answers:
+            self._counts = object_counts(answers[-1].fields)
             self._throughput.add(now, len(answers), lag_s=now - answers[0].arrived_at)
             if self._publisher is not None:
                 self._publisher.add(answers)
@@ -215,7 +235,7 @@ class Feed:
                 self._record_refusal(reply, len(group))
             else:
                 self._failure = None
-                answers += _answers_of(request.id, group, reply, signatures[reply.version])
+                answers += _answers_of(request.id, group, reply, signatures[reply.version], self._plan)
         return answers
 
     def _next_request_id(self) -> str:
@@ -274,8 +294,12 @@ class Feed:
         return self._source.health() if self._source is not None else SourceHealth()
 
     def _mismatch(self, signature: Signature | None) -> str | None:
-        mismatch = signature and source_mismatch(self._kind, signature)
-        return f"{self._name} {mismatch}" if mismatch else None
+        if signature is None:
+            return None
+        if mismatch := source_mismatch(self._kind, signature):
+            return f"{self._name} {mismatch}"
+        mismatch = counting_mismatch(signature, self._plan.count_classes, self._plan.min_score)
+        return f"the model {mismatch}" if mismatch else None
 
     def _health(self) -> SourceHealth:
         """Return the source's health, with what has gone wrong between it and the model."""
@@ -321,11 +345,16 @@ def _stacked_inputs(examples: Sequence[Example]) -> InferTensors:
     )
 
 
-def _answers_of(request_id: str, examples: Sequence[Example], reply: InferAnswer, signature: Signature) -> list[Answer]:
+def _answers_of(
+    request_id: str, examples: Sequence[Example], reply: InferAnswer, signature: Signature, plan: FeedPlan
+) -> list[Answer]:
     warnings = warning_texts(reply.warnings, signature, True) if reply.warnings else ()
     warning_field = {"warning": "\n".join(warnings)} if warnings else {}
-    outputs = with_boxes_in_photos(signature, reply.outputs, [example.seen for example in examples if example.seen])
-    rows = flat_answers(signature, outputs, max_values=MAX_EVENT_VALUES)
+    if signature.detector:  # each frame has a request of its own
+        rows = [object_fields(signature, reply.outputs, examples[0], plan.count_classes, plan.min_score)]
+    else:
+        outputs = with_boxes_in_photos(signature, reply.outputs, [example.seen for example in examples if example.seen])
+        rows = flat_answers(signature, outputs, max_values=MAX_EVENT_VALUES)
     return [
         Answer(
             request_id if len(examples) == 1 else row_id(request_id, row),

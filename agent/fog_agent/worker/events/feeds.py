@@ -30,6 +30,7 @@ class Feeds:
                 worker,
                 partial(open_source, name, config, setup.brokers),
                 partial(_open_publisher, setup, model, name, plan) if plan.events else None,
+                reports_counts="class_counts" not in setup.withhold,
             )
             for name, config in setup.sources.items()
             if name in plan.sources
@@ -69,4 +70,5 @@ def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: FeedPlan)
         source=source,
         state_dir=Path(setup.state_dir),
         hold_s=plan.hold_s,
+        count_classes=plan.count_classes,
     )

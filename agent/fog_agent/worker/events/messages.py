@@ -14,6 +14,8 @@ from fog_common.ids import validate_id
 
 MAX_MESSAGE_BYTES: Final = 8192
 """The largest event or status."""
+MAX_LISTED_CLASSES: Final = 32
+"""This many of a detector's classes get a sensor in Home Assistant, and are in `counts` however long that gets."""
 _MAX_WARNING_CHARS: Final = 300
 
 
@@ -75,6 +77,12 @@ class Topics:
         return f"{self.discovery_prefix}/{platform}/{self.device_id}/{object_id}/config"
 
 
+def object_counts(fields: Mapping[str, Any]) -> dict[str, int] | None:
+    """Return a detector's count of each class, or None for the answer of any other model."""
+    counts = fields.get("counts")
+    return counts if isinstance(counts, dict) else None
+
+
 def event_payload(topics: Topics, answer: Answer) -> bytes:
     envelope = {"id": answer.id, "time": iso_time(answer.time), **topics.names, "version": answer.version}
     return bounded_json(envelope, answer.fields)
@@ -89,6 +97,10 @@ def bounded_json(envelope: Mapping[str, Any], fields: Mapping[str, Any]) -> byte
     payload = _encode({**envelope, **fields})
     if len(payload) <= MAX_MESSAGE_BYTES:
         return payload
+    if object_counts(fields) is not None:
+        fields = _shortened_detections(envelope, fields)
+        if len(payload := _encode({**envelope, **fields})) <= MAX_MESSAGE_BYTES:
+            return payload
     sizes = {name: len(_encode({name: value})) for name, value in fields.items()}
     room = MAX_MESSAGE_BYTES - len(_encode(envelope)) - 6 * _MAX_WARNING_CHARS  # JSON may need 6 bytes for a character
     left_out = []
@@ -101,6 +113,22 @@ def bounded_json(envelope: Mapping[str, Any], fields: Mapping[str, Any]) -> byte
     if fields.get("warning"):
         warning += f"; {fields['warning']}"
     return _encode({**envelope, **fields, "warning": warning[:_MAX_WARNING_CHARS]})
+
+
+def _shortened_detections(envelope: Mapping[str, Any], fields: dict[str, Any]) -> dict[str, Any]:
+    """Leave out the boxes with the lowest scores, and the zeros of a very long list of classes. The counts stay right."""
+    counts = fields["counts"]
+    if len(_encode(counts)) > MAX_MESSAGE_BYTES // 2:
+        numbered = enumerate(counts.items())
+        counts = {name: count for index, (name, count) in numbered if count or index < MAX_LISTED_CLASSES}
+    fields = fields | {"counts": counts}
+    boxes = fields.get("boxes", [])
+    room = MAX_MESSAGE_BYTES - len(_encode({**envelope, **fields, "boxes": [], "boxes_omitted": len(boxes)}))
+    for index, box in enumerate(boxes):
+        room -= len(_encode(box)) + len(",")
+        if room < 0:
+            return fields | {"boxes": boxes[:index], "boxes_omitted": len(boxes) - index}
+    return fields
 
 
 def _encode(message: Mapping[str, Any]) -> bytes:

@@ -19,7 +19,7 @@ from fog_agent.shared.source_config import SiteBroker
 from fog_agent.worker.events.changes import ChangeFilter, model_outputs, verdict
 from fog_agent.worker.events.discovery import discovery_messages
 from fog_agent.worker.events.disk_queue import DiskQueue, QueuedEvent
-from fog_agent.worker.events.messages import Answer, Topics, event_payload
+from fog_agent.worker.events.messages import MAX_MESSAGE_BYTES, Answer, Topics, event_payload
 from fog_agent.worker.events.status import LOST, STARTING, STOPPED, condition_of, status_payload
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Will
@@ -36,6 +36,8 @@ log = logging.getLogger(__name__)
 
 MAX_UNACKNOWLEDGED: Final = 64
 """How many events the bus holds at a time."""
+MAX_UNACKNOWLEDGED_BYTES: Final = 32_768
+"""It holds fewer if they are large, so that on a thin link the status and the pings do not wait long behind them."""
 MAX_RECONNECT_WAIT_S: Final = 4.0
 RETRY_REFUSED_S: Final = 5.0
 """The pause after the broker has refused a message."""
@@ -61,6 +63,7 @@ class EventPublisher:
         source: The source's name.
         state_dir: The agent's state folder. The queue is outside the job's folder, so that a later job delivers it.
         hold_s: How long a change must last to be an event, or None to publish every answer.
+        count_classes: The job's choice among a detector's classes, or nothing for all.
         clock: A monotonic clock.
 
     Raises:
@@ -78,6 +81,7 @@ class EventPublisher:
         source: str,
         state_dir: Path,
         hold_s: float | None,
+        count_classes: Sequence[str] = (),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._broker_name = validate_id(broker_name, "broker")
@@ -101,6 +105,7 @@ class EventPublisher:
         self._lock = threading.Lock()
         self._queue = DiskQueue(state_dir / "events" / broker_name / model / source)
         self._filter = ChangeFilter(hold_s)
+        self._count_classes = count_classes
         self._log_throttle = LogThrottle()
         self._condition = STARTING
         self._is_closed = False
@@ -110,6 +115,8 @@ class EventPublisher:
         """What the broker has refused, in words, by topic."""
         self._retry_at = 0.0
         self._unacknowledged = 0
+        self._event_bytes = MAX_MESSAGE_BYTES
+        """The size of the event that was sent last."""
         self._is_paused = False
         """Whether events wait for `_retry_at`, because the broker has refused one."""
         self._unusable = 0
@@ -154,8 +161,8 @@ class EventPublisher:
             payloads = []
             for answer in answers:
                 try:
-                    if self._filter.passes(answer):
-                        payloads.append(event_payload(self._topics, answer))
+                    if event := self._filter.event(answer):
+                        payloads.append(event_payload(self._topics, event))
                 except (TypeError, ValueError) as error:
                     self._unusable += 1
                     self._warn(f"dropped an answer that JSON cannot hold ({type(error).__name__})")
@@ -181,7 +188,8 @@ class EventPublisher:
             self._follow_answers()
             if self._topics.discovery_prefix and signature is not None:
                 removals = dict.fromkeys(self._discovery, b"")
-                self._discovery = removals | discovery_messages(self._topics, signature, self._outputs)
+                messages = discovery_messages(self._topics, signature, self._outputs, self._count_classes)
+                self._discovery = removals | messages
             if now >= self._status_at + REPEAT_STATUS_S:
                 self._published_status = None
             self._send()
@@ -219,6 +227,13 @@ class EventPublisher:
     @property
     def _may_send(self) -> bool:
         return self._is_connected and not self._is_closed
+
+    @property
+    def _window(self) -> int:
+        """How many events may be unacknowledged."""
+        if self._topics.events in self._refusals:
+            return 1
+        return min(MAX_UNACKNOWLEDGED, MAX_UNACKNOWLEDGED_BYTES // self._event_bytes)
 
     def _save_queue(self, now: float) -> None:
         are_events_waiting = self._is_catching_up or (len(self._queue) > 0 and not self._is_connected)
@@ -274,9 +289,9 @@ class EventPublisher:
         if self._is_paused or self._unacknowledged > MAX_UNACKNOWLEDGED // 2:
             return
         topic = self._topics.events
-        window = 1 if topic in self._refusals else MAX_UNACKNOWLEDGED
-        while events := self._queue.take(window - self._unacknowledged):
+        while events := self._queue.take(self._window - self._unacknowledged):
             for event in events:
+                self._event_bytes = len(event.payload)
                 if self._publish(topic, event.payload, partial(self._on_event_puback, event)):
                     self._unacknowledged += 1
                     continue

@@ -24,7 +24,7 @@ from fog_common.compat.formats import check_format
 from fog_common.system.durable_files import write_durably
 from fog_common.wire.serving.monitoring import DriftAcceptance, DriftState
 from fog_learning.job.drift_settings import Drift
-from fog_learning.serving.drift_features import features_of
+from fog_learning.serving.drift_features import features_of, object_detector_features
 from fog_learning.serving.drift_statistics import DriftDetector, DriftRecord
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.request_sample import MAX_SAMPLED_REQUESTS
@@ -109,8 +109,11 @@ class DriftMonitor:
         unix_time = now + time.time() - time.monotonic()
         closed_windows = []
         for request, row_indices in rows.by_request(self._rng.sample(range(len(rows)), count)):
-            outputs = tensor_array(request.outputs[0])[row_indices]
-            features = features_of(rows.signature, rows.inputs(request, row_indices), outputs)
+            inputs = rows.inputs(request, row_indices)
+            if rows.signature.detector:
+                features = object_detector_features(rows.signature, inputs)
+            else:
+                features = features_of(rows.signature, inputs, tensor_array(request.outputs[0])[row_indices])
             closed_windows += detector.add(features, unix_time)
         if self._token_bucket is not None:
             cpu_s_per_row = (time.thread_time() - started_at) / count

@@ -113,6 +113,9 @@ class Monitor:
 
     def require_store(self) -> CaptureStore:
         """Return the store of captured rows. Raise HttpError (403) if the node does not capture for this model."""
+        signatures = [session.signature for session in tuple(self._sessions.values())]
+        if signatures and all(signature.detector for signature in signatures):
+            raise HttpError("unauthorized", f"{self._model}: {labelling_problem(signatures[0])}", 403)
         if self.store is None:
             raise HttpError(
                 "unauthorized",
@@ -228,7 +231,7 @@ class Monitor:
         if not requests:
             return served_versions, deployment
         signature = served_versions.signatures[served_versions.default_version]
-        if has_independent_rows(signature):
+        if signature.detector or has_independent_rows(signature):
             rows = AnsweredRows(requests, signature)
             if self.store is not None and not labelling_problem(signature):
                 self._capture_rows(self.store, now, rows, sample.ids)

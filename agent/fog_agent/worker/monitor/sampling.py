@@ -63,7 +63,9 @@ class AnsweredRows:
     def __init__(self, requests: Sequence[AnsweredRequest], signature: Signature) -> None:
         self.requests = requests
         self.signature = signature
-        self._row_offsets = [0, *accumulate([request.outputs[0].shape[0] for request in requests])]
+        # A detector's output may have a line for each box.
+        by_row = [request.inputs[0] if signature.detector else request.outputs[0] for request in requests]
+        self._row_offsets = [0, *accumulate([tensor.shape[0] for tensor in by_row])]
 
     def __len__(self) -> int:
         return self._row_offsets[-1]

@@ -5,17 +5,23 @@ A report has names, counts and times. It never has a reading, an address or a pa
 
 from __future__ import annotations
 
+import difflib
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.ids import Id
+from fog_common.wire.data.boxes import Detector
 from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.text import format_list, printable
 from fog_common.wire.types import NonNegativeFloat, NonNegativeInt, ShortStr
 
 MAX_SOURCES: Final = 64
 """The most sources of one node."""
 MAX_PROBLEM_CHARS: Final = 500
+MAX_REPORTED_CLASSES: Final = 8
+MAX_CLASS_NAME_CHARS: Final = 40
 
 SourceKind = Literal["rtsp", "device", "video", "folder", "mqtt"]
 SourceStatus = Literal["connecting", "live", "silent", "failed"]
@@ -72,6 +78,48 @@ class SourceState(SourceHealth, frozen=True, kw_only=True):
     """The recent seconds from the arrival of a frame or reading to its answer. It is null before the first answer."""
     events: EventDelivery | None = None
     """It is null if the job publishes no events."""
+    counts: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_REPORTED_CLASSES)] | UnsetType = UNSET
+    """How many objects of its most frequent classes a detector has found in the newest frame or photo. It is absent
+    for other models, unless the source is live, and if the node withholds `class_counts`.
+    """
+
+
+def reported_counts(counts: Mapping[str, int]) -> dict[str, int]:
+    """Return the largest counts that are not 0, under names that are short and printable."""
+    found = sorted((item for item in counts.items() if item[1]), key=lambda item: -item[1])
+    reported: dict[str, int] = {}
+    for name, count in found[:MAX_REPORTED_CLASSES]:
+        shown = printable(name, MAX_CLASS_NAME_CHARS)
+        reported[shown] = reported.get(shown, 0) + count
+    return reported
+
+
+def counted_classes(detector: Detector, count_classes: Sequence[str]) -> list[str]:
+    """Return the classes that the job's key `count_classes` chooses, or all if it is empty.
+
+    An entry may hold several names with commas between them, unless a class has that very name.
+    """
+    names = []
+    for entry in count_classes:
+        names += [entry] if entry in detector.classes else [name.strip() for name in entry.split(",")]
+    return list(dict.fromkeys(names or detector.classes))
+
+
+def counting_mismatch(signature: Signature, count_classes: Sequence[str], min_score: float | None) -> str | None:
+    """Return why these keys of a job do not fit the model, worded to follow its name, or None if they do."""
+    if not count_classes and min_score is None:
+        return None
+    if not signature.detector:
+        key = "count_classes (--count)" if count_classes else "min_score (--min-score)"
+        return f"is not an object detector, so serve it without method.{key}"
+    classes = signature.detector.classes
+    missing = [name for name in counted_classes(signature.detector, count_classes) if name not in classes]
+    if not missing:
+        return None
+    similar = difflib.get_close_matches(missing[0], classes, n=1)
+    known = format_list([printable(name, MAX_CLASS_NAME_CHARS) for name in dict.fromkeys([*similar, *classes])])
+    name = printable(missing[0], MAX_CLASS_NAME_CHARS)
+    return f"has no class {name!r}, which method.count_classes (--count) names; serve it with some of {known}"
 
 
 def source_mismatch(kind: SourceKind, signature: Signature) -> str | None:

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.wire.control.messages import WorkerState
-from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceKind, SourceState
+from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceKind, SourceState, reported_counts
 from fog_common.wire.text import printable
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, worker_of
@@ -68,4 +68,5 @@ def _checked_report(report: SourceState, kind: SourceKind, broker: str | None) -
         faults={printable(name, MAX_FAULT_NAME_CHARS): count for name, count in report.faults.items()},
         last_fault=printable(report.last_fault, MAX_PROBLEM_CHARS),
         events=events,
+        counts=reported_counts(report.counts) if report.counts else report.counts,
     )

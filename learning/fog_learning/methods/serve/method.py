@@ -58,6 +58,9 @@ def check(job: JobFile, plan: Plan) -> None:
     plan.check()
     if plan.events and not plan.sources:
         raise ConfigError("method.events: events are the answers for a source; name one in `method.sources` (--source)")
+    if (plan.count_classes or plan.min_score is not None) and not plan.sources:
+        key = "count_classes" if plan.count_classes else "min_score"
+        raise ConfigError(f"method.{key}: it applies to what a source shows; name one in `method.sources` (--source)")
     if job.placement is not None and not plan.is_cut:
         raise ConfigError(
             "placement: it chooses the helpers of a split model, but this job has no cut; set `method.cut: "

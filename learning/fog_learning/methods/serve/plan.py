@@ -15,6 +15,7 @@ from msgspec import Meta
 from fog_common.ids import Id
 from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH
 from fog_common.wire.serving.sources import MAX_SOURCES
+from fog_common.wire.types import Names
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.op_table import AgreeBy
@@ -75,8 +76,14 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     configuration.
     """
     hold_s: Annotated[float, Meta(ge=0, le=86_400)] | None = None
-    """Publish an event only when the class, or whether there is an anomaly, has changed for this many seconds. Short
-    interruptions only delay the event. `null` publishes every answer.
+    """Publish an event only when the class, whether there is an anomaly, or a detector's count of a class has changed
+    for this many seconds. Short interruptions only delay the event. `null` publishes every answer.
+    """
+    count_classes: Names = ()
+    """The classes that a detector reports for `sources`. By default it reports all. Requests are not affected."""
+    min_score: Annotated[float, Meta(gt=0, le=1)] | None = None
+    """The score from which a detector's box counts for `sources`. `null` keeps the model's own, which requests always
+    get.
     """
 
     @property

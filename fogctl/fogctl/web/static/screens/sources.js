@@ -26,6 +26,10 @@ const COLUMNS = [
   ["Topic", (source) => source.events?.topic ?? "–", "text"],
 ];
 
+/** What a detector has found in the newest frame. The column is shown only if a source has counts. */
+const countsText = (counts) => Object.entries(counts).map(([name, count]) => `${count} × ${name}`).join(", ") || "no objects";
+const COUNTS_COLUMN = ["Sees", (source) => (source.counts ? countsText(source.counts) : "–"), "text"];
+
 function sourcesCard(rows, firstColumn, note) {
   const problems = rows
     .flatMap((source) => [
@@ -34,10 +38,12 @@ function sourcesCard(rows, firstColumn, note) {
     ])
     .filter(Boolean);
   const sorted = [...rows].sort((one, other) => isLive(one) - isLive(other));
+  const columns = [firstColumn, ...COLUMNS];
+  if (rows.some((source) => source.counts)) columns.splice(3, 0, COUNTS_COLUMN);
   return html`
     <${Card} name="Sources" note=${note}>
       ${problems.slice(0, MAX_NOTICES).map((problem) => notice(problem))}
-      <${Table} rows=${sorted} first=${12} id=${(source) => `${source.job}/${source.node}/${source.name}`} columns=${[firstColumn, ...COLUMNS]} />
+      <${Table} rows=${sorted} first=${12} id=${(source) => `${source.job}/${source.node}/${source.name}`} columns=${columns} />
     <//>`;
 }
 

@@ -18,7 +18,7 @@ def passing(change_filter: ChangeFilter, fields: Iterable[dict], times: Iterable
         Answer("id", 1.7e9 + time, index / 1000, 1, answer_fields)
         for index, (answer_fields, time) in enumerate(zip(fields, times, strict=False))
     ]
-    return [index for index, answer in enumerate(answers) if change_filter.passes(answer)]
+    return [index for index, answer in enumerate(answers) if change_filter.event(answer)]
 
 
 def anomalies(pattern: str) -> list[dict]:
