@@ -43,6 +43,8 @@ class Result:
         metrics: The metrics of this model.
         baseline: How it compares with trivial predictions, such as the commonest class; None if they could not be
             measured. `baseline.beaten` says whether it is better than all of `baseline.predictions`.
+        detection_metrics: How well a detector finds each of its `classes`, each with `name`, `objects`, `ap50`,
+            `precision` and `recall`; None for other models, and for the model of an earlier round.
         digest: The digest of the weights; '' if the nodes share none.
         version: NAME:N of the job's last model in the model registry; '' if it is not there.
         privacy: The job's privacy protections, with `epsilon_spent` and `delta` for differential privacy; None if it
@@ -66,6 +68,7 @@ class Result:
         self.job = body.job
         self.metrics = body.numbers
         self.baseline = body.baseline or None
+        self.detection_metrics = None if body.round else body.status.detection_metrics or None
         self.digest = body.digest
         self.version = body.status.version
         self.problems = body.status.problems
@@ -177,6 +180,8 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
         summary["by_node"] = reply_to_json(status.by_node)
     if status.class_metrics and not body.round:
         summary["class_metrics"] = reply_to_json(status.class_metrics)
+    if status.detection_metrics and not body.round:
+        summary["detection_metrics"] = reply_to_json(status.detection_metrics)
     if status.problems:
         summary["problems"] = list(status.problems)
     if status.warnings:

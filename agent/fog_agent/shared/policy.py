@@ -105,7 +105,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """The learning methods that may run here. `null` allows all. `fogctl data stats` counts as the method `stats`."""
     withhold: tuple[Statistic, ...] = ()
     """What the node keeps to itself. `class_counts` withholds the number of samples in each class, and the confusion
-    counts of a federated evaluation. The node then helps to fit a `ridge` classifier only with secure aggregation.
+    counts of a federated evaluation. The node then helps to fit a `ridge` classifier only with secure aggregation, and
+    adds nothing to a detector's mAP.
     `rating` withholds the model's metrics on the node's held-out data (with
     `evaluation.where: federated` under `fedavg`, `fog`, `gossip`, `fcddt`, `centralized` or `network_aware`), so the
     job's metrics come from the other nodes. `own_model` withholds the node's personalised model, which is written to

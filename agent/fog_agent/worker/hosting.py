@@ -44,6 +44,7 @@ from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.backend import Backend, OpResult, OpRunner
 from fog_learning.core.baselines import CLASS_SHARE_PREFIX, without_baselines
+from fog_learning.core.box_histograms import packed_histograms_of
 from fog_learning.core.class_counts import COUNT_PREFIX, is_class_count
 from fog_learning.core.method import Role
 from fog_learning.core.op import CONSUME_PARAM, Op
@@ -317,6 +318,8 @@ def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> 
     if op.tells in setup.withhold:
         return {}
     if op.tells == "rating" and "class_counts" in setup.withhold:
+        if packed_histograms_of(metrics):  # a detector's whole evaluation is by class
+            return {}
         return {name: value for name, value in metrics.items() if not is_class_count(name.removeprefix(COUNT_PREFIX))}
     return metrics
 

@@ -41,6 +41,7 @@ from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER
 from fog_common.wire.control.messages import WorkerState
 from fog_coordinator.api import plans
 from fog_coordinator.api.contributions import contribution_report
+from fog_coordinator.api.detection_metrics import detection_metrics
 from fog_coordinator.api.link_traffic import link_bytes, transfers
 from fog_coordinator.api.nodes import format_elapsed
 from fog_coordinator.api.primary_metrics import missing_metric_problems, primary_metric_infos
@@ -244,6 +245,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         own_models=personalised_models(job),
         pairs=slot_pairs(entry),  # a value for each pair of slots, such as their similarity
         class_metrics=class_metrics(job),
+        detection_metrics=detection_metrics(job),
         baseline=baseline_of(job.metrics, job.inputs),
         peer_models=averaged_peers,
         spec=job.spec,

@@ -7,10 +7,12 @@ from typing import Final
 
 from fog_common.wire.api.states import FINISHED
 from fog_common.wire.text import format_list, printable
+from fog_coordinator.api.detection_metrics import detector_warnings
 from fog_coordinator.api.primary_metrics import primary_metrics_of
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_learning.core.anomaly_scores import TOO_FEW_EXAMPLES
+from fog_learning.core.average_precision import MAP50
 from fog_learning.core.evaluation_sums import is_number_in_range
 from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
@@ -40,6 +42,10 @@ def result_warnings(entry: JobEntry) -> list[str]:
             f"{100 / (examples + 1):.2g} % false alarms, and not {100 * file.evaluation.false_alarm_share:g} %; "
             "add normal examples"
         )
+    # Secure aggregation has its own explanation for a metric that is missing.
+    is_hidden = file.privacy.secure and MAP50 not in job.metrics
+    if file.finds_objects and file.evaluation.where != "none" and entry.method.rates_model and not is_hidden:
+        warnings += detector_warnings(job)
     return warnings
 
 

@@ -28,7 +28,7 @@ from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.data.notes import NOTE_PREFIX
 from fog_common.wire.text import group_nodes_by_text
-from fog_learning.job.sums import is_from_sums
+from fog_learning.job.pretrained import is_numpy_model
 from fogctl.commands.serving import COMMAND_NAME
 from fogctl.commands.ui import WriteOption, require_web_packages, start_web_server
 from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
@@ -144,7 +144,7 @@ def demo(
         spec = read_job_spec(job or default_job, name=name, overrides=sets, seed=seed)
         spec = without_labels(spec)  # the demo's nodes have no labels by which a job could select them
         refuse_registry_models(spec)
-        needs_torch = not (spec.get("learner") or is_from_sums(spec["model"]))
+        needs_torch = not (spec.get("learner") or is_numpy_model(spec["model"]))
         require_extra("demo", "sqlalchemy", "torch" if needs_torch else "numpy", purpose="the demo")
         agent_count = agents or spec["nodes"]["count"] or 4
         with (
@@ -448,7 +448,7 @@ def summary_json(status: JobStatus, broker: str, nodes: int) -> dict[str, Any]:
         for round_summary in status.history
     ]
     status_json = reply_to_json(status)
-    optional_keys = ("by_node", "own_models", "pairs", "class_metrics")
+    optional_keys = ("by_node", "own_models", "pairs", "class_metrics", "detection_metrics")
     # A Learner's metric may have the name `baseline`, and then keeps it.
     has_baseline = status.baseline and "baseline" not in reported_metrics
     return {

@@ -299,7 +299,7 @@ def result(
 ) -> None:
     """Download the weights and metrics of an ended job."""
     from fogctl.show.baselines import baseline_lines
-    from fogctl.show.classes import class_metric_lines
+    from fogctl.show.classes import class_metric_lines, detection_metric_lines
     from fogctl.show.result_files import result_file_lines
     from foglearn.result import fetch_result
 
@@ -309,6 +309,7 @@ def result(
     metrics_text = ", ".join(format_named_metrics(dict(sorted(metrics.items()))))
     notes = [*map(": ".join, error_bar_rows(metrics)), *baseline_lines(written.get("baseline"))]
     notes += class_metric_lines(written.get("class_metrics"))
+    notes += detection_metric_lines(written.get("detection_metrics"))
     notes += [f"problem: {problem}" for problem in written.get("problems", ())]
     session.out.result(written, [f"{job}: {metrics_text or 'no metrics'}", *notes, *result_file_lines(written)])
 

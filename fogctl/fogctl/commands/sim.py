@@ -377,7 +377,7 @@ def _tree_lines(simulation: Simulation, job: str) -> list[str]:
 def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus, real_s: float) -> SimResult:
     """Summarise a run with --local, which has metrics but no costs. `real_s` is the real time that it took."""
     from fogctl.show.baselines import baseline_lines
-    from fogctl.show.classes import class_metric_lines
+    from fogctl.show.classes import class_metric_lines, detection_metric_lines
     from fogctl.show.heat_map import heat_map_lines
     from fogctl.show.watch import model_quality_rows
 
@@ -394,6 +394,8 @@ def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus
     data["history"] = [{"round": entry.round, **entry.numbers} for entry in status.history]  # `numbers` are metrics
     if status.class_metrics:
         data["class_metrics"] = reply_to_json(status.class_metrics)
+    if status.detection_metrics:
+        data["detection_metrics"] = reply_to_json(status.detection_metrics)
     if status.baseline:
         data.setdefault("baseline", reply_to_json(status.baseline))  # a Learner's metric may have this name
     rows = [
@@ -407,6 +409,7 @@ def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus
         *baseline_lines(status.baseline),
         *heat_map_lines(status.pairs),
         *class_metric_lines(status.class_metrics),
+        *detection_metric_lines(status.detection_metrics),
     ]
     return SimResult(data, lines, {"job seed": str(setting.spec["seed"]), **_metric_cells(status)})
 

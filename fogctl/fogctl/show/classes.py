@@ -1,4 +1,4 @@
-"""Formats a classifier's per-class metrics and its confusion matrix for the summary of a training job."""
+"""Formats the per-class metrics of a classifier or a detector, and a confusion matrix, for the summary of a training job."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UnsetType
 
-from fog_common.wire.api.class_metrics import ClassMetrics
+from fog_common.wire.api.class_metrics import ClassMetrics, DetectionMetrics
 from fogctl.show.output import align_columns, format_number, format_table, screen_width
 
 MAX_CLASSES_SHOWN: Final = 30
@@ -69,3 +69,38 @@ def _confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
         if len(lines[0]) + MARGIN <= screen_width():  # a pipe has no width limit, hence the advice `| cat` below
             return ["", "confusion matrix (rows: true class, columns: predicted):", *lines]
     return ["", "confusion matrix: too wide for this screen; `| cat` or --json shows it"]
+
+
+def detection_metric_lines(metrics: DetectionMetrics | Mapping[str, Any] | UnsetType | None) -> list[str]:
+    """Return the table for a job's `detection_metrics` or their JSON form, or no lines if there are no metrics."""
+    if not metrics:
+        return []
+    detection = metrics if isinstance(metrics, DetectionMetrics) else msgspec.convert(metrics, DetectionMetrics)
+    classes = detection.classes
+    heading = f"classes in the evaluation of round {detection.round}"
+    if len(classes) > MAX_CLASSES_SHOWN:
+        classes = tuple(sorted(classes, key=lambda info: (info.ap50 is None, info.ap50))[:MAX_CLASSES_SHOWN])
+        heading += f", the {MAX_CLASSES_SHOWN} of {len(detection.classes)} with the lowest AP50 (--json has all)"
+    rows = [
+        (
+            info.name,
+            str(info.objects),
+            "not rated" if info.ap50 is None else format_number(info.ap50),
+            format_number(info.recall),
+            format_number(info.precision),
+        )
+        for info in classes
+    ]
+    legend = [
+        ("objects", "labelled in the held-out photos; a class without any is not rated"),
+        ("AP50", "1 if all are found and outscore every wrong box; map50 is its mean"),
+        ("recall", f"share of the objects that are found with a score of {detection.min_score:g} or more"),
+        ("precision", "share of the boxes with such a score that are right"),
+    ]
+    return [
+        "",
+        f"{heading}:",
+        *format_table(("class", "objects", "AP50", "recall", "precision"), rows),
+        "",
+        *(f"{term}: {meaning}" for term, meaning in legend),
+    ]

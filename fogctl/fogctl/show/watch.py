@@ -20,7 +20,7 @@ from fog_common.wire.api.states import ENDED_STATES, FAILED, FINISHED, PAUSED, P
 from fog_common.wire.text import mask_paths_and_numbers
 from fog_learning.job.sums import is_from_sums
 from fogctl.show.baselines import baseline_lines
-from fogctl.show.classes import class_metric_lines
+from fogctl.show.classes import class_metric_lines, detection_metric_lines
 from fogctl.show.heat_map import heat_map_lines
 from fogctl.show.history import SINGLE_PEER_NOTE, extra_learner_metrics
 from fogctl.show.links import link_rows, transfer_lines
@@ -381,6 +381,7 @@ def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[st
         *baseline_lines(status.baseline),
         *heat_map_lines(status.pairs),  # a value for each pair of nodes, if the method reports one
         *class_metric_lines(status.class_metrics),
+        *detection_metric_lines(status.detection_metrics),
     ]
 
 

@@ -1,8 +1,8 @@
 """Computes a detector's mean average precision (mAP) from its histograms of scores, as COCO defines it.
 
 A class's average precision (AP) is the mean of its precision at 101 levels of recall. mAP is the mean over the classes
-that have a labelled object. The values of one class K are named `class/K/objects`, `class/K/ap50`, `class/K/boxes` and
-`class/K/hits`. The last two count the boxes that a served model would report, and the right ones among them.
+that have a labelled object. The values of one class K are named `object_class/K/` and then `objects`, `ap50`, `boxes`
+or `hits`. The last two count the boxes that a served model would report, and the right ones among them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fog_learning.core.box_histograms import OVERLAP_LEVELS, SERVED_KEY, ClassHi
 
 MAP50: Final = "map50"
 MAP50_95: Final = "map50_95"
-CLASS_PREFIX: Final = "class/"
+CLASS_PREFIX: Final = "object_class/"
 _RECALLS: Final = tuple(step * 0.01 for step in range(101))
 """These are rounded like COCO's, which matters for a class with few objects."""
 
@@ -60,13 +60,12 @@ def mean_average_precision(histograms: Sequence[ClassHistogram], level: int = 0)
 def detection_metrics(histograms: Sequence[ClassHistogram]) -> Metrics:
     """Return the mAP and the values of each class."""
     metrics: Metrics = {}
-    has_all_levels = all(len(entry.hits) == OVERLAP_LEVELS for histogram in histograms for entry in histogram.bins)
-    levels = range(OVERLAP_LEVELS if has_all_levels else 1)
+    levels = range(histograms[0].levels if histograms else 0)
     by_level = [value for level in levels if (value := mean_average_precision(histograms, level)) is not None]
     if by_level:
         metrics[MAP50] = by_level[0]
-        if has_all_levels:
-            metrics[MAP50_95] = math.fsum(by_level) / OVERLAP_LEVELS
+    if len(by_level) == OVERLAP_LEVELS:
+        metrics[MAP50_95] = math.fsum(by_level) / OVERLAP_LEVELS
     for number, histogram in enumerate(histograms):
         served = [entry for entry in histogram.bins if entry.key >= SERVED_KEY]
         prefix = f"{CLASS_PREFIX}{number}/"

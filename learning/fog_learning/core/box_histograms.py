@@ -61,6 +61,8 @@ class ClassHistogram(NamedTuple):
     """The number of labelled objects."""
     bins: list[Bin]
     """The best first. Bins with the same score are in the order of their photos."""
+    levels: int = OVERLAP_LEVELS
+    """The length of each bin's `hits`."""
 
 
 def packed_histograms_of(metrics: Metrics) -> Metrics:
@@ -72,11 +74,12 @@ def without_box_histograms(metrics: Metrics) -> Metrics:
 
 
 def add_histograms(addends: Iterable[Sequence[ClassHistogram]]) -> list[ClassHistogram]:
-    """Add up the histograms of several nodes, which must have the same classes."""
+    """Add up the histograms of several nodes, which must have the same classes and levels."""
     return [
         ClassHistogram(
             sum(histogram.objects for histogram in of_class),
             sorted((entry for histogram in of_class for entry in histogram.bins), key=itemgetter(0), reverse=True),
+            of_class[0].levels,
         )
         for of_class in zip(*addends, strict=True)
     ]
@@ -91,8 +94,8 @@ def pack_histograms(histograms: Sequence[ClassHistogram]) -> Metrics:
         if excess <= 1:
             text = _to_text(
                 [
-                    ClassHistogram(objects, [_merged(bins[span]) for span in class_spans])
-                    for (objects, bins), class_spans in zip(histograms, spans, strict=True)
+                    ClassHistogram(objects, [_merged(bins[span]) for span in class_spans], levels)
+                    for (objects, bins, levels), class_spans in zip(histograms, spans, strict=True)
                 ]
             )
             excess = len(text) / (_MAX_PARTS * _PART_LENGTH)
@@ -115,7 +118,7 @@ def unpack_histograms(metrics: Metrics, photos: float) -> list[ClassHistogram] |
 
 
 def _is_possible(histogram: ClassHistogram, photos: float) -> bool:
-    objects, bins = histogram
+    objects, bins, _ = histogram
     return (
         objects <= _MAX_OBJECTS_PER_PHOTO * photos
         and all(key >= 0 and boxes > 0 and max(hits) <= boxes for key, boxes, hits in bins)
@@ -144,21 +147,20 @@ def _merged(bins: Sequence[Bin]) -> Bin:
     keys, boxes, hits = zip(*bins, strict=True)
     total = sum(boxes)
     median_key = next(key for key, so_far in zip(keys, accumulate(boxes), strict=True) if 2 * so_far >= total)
-    return Bin(median_key, total, tuple(map(sum, zip(*hits, strict=False))))
+    return Bin(median_key, total, tuple(map(sum, zip(*hits, strict=True))))
 
 
 def _to_text(histograms: Sequence[ClassHistogram]) -> str:
     """Write the histograms column by column, and put the bytes of equal rank together, which compresses best."""
     bins = [entry for histogram in histograms for entry in histogram.bins]
-    hit_columns = list(zip(*(entry.hits for entry in bins), strict=False))
-    words = [len(histograms), len(hit_columns)]
+    words = [len(histograms), histograms[0].levels]
     words += (histogram.objects for histogram in histograms)
     words += (len(histogram.bins) for histogram in histograms)
     for histogram in histograms:
         keys = [HIGHEST_KEY, *(entry.key for entry in histogram.bins)]
         words += (higher - lower for higher, lower in pairwise(keys))
     words += (entry.boxes for entry in bins)
-    for column in hit_columns:
+    for column in zip(*(entry.hits for entry in bins), strict=True):
         words += column
     raw = struct.pack(f"<{len(words)}Q", *words)
     by_rank = b"".join(raw[rank::_WORD_BYTES] for rank in range(_WORD_BYTES))
@@ -177,15 +179,17 @@ def _from_text(text: str) -> list[ClassHistogram]:
         raw[rank::_WORD_BYTES] = by_rank[rank * word_count : (rank + 1) * word_count]
     words = iter(struct.unpack(f"<{word_count}Q", raw))
     class_count, levels = islice(words, 2)
-    if not 0 < class_count <= MAX_BOX_CLASSES:
-        raise ValueError("the number of classes is out of range")
+    if not 0 < class_count <= MAX_BOX_CLASSES or levels not in (1, OVERLAP_LEVELS):
+        raise ValueError("the number of classes or levels is out of range")
     objects = list(islice(words, class_count))
     lengths = list(islice(words, class_count))
     bin_count = sum(lengths)
-    has_valid_levels = levels in (1, OVERLAP_LEVELS) or levels == bin_count == 0
-    if not has_valid_levels or bin_count > _MAX_BINS or word_count != 2 + 2 * class_count + (2 + levels) * bin_count:
+    if bin_count > _MAX_BINS or word_count != 2 + 2 * class_count + (2 + levels) * bin_count:
         raise ValueError("the histograms do not have the size that they state")
     keys = [HIGHEST_KEY - drop for length in lengths for drop in accumulate(islice(words, length))]
     boxes, *hit_columns = (list(islice(words, bin_count)) for _ in range(1 + levels))
     bins = map(Bin, keys, boxes, zip(*hit_columns, strict=True))
-    return [ClassHistogram(count, list(islice(bins, length))) for count, length in zip(objects, lengths, strict=True)]
+    return [
+        ClassHistogram(count, list(islice(bins, length)), levels)
+        for count, length in zip(objects, lengths, strict=True)
+    ]

@@ -237,9 +237,10 @@ def _means_and_examples(partial_result: Metrics) -> Metrics:
     return without_baselines(without_histogram(without_box_histograms(partial_result)))
 
 
-def _form(partial_result: Metrics) -> tuple[frozenset[str], int]:
-    """Return what results must share to be pooled: their names, and the number of a detector's classes."""
-    return frozenset(_means_and_examples(partial_result)), len(_box_histograms(partial_result))
+def _form(partial_result: Metrics) -> tuple[frozenset[str], tuple[int, ...]]:
+    """Return what results must share to be pooled: their names, and a detector's classes and levels of overlap."""
+    levels_by_class = tuple(histogram.levels for histogram in _box_histograms(partial_result))
+    return frozenset(_means_and_examples(partial_result)), levels_by_class
 
 
 def pool_into_subtotals(

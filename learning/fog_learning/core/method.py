@@ -101,6 +101,8 @@ METRICS_BY_LOSS: Final[dict[str, tuple[PrimaryMetric, ...]]] = {
     "boxes": (MEAN_PRECISION, STRICT_MEAN_PRECISION),
 }
 """The metrics that an evaluation gives for each value of the job's key `loss`, the most important first."""
+DETECTOR_METHODS: Final = ("fedavg", "fog")
+"""The methods that train the model `detector`, and so support `loss: boxes`."""
 HELD_OUT_LOSS: Final = PrimaryMetric(EVALUATION_LOSS, "evaluation loss", better="less")
 
 
@@ -175,6 +177,8 @@ def evaluation_metrics_of(job: JobFile) -> tuple[PrimaryMetric, ...]:
         primary_metrics.append(replace(primary_metric, better="more" if metric.goal == "max" else "less"))
     if primary_metrics:
         return tuple(primary_metrics)
+    if job.finds_objects and job.privacy.secure and job.evaluation.where == "federated":
+        return (MEAN_PRECISION,)  # the masked table has only one level of overlap
     if job.learner is UNSET:
         return METRICS_BY_LOSS[job.loss]
     return replace(ACCURACY, most=None), HELD_OUT_LOSS
@@ -402,6 +406,7 @@ class Method(Struct, frozen=True):
             metric
             for loss in losses or METRICS_BY_LOSS
             if self.autoencoders or loss != "reconstruction"
+            if self.name in DETECTOR_METHODS or loss != "boxes"
             for metric in METRICS_BY_LOSS[loss]
         ]
         primary_metrics: list[PrimaryMetric] = []
@@ -430,7 +435,7 @@ class Method(Struct, frozen=True):
         Such a task knows a user's own torch model only from the tensors in the file `model.weights`.
         """
         # A Learner runs in a process of its own, whose preflight names what it lacks.
-        if job.learner is not UNSET or job.fits_from_sums:
+        if job.learner is not UNSET or job.trains_with_numpy:
             return [role.name for role in self.roles]
         if is_custom_model(job.model) and not job.model.get("weights"):
             return []

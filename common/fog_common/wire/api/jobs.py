@@ -18,7 +18,7 @@ from typing import Any, Final, Literal
 from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.wire.api.baselines import Baseline
-from fog_common.wire.api.class_metrics import ClassMetrics
+from fog_common.wire.api.class_metrics import ClassMetrics, DetectionMetrics
 from fog_common.wire.api.contributions import ContributionReport
 from fog_common.wire.api.plans import PlanReport, RowMoveRefusal, StepBytes
 from fog_common.wire.api.row_movement import RowMovementReport
@@ -359,6 +359,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """The job's messages are encrypted end to end."""
     class_metrics: ClassMetrics | UnsetType = UNSET
     """The metrics by class of an ended job whose evaluation counted classes."""
+    detection_metrics: DetectionMetrics | UnsetType = UNSET
+    """The metrics by class of an ended job that has evaluated a detector."""
     baseline: Baseline | UnsetType = UNSET
     """How the model of an ended job compares with trivial predictions, if they could be measured."""
     peer_models: tuple[PeerModelInfo, ...] | UnsetType = UNSET

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.baselines import CLASS_SHARE_PREFIX
+from fog_learning.core.box_histograms import BOXES_PREFIX
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 
 TRAINING_PREFIX, EVALUATION_PREFIX = "t:", "e:"
@@ -23,7 +24,7 @@ CLASS_TABLES: Final = frozenset({"confusion", "classes"})
 
 def is_by_class(name: str) -> bool:
     """Whether a masked metric tells how many examples a class has: a table of counts, or the share of one class."""
-    return name in CLASS_TABLES or name.startswith(EVALUATION_PREFIX + CLASS_SHARE_PREFIX)
+    return name in CLASS_TABLES or name.startswith((BOXES_PREFIX, EVALUATION_PREFIX + CLASS_SHARE_PREFIX))
 
 
 class Contributor(NamedTuple):

@@ -11,7 +11,8 @@ overflow. An encoded update has three arrays:
 
 A *digit* is one signed bit field of that big integer. Each metric has a digit for its sum, and one, named with
 ROWS_PREFIX, for the rows (examples) behind that sum. The digit MEMBERS counts the updates, which shows whether the
-masks have cancelled. The digit CLIPPED_COUNT_METRIC counts the values that were clipped.
+masks have cancelled. The digit CLIPPED_COUNT_METRIC counts the values that were clipped. A detector's histograms
+are one wide digit (`box_table`).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from fog_common.errors import OpError
 from fog_learning.core.anomaly_scores import HIGHEST_BIN, LOWEST_BIN, SCORES_PREFIX
 from fog_learning.core.arrays import Array, Arrays, cast_to, to_float64
 from fog_learning.core.baselines import BASELINE_PREFIX
+from fog_learning.core.box_histograms import pack_histograms, unpack_histograms, without_box_histograms
 from fog_learning.core.class_counts import COUNT_PREFIX, MAX_CLASSES, MAX_MATRIX_CLASSES, ClassTotals
 from fog_learning.core.evaluation_sums import EXAMPLES, TARGET_PREFIX, VARIANCE_PREFIX, is_number_in_range
 from fog_learning.job.privacy import MAX_MASKED_BUFFER
@@ -33,6 +35,13 @@ from fog_learning.privacy.noise import BLOCK_VALUES
 from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC
 from fog_learning.protocols.secure.messages import EncodingScale, LocalUpdate, SummedMetrics
 from fog_learning.protocols.secure.metric_choice import EVALUATION_PREFIX, TRAINING_PREFIX
+from fog_learning.protocols.secure.ops.box_table import (
+    CLASS_COUNT_BY_TABLE,
+    histograms_from_table,
+    table_bits,
+    table_from_histograms,
+    table_name,
+)
 
 VALUES, BUFFERS, METRICS = "values", "buffers", "metrics"
 VECTORS: Final = (VALUES, BUFFERS)
@@ -98,6 +107,8 @@ class FixedPointEncoding:
         for name in scale.metrics:
             if name in COUNT_TABLES:
                 self._digit_bits |= dict.fromkeys(COUNT_TABLES[name], COUNT_BITS)
+            elif name in CLASS_COUNT_BY_TABLE:
+                self._digit_bits[name] = table_bits(CLASS_COUNT_BY_TABLE[name])
             else:
                 self._digit_bits |= {name: SUM_BITS, ROWS_PREFIX + name: COUNT_BITS}
 
@@ -192,9 +203,12 @@ def _metric_digits(update: LocalUpdate) -> dict[str, int]:
     digits = {}
     metrics = update.metrics
     test_rows = metrics.evaluation.get(EXAMPLES, 0.0)
+    if box_histograms := unpack_histograms(metrics.evaluation, test_rows):
+        digits[table_name(len(box_histograms))] = table_from_histograms(box_histograms)
+    evaluation = without_box_histograms(metrics.evaluation)
     for prefix, values, rows in (
         (TRAINING_PREFIX, metrics.training, update.examples),
-        (EVALUATION_PREFIX, metrics.evaluation, int(test_rows) if is_number_in_range(test_rows) else 0),
+        (EVALUATION_PREFIX, evaluation, int(test_rows) if is_number_in_range(test_rows) else 0),
     ):
         exact = {name: Fraction(value) for name, value in values.items() if rows > 0 and is_number_in_range(value)}
         for name, value in exact.items():
@@ -228,6 +242,8 @@ def _metrics_from_digits(digits: Mapping[str, int]) -> SummedMetrics:
         for prefix in (TRAINING_PREFIX, EVALUATION_PREFIX)
     )
     counts = {name: float(count) for name, count in digits.items() if count and name in _TABLE_OF}
+    if box_table := next((name for name in digits if name in CLASS_COUNT_BY_TABLE), None):
+        counts |= pack_histograms(histograms_from_table(digits[box_table], CLASS_COUNT_BY_TABLE[box_table]))
     if digits[CLIPPED_COUNT_METRIC]:
         training[CLIPPED_COUNT_METRIC] = float(digits[CLIPPED_COUNT_METRIC])
     return SummedMetrics(training, evaluation | counts)
