@@ -4,7 +4,7 @@ The source is a model on the Hugging Face Hub, a local folder, or a version NAME
 packed into a base, a single file with the weights, the configuration and the preprocessing. The base is cached on this
 machine, and put into the registry for the nodes to fetch. The job's `model.base` then pins that file by its hash.
 
-The base of a model from sums is frozen, and holds an ONNX graph in place of the weights (see `frozen_base`).
+The base of a detector or a model from sums is frozen, and holds an ONNX graph in place of the weights (`frozen_base`).
 """
 
 from __future__ import annotations
@@ -24,8 +24,7 @@ from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.images import ImageSection
-from fog_learning.job.pretrained import PinnedBase, is_pretrained, pretrained_of
-from fog_learning.job.sums import is_from_sums
+from fog_learning.job.pretrained import PinnedBase, is_numpy_model, is_pretrained, pretrained_of
 from fog_learning.models.pretrained.base_file import base_cache, file_matches, read_description
 from foglearn.client import Client
 from foglearn.files import fetch_into
@@ -60,7 +59,7 @@ def with_pretrained_base(
         return spec
     overrides = spec.get("data", {}).get("image")
     image_settings = msgspec.convert(overrides or {}, ImageSection)
-    is_frozen = is_from_sums(model)
+    is_frozen = is_numpy_model(model)
     try:
         if section.in_registry:
             source, file = _pull_from_registry(section.source, client)
@@ -72,7 +71,7 @@ def with_pretrained_base(
     except ConfigError as error:
         raise ConfigError(f"model.source: {error}") from None
     if is_frozen != bool(description.graph):
-        made_for = "ridge or kmeans" if description.graph else "the model pretrained"
+        made_for = "ridge, kmeans or detector" if description.graph else "the model pretrained"
         raise ConfigError(
             f"model.source: {source} is a base for {made_for}, and {model['name']} needs it in another form; "
             "give the model's name on the hub, or its folder"

@@ -275,7 +275,7 @@ def run_simulation(
 
 def _check_packages(job: JobFile) -> None:
     """Raise ConfigError if torch or numpy is needed and missing. A Learner's imports are checked by its preflight."""
-    needs_torch = job.learner is UNSET and not job.fits_from_sums
+    needs_torch = job.learner is UNSET and not job.trains_with_numpy
     package, install = ("torch", "'foglearn[torch]'") if needs_torch else ("numpy", "numpy")
     if find_spec(package) is None:
         raise ConfigError(f"simulating this job needs {package}, which is not installed: pip install {install}")

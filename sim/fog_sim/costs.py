@@ -164,6 +164,8 @@ def torch_backend(
         backend, costs = _learner_backend(job, slots, roster_size, allow_models, weights, try_export)
     elif job.fits_from_sums:
         backend, costs = _sums_backend(job, slots, roster_size, weights=weights, inherited=inherited)
+    elif job.finds_objects:
+        backend, costs = _detector_backend(job, slots, roster_size, weights)
     else:
         backend, costs = _model_backend(
             job, slots, roster_size, allow_models=allow_models, weights=weights, inherited=inherited
@@ -200,6 +202,16 @@ def _sums_backend(
     backend = SumsBackend(job, slots, roster_size, evaluates=True, **backend_options)
     costs = model_costs(job, backend.spec, backend.rows.test_count(), roster_size)
     return backend, replace(costs, steps_of=lambda slot: sums_steps(job, backend.spec, backend.count_rows(slot)))
+
+
+def _detector_backend(
+    job: JobFile, slots: dict[str, int], roster_size: int, weights: Mapping[str, str] | None
+) -> tuple[Backend, OpCosts]:
+    from fog_learning.training.backends.detector import DetectorBackend
+
+    backend = DetectorBackend(job, slots, roster_size, evaluates=True, weights=weights)
+    costs = model_costs(job, backend.spec, backend.rows.test_count(), roster_size)
+    return backend, replace(costs, steps_of=lambda slot: job.train.steps_for(backend.count_rows(slot), 1))
 
 
 def _learner_backend(

@@ -132,10 +132,10 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
         needs_dry_run = desired.inputs is None  # the model's inputs are known once the job has begun
         return open_backend("learner", job, local_slots, slot_count, roles=roles, trial=needs_dry_run, **options)
-    if job.fits_from_sums and setup.backend == "torch":
+    if job.trains_with_numpy and setup.backend == "torch":
         if is_pretrained(job.model):
             options |= _frozen_base_options(setup, job, desired)
-        return open_backend("sums", job, local_slots, slot_count, **options)
+        return open_backend("sums" if job.fits_from_sums else "detector", job, local_slots, slot_count, **options)
     if desired.torch_free and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.training.backends.numpy import PlainBackend
 
@@ -147,7 +147,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
 
 
 def _frozen_base_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
-    """Return the options of a backend whose model from sums takes its features from a pretrained base."""
+    """Return the options of a backend whose model takes its features from a frozen base."""
     from fog_learning.training.backends.base_features import BaseHost
 
     def accelerate(*arguments: Any) -> Any:

@@ -29,6 +29,7 @@ from fog_coordinator.state.problem_texts import group_by_value
 from fog_learning.data.merged_classes import merged_class_names
 from fog_learning.data.scaling import columns_losing_precision, derive_model_inputs
 from fog_learning.data.tables.columns import column_kinds
+from fog_learning.job.pretrained import is_numpy_model
 from fog_learning.job.sections import Data
 from fog_learning.job.sums import is_from_sums
 
@@ -95,7 +96,7 @@ def _fits_from_sums(job: Job) -> bool:
 
 def _merges_classes(job: Job) -> bool:
     """Whether the job's classes are those that any node names. Each node then numbers its labels by them."""
-    return _fits_from_sums(job) and _data_section(job).local and "retrain" not in job.spec
+    return is_numpy_model(job.spec.get("model") or {}) and _data_section(job).local and "retrain" not in job.spec
 
 
 def _all_class_names(sets: Mapping[str, Mapping[str, ExampleSummary]]) -> tuple[str, ...]:

@@ -71,6 +71,7 @@ def show(
     ] = None,
 ) -> None:
     """Show each block of a model with its output shape, parameters, forward FLOPs and activation bytes per example."""
+    from fog_learning.job.detector import is_detector
     from fog_learning.job.pretrained import is_pretrained
     from fog_learning.job.sums import is_from_sums
     from fog_learning.models import MODELS, NON_ZOO_MODELS, resolve_model
@@ -79,8 +80,8 @@ def show(
     parameter_values = _parse_settings(set_ or [])
     section = {"import": name, "arguments": parameter_values} if is_custom else {"name": name, **parameter_values}
     # The layers of a model from Hugging Face depend on which one a job names.
-    if is_pretrained(section):
-        page = "sums" if is_from_sums(section) else name
+    if is_pretrained(section) or is_detector(section):
+        page = "sums" if is_from_sums(section) else "train-a-detector" if is_detector(section) else name
         raise ConfigError(
             f"model {name} has no blocks to show, since its source decides them; see `fogctl docs {page}`"
         )
@@ -161,9 +162,10 @@ def init(
         raise ConfigError(
             f"the job takes a trained model; `fogctl model pull {job.model['registry']}` fetches its weights"
         )
-    if job.fits_from_sums:
+    if job.trains_with_numpy:
+        reason = "is computed from sums" if job.fits_from_sums else "is always trained afresh"
         raise ConfigError(
-            f"{job.model['name']} is computed from sums, so it has no initial weights and needs no torch on any node; "
+            f"{job.model['name']} {reason}, so it has no initial weights and needs no torch on any node; "
             "submit the job as it is"
         )
     if "import" in job.model and not is_factory_allowed(job.model["import"], allow_model or ()):

@@ -37,9 +37,9 @@ from fog_learning.data.scaling import IDENTITY_SCALE
 from fog_learning.data.tables.columns import with_encoded_input_shape
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.flower import describe_strategy
-from fog_learning.job.pretrained import pretrained_of
+from fog_learning.job.pretrained import is_numpy_model, pretrained_of
 from fog_learning.job.sections import JobFile
-from fog_learning.job.sums import KMEANS, is_from_sums
+from fog_learning.job.sums import KMEANS
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
@@ -266,7 +266,7 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     """Return the model that a result describes, and its inputs.
 
     A pretrained model includes its frozen base, even if the job trained only on the base's features. The spec of a
-    model from sums describes only what follows its base, while the inputs are those of the base.
+    model with a frozen base describes only what follows it, while the inputs are those of the base.
     """
     spec = resolve_model(card.model, inputs.shape, card.outputs)
     if (section := pretrained_of(card.model)) is None:
@@ -275,7 +275,7 @@ def served_model(card: ModelCard, inputs: Inputs) -> tuple[ModelSpec, Inputs]:
     text: TextInput | msgspec.UnsetType = msgspec.UNSET
     if not section.pinned.image:  # `pinned` is the base model as fixed at submission, which takes images or text
         text = TextInput(section.max_tokens, inputs.text.column if inputs.text else "")
-    full_spec = spec if is_from_sums(card.model) else full_network_spec(section, spec.classes)
+    full_spec = spec if is_numpy_model(card.model) else full_network_spec(section, spec.classes)
     image = section.pinned.image
     if image and inputs.image:  # the bits come from the data, and not from the base
         image = replace(image, bits=inputs.image.bits)
@@ -316,7 +316,7 @@ def card_for_exporter(card: ModelCard, node: str) -> ModelCard:
 
 def class_names(card: ModelCard, inputs: Inputs) -> tuple[str, ...]:
     """Return the names of the classes in the order of the outputs. A regression has none."""
-    class_count = (card.outputs or 0) if card.loss == "cross_entropy" else 0
+    class_count = (card.outputs or 0) if card.loss in ("cross_entropy", "boxes") else 0
     return inputs.classes or tuple(str(class_index) for class_index in range(class_count))
 
 

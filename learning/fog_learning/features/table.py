@@ -21,6 +21,7 @@ from fog_learning.features import (
     checkpoints,
     compression,
     contributions,
+    detector,
     differential_privacy,
     early_exit,
     images,
@@ -91,7 +92,7 @@ SECTIONS_STEP: Final[ValidationStep] = (
 """Checks that the job's sections fit each other, whatever its method and model are."""
 
 VALIDATION_STEPS: Final[tuple[ValidationStep, ...]] = (
-    (sums.check_other_models, sums.FEATURE),  # first, because it fills in the loss
+    (sums.check_other_models, sums.FEATURE, detector.check_other_models, detector.FEATURE),  # these fill in the loss
     # Views give nodes different inputs for the same examples, and windows cut a time series into examples.
     (views.with_slot_per_view, windows.FEATURE, images.AUGMENTATION, images.with_input_shape),
     (_check_refused_features,),

@@ -15,7 +15,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving.deployment import Precision
-from fog_learning.job.sums import is_from_sums
+from fog_learning.job.pretrained import is_numpy_model
 
 EXPORT: Final = "export"
 CODE_KEYS: Final = ("import", "flower", "arguments", "shipped", "timeout_s")
@@ -24,10 +24,10 @@ CODE_KEYS: Final = ("import", "flower", "arguments", "shipped", "timeout_s")
 
 def check_precision(card: ModelCard, precision: Precision) -> None:
     """Raise ConfigError if the model cannot be exported in this precision."""
-    if is_from_sums(card.model) and precision != "float32":
+    if is_numpy_model(card.model) and precision != "float32":
         raise ConfigError(
-            f"{card.model['name']} is served in float32 only, because {precision} would change the answers for which it "
-            "was calibrated; for a smaller pretrained base, train it again with `model.precision: int8`"
+            f"{card.model['name']} is served in float32 only, because {precision} would change the answers on which it "
+            "was rated; for a smaller pretrained base, train it again with `model.precision: int8`"
         )
 
 

@@ -25,8 +25,10 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
 from fog_common.wire.api.models import ModelReference
 from fog_common.wire.files.modules import pinned_module
-from fog_learning.job.pretrained import PRETRAINED, Pretrained, is_pretrained, pretrained_of
-from fog_learning.job.sums import KMEANS, RIDGE, SumsParameters, is_from_sums
+from fog_learning.job.detector import DetectorParameters
+from fog_learning.job.pretrained import DETECTOR, PRETRAINED, Pretrained, is_numpy_model, is_pretrained, pretrained_of
+from fog_learning.job.sums import KMEANS, RIDGE, SumsParameters
+from fog_learning.models.detector import detector_spec
 from fog_learning.models.exits import EXIT_KEYS, parse_exit_keys, with_exits
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.specs import trained_spec
@@ -79,6 +81,7 @@ MODELS: dict[str, ModelEntry] = {
 NON_ZOO_MODELS: dict[str, ModelEntry] = {
     RIDGE: ModelEntry("classes, numbers or forecasts in one round", SumsParameters, ridge_spec, (9, 128)),
     KMEANS: ModelEntry("finds anomalies and defects", SumsParameters, kmeans_spec, (9, 128), reconstructs=True),
+    DETECTOR: ModelEntry("finds and counts objects in photos", DetectorParameters, detector_spec),
     PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec),
 }
 """What `model.name` may be besides the zoo."""
@@ -96,7 +99,7 @@ def is_custom_model(model: Mapping[str, Any]) -> bool:
 
 def needs_torch_to_export(model: Mapping[str, Any]) -> bool:
     """Whether only a node with torch can export the model of this section to ONNX."""
-    return is_custom_model(model) or (is_pretrained(model) and not is_from_sums(model))
+    return is_custom_model(model) or (is_pretrained(model) and not is_numpy_model(model))
 
 
 def model_name(model: Mapping[str, Any]) -> str:

@@ -23,6 +23,7 @@ from fog_common.errors import ConfigError
 from fog_learning.core.method import Method
 from fog_learning.core.registry import plan_of
 from fog_learning.data.known import known_shape
+from fog_learning.features.detector import with_train_defaults
 from fog_learning.features.feature import run_validation_step
 from fog_learning.features.table import FEATURES, METHOD_STEP, VALIDATION_STEPS
 from fog_learning.job.pretrained import is_pretrained
@@ -124,6 +125,7 @@ def _validate_document(document: config.Document, reported_errors: Collection[st
         job = document.to(JobFile)
     except ConfigError as error:
         raise document.add_location(error) from None
+    job = with_train_defaults(job, document.root.get("train") or ())
     for validation_step in VALIDATION_STEPS:
         with _locate_errors(document, reported_errors):
             job = run_validation_step(job, validation_step)

@@ -28,7 +28,7 @@ from msgspec import Struct
 
 from fog_common.buffers import is_large
 from fog_common.compat.deprecation import alias_deprecated_names
-from fog_learning.core.costs.sums import FITTING_COPIES, SUMMING_COPIES, exchanged_values, working_bytes
+from fog_learning.core.costs.sums import FITTING_COPIES, SUMMING_COPIES, exchanged_values, reading_bytes, working_bytes
 from fog_learning.data.known import DATASETS
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.pretrained import SUMS_MODELS, pretrained_of
@@ -182,6 +182,10 @@ def role_memory_bytes(
         sums_bytes = working_bytes(job, spec, copies + (SUMMING_COPIES if trains else FITTING_COPIES), reads_examples)
         return (TORCH_FREE_WORKER_BYTES + sums_bytes) // 1000 * 1000 + TORCH_FREE_MARKER
     activations = activation_count(spec) * job.train.batch_size * 2 if trains else 0
+    if job.trains_with_numpy:
+        head_bytes = int(value_bytes(job) * (spec.parameters * copies + activations))
+        reader_bytes = reading_bytes(job) if trains or not torch_free else 0
+        return (TORCH_FREE_WORKER_BYTES + head_bytes + reader_bytes) // 1000 * 1000 + TORCH_FREE_MARKER
     memory_bytes = worker_memory_bytes(job, spec.parameters, activations, copies)
     pretrained = None if torch_free else pretrained_of(job.model)
     # `base` describes the pretrained weights. It is filled in when the job is submitted.

@@ -32,12 +32,15 @@ def exchanged_values(spec: ModelSpec) -> int:
 def working_bytes(job: JobFile, spec: ModelSpec, copies: float, reads_examples: bool) -> int:
     """Return a worker's memory beyond the interpreter, if it holds the exchanged values `copies` times."""
     memory_bytes = int(copies * 8 * exchanged_values(spec))
-    if not reads_examples:
-        return memory_bytes
+    return memory_bytes + (reading_bytes(job) if reads_examples else 0)
+
+
+def reading_bytes(job: JobFile) -> int:
+    """Return the memory in which a worker without torch reads examples, and runs the job's frozen base on them."""
     pretrained = pretrained_of(job.model)
-    if pretrained is not None and pretrained.base is not None:
-        memory_bytes += RUNTIME_BYTES + pretrained.base.file.size_bytes
-    return memory_bytes + READER_BYTES
+    if pretrained is None or pretrained.base is None:
+        return READER_BYTES
+    return READER_BYTES + RUNTIME_BYTES + pretrained.base.file.size_bytes
 
 
 def sums_steps(job: JobFile, spec: ModelSpec, rows: int) -> int:

@@ -1,4 +1,4 @@
-"""Puts the frozen base in front of the head of a model from sums, for serving. Does not import torch.
+"""Puts the frozen base in front of the head of a detector or a model from sums, for serving. Does not import torch.
 
 The export is an ordinary ONNX file. It also names its two `parts`, from which a node that has the base builds that file
 without downloading the base again.

@@ -22,6 +22,7 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.ids import is_id
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
+from fog_common.wire.data.boxes import Detector
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.tensors import Buffer
@@ -40,16 +41,19 @@ from fog_learning.core.model_card import (
     source_inputs,
 )
 from fog_learning.data.requests.column_order import numeric_column_scale
+from fog_learning.job.detector import is_detector
 from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.job.registry_model import card_learner
 from fog_learning.job.sums import KMEANS
 from fog_learning.models import is_custom_model, resolve_model
+from fog_learning.models.detector import DETECTOR_MAX_OVERLAP
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.specs import is_full_pretrained_network
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums import has_patches
 from fog_learning.serving.export.centres import write_distance_score, write_worst_region
-from fog_learning.serving.export.declarations import write_sound_declaration
+from fog_learning.serving.export.declarations import write_detector_declaration, write_sound_declaration
+from fog_learning.serving.export.detector_head import write_detector_head
 from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, batched_value_info
 from fog_learning.serving.export.heads import build_side_heads
 from fog_learning.serving.export.scale import write_output, write_scaled_input
@@ -123,7 +127,7 @@ def build_result_model(
 ) -> BlockModel:
     """Build the ONNX model of a result.
 
-    For a model from sums with a pretrained base, the graph has no input yet. It begins with the base's output, and has
+    For a model with a frozen base, the graph has no input yet. It begins with the base's output, and has
     the outputs and the metadata of the whole model.
 
     Args:
@@ -149,6 +153,8 @@ def build_result_model(
         )
     writer = GraphWriter()
     arrays = Arrays.decode(content)
+    if is_detector(card.model):
+        return _build_detector(writer, card, inputs, arrays)
     heads = {}
     # With "" as the node, each source uses the scale of its own node.
     if sources := source_inputs(ERROR_SUBJECT, card, inputs, ""):
@@ -192,8 +198,7 @@ def build_result_model(
         write_output(writer, value, inputs, spec.classes)
     else:
         _write_anomaly_outputs(writer, scaled, value, spec, threshold)
-    if classes := class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs):
-        classes += tuple(map(str, range(len(classes), spec.classes)))  # model.classes may exceed those of the data
+    classes = _output_names(card, inputs, spec)
     media = () if sources else (("image", inputs.image), ("text", inputs.text))
     if not sources and (sound := recorded_sound(inputs)):
         write_sound_declaration(writer.proto, sound)
@@ -206,6 +211,26 @@ def build_result_model(
         if description:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
     return BlockModel(writer.proto, writer.cut_points, flops, writer.block_flops, heads)
+
+
+def _build_detector(writer: GraphWriter, card: ModelCard, inputs: Inputs, arrays: Arrays) -> BlockModel:
+    spec, inputs = served_model(card, inputs)
+    if card.loss != "boxes" or card.sources or not inputs.image:
+        raise ConfigError(f"{ERROR_SUBJECT}: its model is a detector, but it was not trained on photos with boxes")
+    check_no_missing_blocks(ERROR_SUBJECT, card, spec, arrays)
+    check_shapes(ERROR_SUBJECT, spec, spec.parameter_shapes(), arrays)
+    features = _write_model_input(writer, card, inputs, spec)
+    write_detector_head(writer, features, spec, _cast_to_float32(arrays), inputs.image.size)
+    detector = Detector("yolo", _output_names(card, inputs, spec), max_overlap=DETECTOR_MAX_OVERLAP)
+    write_detector_declaration(writer.proto, detector)
+    writer.proto.metadata_props.add(key="image", value=msgspec.json.encode(inputs.image).decode())
+    return BlockModel(writer.proto, writer.cut_points, spec.flops, writer.block_flops, {})
+
+
+def _output_names(card: ModelCard, inputs: Inputs, spec: ModelSpec) -> tuple[str, ...]:
+    """Return the name of each class that the model has an output for. `model.classes` may exceed those of the data."""
+    classes = class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs)
+    return classes and (*classes, *map(str, range(len(classes), spec.classes)))
 
 
 def _write_model_input(writer: GraphWriter, card: ModelCard, inputs: Inputs, spec: ModelSpec) -> str:

@@ -1,4 +1,4 @@
-"""Opens the rows (examples) of a job with a model from sums, including those that the node captured while serving."""
+"""Opens the rows (examples) of a job that trains with numpy, including those that the node captured while serving."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def open_rows(
     feature_cache: Path | None,
     base_host: BaseHost,
 ) -> ArrayRows:
-    """Return the node's rows, which are read when they are first needed. `SumsBackend` explains the arguments."""
+    """Return the node's rows, which are read when they are first needed. `TorchBackend` explains the arguments."""
     base = frozen_base_of(job.model)
     read = wrap_reader_for_pretrained(base, weights, load_dataset)
     captured = None
