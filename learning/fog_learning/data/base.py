@@ -16,6 +16,7 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn, Scale
 from fog_common.wire.data.media import ImageInput, SoundInput, TextInput
 from fog_common.wire.data.windows import Windowing
+from fog_learning.data.boxes.targets import label_classes
 from fog_learning.data.errors import AmbiguousDataError as AmbiguousDataError  # noqa: PLC0414
 from fog_learning.data.errors import DataError as DataError  # noqa: PLC0414
 from fog_learning.data.errors import NoData as NoData  # noqa: PLC0414
@@ -175,9 +176,10 @@ class Dataset:
                     f"training {self.input_shape} ({self.origin})",
                     "the test examples have another shape than the training examples",
                 )
-            if len(y) and y.dtype.kind != "f" and (y.min() < 0 or y.max() >= self.classes):
+            labels = label_classes(y)
+            if len(labels) and y.dtype.kind != "f" and (labels.min() < 0 or labels.max() >= self.classes):
                 raise DataError(
-                    f"data set {self.name}: {part} labels run from {y.min()} to {y.max()}, "
+                    f"data set {self.name}: {part} labels run from {labels.min()} to {labels.max()}, "
                     f"it has {self.classes} classes ({self.origin})",
                     "a label is outside the range of the classes",
                 )

@@ -2,7 +2,8 @@
 
 A name is looked up in the `datasets:` mapping of the agent (the node's daemon), then in $FOGLEARN_DATA/NAME. `digits`
 and `diabetes` come with scikit-learn. A path may hold idx files (MNIST and its relatives), npz files, tables, or one
-folder of images or WAV files per class. The file names decide which loader is used.
+folder of images or WAV files per class. The file names decide which loader is used. A detector's job reads photos with
+boxes instead.
 
 Rows are returned unscaled, because the normalisation is part of the model (see the module `scaling`). It is fixed for
 well-known data sets such as MNIST, and is measured on the training rows of all nodes for the others.
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common import disclosure
-from fog_common.disclosure import Problem, problem_of
+from fog_common.disclosure import Problem, problem_of, wrap_problem
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.versions import MIN_VERSION_FOR_NEW_DATA_RULES
 from fog_learning.data import dataset_search_paths
@@ -27,6 +28,8 @@ from fog_learning.data.array_files.idx import load_idx
 from fog_learning.data.array_files.npz import load_npz
 from fog_learning.data.array_files.sklearn_sets import load_diabetes, load_digits
 from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
+from fog_learning.data.boxes.dataset import load_box_photos
+from fog_learning.data.boxes.formats import DETECTOR_HINT, holds_box_labels
 from fog_learning.data.class_folders import FileKind, no_class_folders_error
 from fog_learning.data.images.folders import IMAGES, load_image_folders
 from fog_learning.data.known import find_known_dataset
@@ -80,7 +83,7 @@ def load_dataset(
     for path in search_paths:
         try:
             if path.exists():
-                return _add_quality_notes(_drop_unused_labels(_read_dataset(name, path, options), options))
+                return _add_quality_notes(_drop_unused_labels(_read_with_box_hint(name, path, options), options))
         except DataError as error:
             raise _with_dataset_name(name, error) from None
         except OSError as error:
@@ -89,6 +92,8 @@ def load_dataset(
                 f"data set {name} cannot be read: {error.strerror or type(error).__name__}",
             ) from None
     if name in _BUILT_IN_LOADERS and name not in paths:
+        if options.boxes:
+            raise DataError(disclosure.public(f"data set {name} has no boxes; name your labelled photos in data.name"))
         if options.windows is not None:
             raise DataError(
                 disclosure.public(
@@ -124,6 +129,23 @@ def _with_dataset_name(name: str, error: DataError) -> DataError:
             problem.unsealed,
         )
     )
+
+
+def _read_with_box_hint(name: str, path: Path, options: LoadOptions) -> Dataset:
+    """Read the files as the job asks. A job that ignores their boxes is told of the model that learns from them."""
+    if options.boxes:
+        return load_box_photos(name, path, options)
+    try:
+        dataset = _read_dataset(name, path, options)
+    except DataError as error:
+        if not holds_box_labels(path):
+            raise
+        raise type(error)(
+            wrap_problem(f"data set {name}: {DETECTOR_HINT}. Without boxes: ", problem_of(error))
+        ) from None
+    if options.labelled and holds_box_labels(path):
+        return replace(dataset, notes=(f"{path}: {DETECTOR_HINT}", *dataset.notes))
+    return dataset
 
 
 def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:

@@ -10,6 +10,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from fog_common.errors import ConfigError
+from fog_learning.data.boxes.targets import are_boxes, rarest_classes
 from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import Partition
 
@@ -40,7 +41,8 @@ def partition(labels: Array, slots: int, spec: Partition, seed: int) -> list[Arr
 
     Args:
         labels: The class of each row, or regression targets of shape (rows,) or (rows, outputs). Targets are sorted by
-            their first output, and cannot be used with `dirichlet` or `labels`.
+            their first output, and cannot be used with `dirichlet` or `labels`. A photo with boxes counts as its
+            rarest class, and the photos without objects as one more class.
         slots: The number of slots.
         spec: The job's `data.partition`.
         seed: The seed of the random choices.
@@ -56,6 +58,8 @@ def partition(labels: Array, slots: int, spec: Partition, seed: int) -> list[Arr
     check_partition(spec)
     labels = np.asarray(labels)
     rows = len(labels)
+    if are_boxes(labels):
+        labels = rarest_classes(labels)
     if labels.dtype.kind == "f":
         if spec.kind in ("dirichlet", "labels"):
             raise ConfigError(

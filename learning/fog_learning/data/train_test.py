@@ -21,6 +21,7 @@ import numpy as np
 from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data.arrays import check_fits_float32, split_rows_in_place
 from fog_learning.data.base import DataError, Dataset, LoadOptions, shuffled_rows_by_class, stratified_split
+from fog_learning.data.boxes.targets import are_boxes, rarest_classes
 from fog_learning.data.ids import splitmix64
 from fog_learning.data.labels import Labels, encode_labels
 from fog_learning.data.lazy import LazyRows
@@ -202,7 +203,7 @@ def assemble_dataset(
     test_ids = None if test is None else test.ids
     if test is None:
         if hold_out_test:
-            rows, held_out = _split_train_test(name, train_y, groups, ids)
+            rows, held_out = split_train_test(name, train_y, groups, ids)
         else:  # a fraction of 0 leaves all rows for training
             rows, held_out = stratified_split(placeholder_labels(len(train_y)), 0.0, "split")
         train_x, test_x = split_rows_in_place(train_x, rows, held_out)
@@ -256,7 +257,7 @@ def split_for_evaluation(dataset: Dataset, fraction: float) -> tuple[Array, Arra
     return np.sort(rows[count:]), np.sort(rows[:count])
 
 
-def _split_train_test(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:
+def split_train_test(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:
     """Return the sorted indices of the training rows and of the test rows."""
     if (by_group := _split_by_group(name, groups, HOLDOUT_FRACTION)) is not None:
         return by_group
@@ -280,5 +281,7 @@ def _split_by_group(name: str, groups: Array | None, fraction: float) -> tuple[A
 
 
 def _classes_of(y: Array) -> Array:
-    """Return the class of each row. The rows of a regression are all of one class."""
+    """Return the class of each row. The rows of a regression are all of one class, and a photo has its rarest."""
+    if are_boxes(y):
+        return rarest_classes(y)
     return y if y.dtype.kind == "i" else placeholder_labels(len(y))

@@ -127,14 +127,23 @@ class ImageRowReader:
                 request_reduced_decode(image, ImageInput(DEFAULT_SIZE))
                 if is_deep(image):
                     self._deep_rows.append(row)
-                if exif_orientation(image) in (5, 6, 7, 8):
+                orientation = exif_orientation(image)
+                if orientation in (5, 6, 7, 8):
                     width, height = height, width
                     if image.format == "TIFF":  # some releases of Pillow turn it themselves, which only decoding shows
                         width, height = load_upright(image, ImageInput(DEFAULT_SIZE), high_bit_depth=True)[0].size
+                self._note_header(row, width, height, orientation)
                 return (height, width), image.mode
         except BadImage as error:
             self._record_broken(row, error)
             return None
+
+    def _note_header(self, row: int, width: int, height: int, orientation: object) -> None:
+        """Tell a subclass the upright size and the EXIF orientation of a row's image."""
+
+    def _may_be_broken(self, row: int) -> bool:
+        """Whether a row is decoded in advance, to see that it can be."""
+        return True
 
     def _measure_bits(self) -> int:
         """Return how many bits the data set's 16-bit files use, judging by the brightest pixel in any of them."""
@@ -204,7 +213,8 @@ class ImageRowReader:
         """The inverse of `_cache_slot_by_row`."""
         self._rng = Random(0)
         for row in range(count):
-            self._load_pixels(row)
+            if self._all_in_memory or self._may_be_broken(row):
+                self._load_pixels(row)
 
     def _load_pixels(self, row: int) -> Array | None:
         """Return a row's pixels from the cache or from its file, or None if the file is broken.

@@ -11,6 +11,7 @@ import unicodedata
 import numpy as np
 
 from fog_learning.data.base import Dataset
+from fog_learning.data.boxes.targets import label_classes
 from fog_learning.data.tables.column_roles import format_column_names
 
 
@@ -21,7 +22,7 @@ def likely_label_mistakes(dataset: Dataset) -> tuple[str, ...]:
     names = dataset.class_names
     location = dataset.origin
     train_classes, test_classes = (
-        {names[index] if names else str(index) for index in np.unique(y).tolist()}
+        {names[index] if names else str(index) for index in np.unique(label_classes(y)).tolist()}
         for y in (dataset.train_y, dataset.test_y)
     )
     spellings: dict[str, list[str]] = {}

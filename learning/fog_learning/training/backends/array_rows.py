@@ -11,6 +11,7 @@ import numpy as np
 
 from fog_common.wire.data.inputs import Inputs, Scale
 from fog_learning.data import Dataset
+from fog_learning.data.boxes.targets import are_boxes, renumbered_labels
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.merged_classes import needs_renumbering
 from fog_learning.training.backends.file_rows import FileRows
@@ -68,7 +69,7 @@ class ArrayRows(FileRows[ArrayExamples]):
     def apply_inputs(self, inputs: Inputs) -> None:
         if (new_labels := _job_labels(self._class_names, inputs.classes)) is not None:
             for rows in self._rows.values():
-                rows.y = new_labels[rows.y]
+                rows.y = renumbered_labels(rows.y, new_labels)
             self._class_names = inputs.classes
             self._dataset = None
         super().apply_inputs(inputs)
@@ -79,9 +80,11 @@ class ArrayRows(FileRows[ArrayExamples]):
 
 def with_job_classes(dataset: Dataset, inputs: Inputs | None) -> Dataset:
     """Number the labels by the job's classes, if the data set has only some of them."""
+    if inputs is not None and inputs.classes and are_boxes(dataset.train_y) and not dataset.class_names:
+        return replace(dataset, classes=len(inputs.classes), class_names=inputs.classes)  # no photo has a box
     if inputs is None or (new_labels := _job_labels(dataset.class_names, inputs.classes)) is None:
         return dataset
-    train_y, test_y = new_labels[dataset.train_y], new_labels[dataset.test_y]
+    train_y, test_y = (renumbered_labels(y, new_labels) for y in (dataset.train_y, dataset.test_y))
     return replace(dataset, train_y=train_y, test_y=test_y, classes=len(inputs.classes), class_names=inputs.classes)
 
 

@@ -22,6 +22,7 @@ from fog_common.wire.data.inputs import MAX_COUNTED_CLASSES, ExampleSummary
 from fog_learning.core.registry import method_of
 from fog_learning.data import DataError, Dataset
 from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
+from fog_learning.data.boxes.targets import label_classes
 from fog_learning.data.splits.public import public_digest
 from fog_learning.data.tables.columns import UNSCALED_KINDS, vocabulary_size_problem
 from fog_learning.data.tables.label_warnings import likely_label_mistakes
@@ -185,7 +186,7 @@ def check_dataset(
                 f"data set {dataset.name} has examples of shape {shape}{columns}, the model expects {expected_shape}"
             )
         )
-    max_label = int(max(dataset.train_y.max(initial=0), dataset.test_y.max(initial=0)))
+    max_label = int(max(label_classes(y).max(initial=0) for y in (dataset.train_y, dataset.test_y)))
     if job.regression and dataset.classes != spec.classes:
         targets = dataset.classes  # in a regression, the number of target columns
         problems.append(
@@ -196,13 +197,15 @@ def check_dataset(
         )
     if not job.regression and max_label >= spec.classes:
         problems.append(_too_few_outputs_problem(job, dataset, max_label, spec.classes))
+    if job.finds_objects and not job.data.local and not len(label_classes(dataset.train_y)):
+        problems.append(public(f"data set {dataset.name} has no box in its training part; label its objects"))
     # With "data_node", the central evaluation runs on one of the nodes that train, so any of them may need test rows.
     if (evaluates_here or job.evaluation.by == "data_node") and not len(dataset.test_y):
         no_test_part = public(
             f"data set {dataset.name} has no test part on this node, which evaluates; set evaluation.where: federated"
         )
         # The hint depends on the labels, so a private job does not send it.
-        with_hint = no_test_part + ("" if job.regression else measurement_hint(dataset.classes))
+        with_hint = no_test_part + ("" if job.regression or job.finds_objects else measurement_hint(dataset.classes))
         problems.append(Problem(with_hint, no_test_part.public, with_hint))
     if isinstance(job.data.scale, FixedScale):
         width = dataset.input_shape[0]
@@ -292,7 +295,7 @@ def _redact_examples(examples: ExampleSummary, data: Data, owns_data: bool) -> E
 
 
 def _class_counts(job: JobFile, rows: FileRows[Any], slots: set[int]) -> dict[int, tuple[int, ...]]:
-    """Count each slot's rows by class. Local data with fewer than `data.min_rows` rows is left out for privacy."""
+    """Count each slot's rows or boxes by class. Local data with under `data.min_rows` rows is left out for privacy."""
     if job.regression or job.finds_anomalies:
         return {}
     _, class_count = rows.shape(job.data.default_view_slot)
@@ -300,7 +303,7 @@ def _class_counts(job: JobFile, rows: FileRows[Any], slots: set[int]) -> dict[in
         return {}
     min_rows = job.data.min_rows if job.data.local else 1
     return {
-        slot: tuple(np.bincount(rows.train(slot).stored()[1]).tolist())
+        slot: tuple(np.bincount(label_classes(rows.train(slot).stored()[1])).tolist())
         for slot in sorted(slots)
         if len(rows.train(slot)) >= min_rows
     }
