@@ -26,9 +26,11 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import group_by_value
+from fog_learning.core.box_histograms import check_class_count
 from fog_learning.data.merged_classes import merged_class_names
 from fog_learning.data.scaling import columns_losing_precision, derive_model_inputs
 from fog_learning.data.tables.columns import column_kinds
+from fog_learning.job.detector import is_detector
 from fog_learning.job.pretrained import is_numpy_model
 from fog_learning.job.sections import Data
 from fog_learning.job.sums import is_from_sums
@@ -87,6 +89,8 @@ def raw_inputs(job: Job, sets: Mapping[str, Mapping[str, ExampleSummary]]) -> In
         for name, summary_by_node in sets.items()
     }
     inputs = replace(inputs_by_dataset.pop(""), others=inputs_by_dataset)
+    if is_detector(job.spec.get("model") or {}):
+        check_class_count(len(_all_class_names(sets)))
     return replace(inputs, classes=_all_class_names(sets)) if _merges_classes(job) else inputs
 
 

@@ -18,6 +18,7 @@ from itertools import accumulate, islice, pairwise
 from operator import itemgetter
 from typing import Final, NamedTuple
 
+from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.data.boxes import DEFAULT_MIN_SCORE
 
@@ -28,7 +29,7 @@ MAX_BOXES_PER_CLASS: Final = 100
 """As in COCO, only this many boxes of a class count in one photo."""
 OVERLAP_LEVELS: Final = 10
 """A box is judged at an intersection over union of 0.5, 0.55 and so on up to 0.95."""
-_MAX_OBJECTS_PER_PHOTO: Final = 1_000_000
+_MAX_OBJECTS_PER_PHOTO: Final = 100_000
 _MAX_BINS: Final = 12_000
 _MAX_PARTS: Final = 600
 _PART_LENGTH: Final = 116
@@ -63,6 +64,15 @@ class ClassHistogram(NamedTuple):
     """The best first. Bins with the same score are in the order of their photos."""
     levels: int = OVERLAP_LEVELS
     """The length of each bin's `hits`."""
+
+
+def check_class_count(class_count: int) -> None:
+    """Raise ConfigError if a detector with this many classes cannot be evaluated."""
+    if class_count > MAX_BOX_CLASSES:
+        raise ConfigError(
+            f"a detector can learn at most {MAX_BOX_CLASSES} classes, and this job has {class_count}; "
+            "merge or remove classes in the labels, and check that all nodes spell them alike"
+        )
 
 
 def packed_histograms_of(metrics: Metrics) -> Metrics:

@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_learning.core.method import DETECTOR_METHODS
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
 from fog_learning.job.detector import DEFAULT_SOURCE, TRAIN_DEFAULTS, is_detector
 from fog_learning.job.pretrained import DETECTOR
@@ -56,7 +57,7 @@ FEATURE: Final = Feature(
         Conflict(
             "method.name",
             "$method does not train a detector; use fedavg or fog",
-            lambda job: job.method.get("name") not in ("fedavg", "fog"),
+            lambda job: job.method.get("name") not in DETECTOR_METHODS,
         ),
         Conflict(
             "loss", "a detector learns boxes; remove the key", lambda job: job.loss not in ("cross_entropy", "boxes")

@@ -89,6 +89,14 @@ function training(status) {
     ["Recall", (each) => figure(each.recall), "number"],
     ["F1", (each) => meter(each.f1, figure(each.f1))],
   ];
+  const detection = status.detection_metrics;
+  const objectClasses = [
+    ["Class", (each) => each.name],
+    ["Labelled objects", (each) => each.objects, "number"],
+    ["Recall (share found)", (each) => figure(each.recall), "number"],
+    ["Precision (share right)", (each) => figure(each.precision), "number"],
+    ["AP50", (each) => (each.ap50 == null ? "not rated" : meter(each.ap50, figure(each.ap50)))],
+  ];
   return html`
     ${privacy && notice(lineageText(privacy))}
     ${baseline && !baseline.beaten && notice(`the model is no better than ${trivial.title}; try another model or more data`)}
@@ -109,7 +117,8 @@ function training(status) {
     ])}
     ${placed(status)}
     ${status.budgets.length > 0 && html`<${Card} name="Budgets"><${Table} rows=${status.budgets} columns=${budgets} /><//>`}
-    ${status.class_metrics && html`<${Card} name="Classes"><${Table} rows=${status.class_metrics.classes} first=${12} columns=${classes} /><//>`}`;
+    ${status.class_metrics && html`<${Card} name="Classes"><${Table} rows=${status.class_metrics.classes} first=${12} columns=${classes} /><//>`}
+    ${detection && html`<${Card} name="Classes"><${Table} rows=${detection.classes} first=${12} columns=${objectClasses} /><//>`}`;
 }
 
 /** The tree is read beside the rest of the history. A job without tasks has none. */
