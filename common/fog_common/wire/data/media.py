@@ -13,6 +13,7 @@ from fog_common.wire.types import Finite, Text
 
 ImageSide = Annotated[int, Meta(ge=1, le=65_535)]
 PixelBits = Annotated[int, Meta(ge=8, le=16)]
+PixelValue = Annotated[int, Meta(ge=0, le=255)]
 FitMode = Literal["crop", "pad", "stretch"]
 Resample = Literal["nearest", "lanczos", "bilinear", "bicubic", "box", "hamming"]
 """The resampling filters, in the order in which Pillow numbers them."""
@@ -74,6 +75,10 @@ class DeclaredImage(ImageInput, frozen=True):
     """`mean` and `std` are each empty, or have a value for each channel in the model's order."""
     channels_last: bool = False
     bgr: bool = False
+    pad_value: PixelValue | UnsetType = UNSET
+    """The grey of the bars of `pad`, if they are not black."""
+    pad_at_end: bool | UnsetType = UNSET
+    """With `pad`, the image lies in the top left corner instead of the centre."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -100,6 +105,13 @@ class DeclaredImage(ImageInput, frozen=True):
         channel_order = "BGR " if self.bgr else ""
         pixel_range = f"{channel_order}pixels from {self.scale[0]:g} to {self.scale[1]:g}"
         return "; ".join([pixel_range, *normalisation])
+
+    @property
+    def text(self) -> str:
+        """The whole preprocessing in words."""
+        resized = f" from {self.resize[0]} x {self.resize[1]}" if self.resize else ""
+        bars = (f" with grey {self.pad_value}" if self.pad_value else "") + (" at the end" if self.pad_at_end else "")
+        return f"{self.size[0]} x {self.size[1]}{resized}, {self.fit}{bars}, {self.resample}; {self.units}"
 
 
 class SoundInput(Struct, frozen=True):

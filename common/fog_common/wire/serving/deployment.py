@@ -216,6 +216,14 @@ class Signature(Struct, frozen=True):
         return self.declared_image or self.image or None
 
     @property
+    def file_row_shape(self) -> tuple[int, ...]:
+        """The shape of the row that one file becomes. A detector may take tensors of other sizes too."""
+        shape, image = self.inputs[0].shape[1:], self.declared_image
+        if not image or -1 not in shape:
+            return shape
+        return (*image.size, image.channels) if image.channels_last else image.shape
+
+    @property
     def declared_input(self) -> DeclaredImage | SoundInput | None:
         """What the author of the model has declared of its input."""
         return self.declared_image or self.sound or None

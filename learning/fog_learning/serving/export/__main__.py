@@ -34,11 +34,11 @@ from fog_common.wire.api.jobs import MODEL_CARD_KEY, ModelCard
 from fog_common.wire.serving.deployment import Export
 from fog_common.wire.text import printable
 from fog_learning.job.pretrained import frozen_base_of
+from fog_learning.serving.export import OUT_OF_MEMORY_MARKERS
 
 EXIT_ENVIRONMENT_ERROR: Final = 3
 WALL_S_PER_CPU_S: Final = 10
 """The wall-clock seconds allowed for each second of the CPU limit."""
-_OUT_OF_MEMORY_MARKERS: Final = ("bad_alloc", "Failed to allocate", "Unable to allocate")
 
 
 def main() -> int:
@@ -161,7 +161,7 @@ def _export(
             f"the export cannot use {error.filename or folder}: {error.strerror}", EXIT_ENVIRONMENT_ERROR
         )
     except Exception as error:  # the parsers of a hostile file may raise any exception
-        if isinstance(error, MemoryError) or any(marker in str(error) for marker in _OUT_OF_MEMORY_MARKERS):
+        if isinstance(error, MemoryError) or any(marker in str(error) for marker in OUT_OF_MEMORY_MARKERS):
             return _report_error(f"the model's trial needs more than {memory_mb} MB")
         if isinstance(error, FogError):
             return _report_error(str(error), Refused.exit_code if isinstance(error, Refused) else ConfigError.exit_code)

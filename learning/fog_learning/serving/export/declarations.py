@@ -19,6 +19,7 @@ from onnx import ModelProto, TensorProto, ValueInfoProto, helper
 from fog_common.config.validation import unknown_name_message
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
+from fog_common.wire.data.boxes import Detector
 from fog_common.wire.data.media import DeclaredImage, SoundInput
 from fog_common.wire.serving.deployment import Datatype, TensorSpec
 from fog_learning.core.arrays import Array
@@ -32,6 +33,8 @@ from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 METADATA_PREFIX: Final = "foglearn."
 """The prefix of a declaration's key. foglearn 0.2.0 reads the plain key `image`, and would ignore a scale in it."""
 MEDIA_KINDS: Final = ("image", "sound")
+BOXES_KEY: Final = METADATA_PREFIX + "boxes"
+"""Marks a detector. Its declaration of an image may be incomplete, and `detector_signature.py` reads both."""
 _DECLARATION_ONLY_KEYS: Final = {"scale", "mean", "std", "bgr", "rate"}
 """Keys that show a metadata value to be a declaration, even if its prefix was forgotten."""
 _DATATYPES: Final[dict[int, Datatype]] = {
@@ -81,7 +84,7 @@ def write_media_declaration(proto: ModelProto, image: Any, sound: Any) -> Declar
     if not new_metadata:
         return None
     replaced_keys = (*MEDIA_KINDS, *(METADATA_PREFIX + kind for kind in MEDIA_KINDS))
-    kept_metadata = {key: value for key, value in _metadata(proto).items() if key not in replaced_keys}
+    kept_metadata = {key: value for key, value in model_metadata(proto).items() if key not in replaced_keys}
     helper.set_model_props(proto, kept_metadata | new_metadata)
     return apply_declared_shape(proto)
 
@@ -90,6 +93,18 @@ def write_sound_declaration(proto: ModelProto, sound: SoundInput) -> None:
     """Declare the input of a model that was trained on WAV files, as its author would for any other model."""
     keys = json.dumps({"rate": sound.rate, "length": sound.length})
     proto.metadata_props.add(key=f"{METADATA_PREFIX}sound", value=keys)
+
+
+def write_boxes_declaration(proto: ModelProto, boxes: Any) -> None:
+    """Declare that the model is a detector. `boxes` is the name of a form or a dict, and is not validated here."""
+    keys = {"form": boxes} if isinstance(boxes, str) else to_json_value(boxes)
+    helper.set_model_props(proto, model_metadata(proto) | {BOXES_KEY: json.dumps(keys, ensure_ascii=False)})
+
+
+def write_detector_declaration(proto: ModelProto, detector: Detector) -> None:
+    """Mark the export of a trained detector, which has the form `yolo`. Its metadata `image` says how photos are read."""
+    keys = ("form", "classes", "min_score", "max_overlap", "coordinates", "unit", "transposed")
+    write_boxes_declaration(proto, {key: getattr(detector, key) for key in keys})
 
 
 def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Sequence[str]]) -> None:
@@ -105,13 +120,13 @@ def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Seque
     else:
         value = list(classes)
     classes_json = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-    helper.set_model_props(proto, _metadata(proto) | {"classes": classes_json})
+    helper.set_model_props(proto, model_metadata(proto) | {"classes": classes_json})
 
 
 def apply_declared_shape(proto: ModelProto) -> DeclaredImage | SoundInput | None:
     """Give the free axes of a row the sizes that the file declares, and return its declaration."""
     inputs = required_inputs(proto.graph)
-    declaration = read_media_declaration(_metadata(proto), tuple(map(tensor_spec, inputs)))
+    declaration = read_media_declaration(model_metadata(proto), tuple(map(tensor_spec, inputs)))
     if declaration is None:
         return None
     declared, spec = declaration
@@ -125,23 +140,27 @@ def read_media_declaration(
 ) -> tuple[DeclaredImage | SoundInput, TensorSpec] | None:
     """Return a file's validated declaration and its input with the declared sizes, or None if it declares nothing."""
     for kind in MEDIA_KINDS:
-        keys = _parse_json(metadata.get(kind, ""))
+        keys = parse_json(metadata.get(kind, ""))
         if isinstance(keys, dict) and keys.keys() & _DECLARATION_ONLY_KEYS:
             raise ConfigError(
                 f"the metadata `{kind}` of the model is not where a declaration is read; "
                 f"rename the key to `{METADATA_PREFIX}{kind}`"
             )
     kinds = [key.removeprefix(METADATA_PREFIX) for key in metadata if key.startswith(METADATA_PREFIX)]
-    if unknown := next((kind for kind in kinds if kind not in MEDIA_KINDS), None):
+    known_kinds = [*MEDIA_KINDS, "boxes"]
+    if unknown := next((kind for kind in kinds if kind not in known_kinds), None):
         raise ConfigError(
-            f"the metadata `{METADATA_PREFIX}{unknown[:60]}` of the model: "
-            f"{unknown_name_message(unknown, list(MEDIA_KINDS))}"
+            f"the metadata `{METADATA_PREFIX}{unknown[:60]}` of the model: {unknown_name_message(unknown, known_kinds)}"
         )
+    if "boxes" in kinds:
+        if "sound" in kinds:
+            raise ConfigError("the model declares both `boxes` and `sound`; a detector takes photos")
+        return None
     if len(kinds) > 1:
         raise ConfigError("the model declares both `image` and `sound`; its one input is one of them")
     if not kinds:
         return None
-    declared, spec = declared_input(kinds[0], _parse_json(metadata[METADATA_PREFIX + kinds[0]]), inputs)
+    declared, spec = declared_input(kinds[0], parse_json(metadata[METADATA_PREFIX + kinds[0]]), inputs)
     if prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype] > MAX_TENSOR_BYTES:
         raise ConfigError(
             f"{kinds[0]}: "
@@ -159,11 +178,11 @@ def tensor_spec(info: ValueInfoProto) -> TensorSpec:
     )
 
 
-def _metadata(proto: ModelProto) -> dict[str, str]:
+def model_metadata(proto: ModelProto) -> dict[str, str]:
     return {prop.key: prop.value for prop in proto.metadata_props}
 
 
-def _parse_json(text: str) -> Any:
+def parse_json(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 import psutil
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.compat.deprecation import alias_deprecated_names
@@ -24,13 +24,17 @@ from fog_common.errors import ConfigError
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import disk_space_error, stored_file
 from fog_common.wire.serving.deployment import ExitHead, Export, Precision, Signature
+from fog_learning.serving.export import OUT_OF_MEMORY_MARKERS
 from fog_learning.serving.export.blocks import block_models
 from fog_learning.serving.export.cut_points import CutPointCollector
-from fog_learning.serving.export.graph import BlockModel
+from fog_learning.serving.export.declarations import BOXES_KEY
+from fog_learning.serving.export.detector_signature import describe_detector
+from fog_learning.serving.export.graph import BlockModel, parse_model
 from fog_learning.serving.export.heads import head_model
 from fog_learning.serving.export.memory import estimate_session_memory
 from fog_learning.serving.export.probe import ProbeSession, infer_signature, random_inputs
 from fog_learning.serving.export.screening import check_strings, screen_model
+from fog_learning.serving.export.suppression import has_suppression, with_every_box, with_no_box
 from fog_learning.serving.export.varying_outputs import with_all_true_masks
 from fog_learning.serving.inference.checks import has_varying_cost
 
@@ -71,7 +75,13 @@ def check_onnx_file(content: bytes) -> ExportFiles:
     if any(spec.datatype == "BYTES" for spec in session.inputs):
         check_strings(content)
     signature = infer_signature(session)
-    _check_worst_case(content, signature)
+    notes: tuple[str, ...] = ()
+    if BOXES_KEY in session.metadata:
+        signature, notes = describe_detector(session, signature, has_suppression(parse_model(content)))
+    if signature.detector and signature.detector.suppresses:
+        _check_suppression(content, signature)
+    else:
+        _check_worst_case(content, signature)
     rss_growth = psutil.Process().memory_info().rss - rss_before
     tokenizer = session.metadata["tokenizer"] if signature.text else ""  # only for a model that takes texts
     memory = estimate_session_memory(len(content), constant_tensor_bytes, peak_bytes_per_row, signature, tokenizer)
@@ -82,6 +92,7 @@ def check_onnx_file(content: bytes) -> ExportFiles:
         stored_file(content),
         signature,
         memory.for_batch(BATCH_ROWS if signature.batches else 1),
+        notes=notes or UNSET,
         memory=memory,
     )
     # msgspec checks the limits on an Export's fields only when it decodes one.
@@ -105,12 +116,30 @@ def _check_worst_case(content: bytes, signature: Signature) -> None:
                 "although its outputs have fixed sizes; use torch.where or a product in place of the selection"
             )
         try:
-            session = ProbeSession(worst_case)
-            session.run(random_inputs(session, 1, 0, signature.trial_length))
+            _run_once(worst_case, signature)
         except ConfigError as error:
             raise ConfigError(
                 f"the model selects by a mask, and must also run if that selects everything: {error}"
             ) from None
+
+
+def _check_suppression(content: bytes, signature: Signature) -> None:
+    """Check that a detector with its own NMS runs if it finds nothing, and within the limits if it finds everything."""
+    try:
+        _run_once(with_no_box(content), signature)
+    except ConfigError as error:
+        raise ConfigError(f"a detector must also run if it finds nothing: {error}") from None
+    try:
+        _run_once(with_every_box(content), signature)
+    except ConfigError as error:
+        # Masks that exclude each other are all true in that run, so an operator may fail as it would for no photo.
+        if any(marker in str(error) for marker in OUT_OF_MEMORY_MARKERS):
+            raise
+
+
+def _run_once(content: bytes, signature: Signature) -> None:
+    session = ProbeSession(content)
+    session.run(random_inputs(session, 1, 0, signature.trial_length))
 
 
 def build_export_files(model: BlockModel, precision: Precision = "float32") -> ExportFiles:

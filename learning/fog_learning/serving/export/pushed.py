@@ -11,9 +11,6 @@ the model accepts for its other free axes.
 
 from __future__ import annotations
 
-import ast
-import json
-import warnings
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
@@ -28,11 +25,23 @@ from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Export, ModelLabel, Signature
 from fog_common.wire.text import printable
 from fog_learning.serving.export.class_output import find_class_output, move_to_front
-from fog_learning.serving.export.declarations import METADATA_PREFIX, apply_declared_shape, tensor_spec
+from fog_learning.serving.export.declarations import (
+    BOXES_KEY,
+    METADATA_PREFIX,
+    apply_declared_shape,
+    model_metadata,
+    tensor_spec,
+    write_boxes_declaration,
+)
+from fog_learning.serving.export.detector_file import declares_only_image, fix_input_sizes, looks_like_detector
+from fog_learning.serving.export.detector_makers import task_without_boxes
+from fog_learning.serving.export.detector_signature import NotADetector, describe_detector
 from fog_learning.serving.export.files import ExportFiles, check_onnx_file
 from fog_learning.serving.export.graph import OPSET, all_nodes, parse_model, required_inputs
+from fog_learning.serving.export.literals import parse_literal
 from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, has_independent_rows, random_inputs
 from fog_learning.serving.export.screening import screen_model
+from fog_learning.serving.export.suppression import has_suppression
 from fog_learning.serving.inference.scores import are_probabilities
 
 PASS_THROUGH_OPS: Final = (
@@ -139,17 +148,6 @@ def validate_names(value: Any, text: str, shape: Sequence[int], axis: int, tenso
     return names
 
 
-def _parse_literal(text: str) -> Any:
-    """Parse JSON or a Python literal. Return None for any other text."""
-    for parse in (json.loads, ast.literal_eval):
-        try:
-            with warnings.catch_warnings(action="ignore"):  # Python warns of unknown escape sequences
-                return parse(text.strip())
-        except (ValueError, SyntaxError, TypeError, RecursionError):
-            continue
-    return None
-
-
 _SEQUENCE_OPS: Final = {"LSTM", "GRU", "RNN", "Scan", "CumSum"}
 """If rows affect each other in a model with one of these operators, they are treated as steps of one sequence."""
 _ONE_BY_ONE_NOTE: Final = "the rows of one request affect each other's answers, so they are computed one by one"
@@ -159,8 +157,26 @@ def check_pushed_file(content: bytes) -> ExportFiles:
     """Validate a pushed file, and return it as an export.
 
     The file is rewritten only if it outputs maps, drops the batch axis for a single row, has a batch of 1 built in
-    although it declares any, or declares sizes for free axes.
+    although it declares any, or declares sizes for free axes. A detector that the user has not declared as one is
+    described as such only on top of that, so it takes and gives the same tensors as any other file would.
     """
+    try:
+        return _check_file(content)
+    except ConfigError:
+        model = parse_model(content)
+        if BOXES_KEY in model_metadata(model) or not looks_like_detector(model):
+            raise
+        # A declared detector may have its own NMS, and its free axes get the size of its photos.
+        write_boxes_declaration(model, {})
+        try:
+            return _check_file(model.SerializeToString(deterministic=True))
+        except NotADetector:
+            if has_suppression(model):
+                raise
+        raise
+
+
+def _check_file(content: bytes) -> ExportFiles:
     content = _with_declared_sizes(_without_zip_maps(content))
     files = check_onnx_file(content)
     session = ProbeSession(content)
@@ -172,7 +188,32 @@ def check_pushed_file(content: bytes) -> ExportFiles:
         content = _with_batch_of_one(content)
         files = check_onnx_file(content)
         session = ProbeSession(content)
-    return replace(files, export=_describe_outputs(files.export, ModelProto.FromString(content), session))
+    model = ModelProto.FromString(content)
+    export = _describe_outputs(files.export, model, session)
+    return replace(files, export=export if export.signature.detector else _with_detector(export, model, session))
+
+
+def _with_detector(export: Export, model: ModelProto, session: ProbeSession) -> Export:
+    """Describe the model as a detector if it is recognised as one. If a fact is missing, a note asks for it."""
+    notes = export.notes or ()
+    if task_without_boxes(session.metadata) == "obb":
+        return replace(
+            export, notes=(*notes, "its boxes are rotated, which foglearn does not read, so it gives tensors")
+        )
+    if not looks_like_detector(model):
+        return export
+    try:
+        signature, detector_notes = describe_detector(session, export.signature, has_suppression(model))
+    except NotADetector:
+        return export
+    except ConfigError as error:
+        return replace(export, notes=(*notes, f"it looks like a detector, but gives only tensors so far: {error}"))
+    if declares_only_image(model) or export.signature.image:
+        assert signature.detector
+        hint = f"it looks like a detector; to answer photos with boxes, push it with --boxes {signature.detector.form}"
+        return replace(export, notes=(*notes, hint))
+    other_notes = [note for note in notes if not note.startswith("the metadata `classes`")]
+    return replace(export, signature=signature, notes=(*detector_notes, *other_notes))
 
 
 def _without_zip_maps(content: bytes) -> bytes:
@@ -189,7 +230,10 @@ def _with_declared_sizes(content: bytes) -> bytes:
         return content
     model = parse_model(content)
     original_inputs = list(map(tensor_spec, model.graph.input))
-    apply_declared_shape(model)
+    if BOXES_KEY in model_metadata(model):
+        fix_input_sizes(model)
+    else:
+        apply_declared_shape(model)
     if original_inputs == list(map(tensor_spec, model.graph.input)):
         return content
     return bytes(model.SerializeToString(deterministic=True))
@@ -283,12 +327,14 @@ def _unused_name(graph: GraphProto, candidate: str) -> str:
 
 
 def _describe_outputs(export: Export, model: ModelProto, session: ProbeSession) -> Export:
-    signature, notes = _with_classes(_with_label(export.signature, model.graph), session.metadata.get("classes"))
+    signature, notes = export.signature, list(export.notes or ())
+    if not signature.detector:
+        signature, notes = _with_classes(_with_label(signature, model.graph), session.metadata.get("classes"))
     first_input = signature.inputs[0]
     text = session.metadata.get("features")
     if not signature.features and text is not None:
         try:
-            features = validate_names(_parse_literal(text), text, first_input.shape, 1, f"input {first_input.name!r}")
+            features = validate_names(parse_literal(text), text, first_input.shape, 1, f"input {first_input.name!r}")
             signature = replace(signature, features=features)
         except ValueError as error:
             notes.append(
@@ -316,9 +362,7 @@ def _with_classes(signature: Signature, text: str | None) -> tuple[Signature, li
     if text is None:
         return fallback_signature, []
     try:
-        scores, declared_names = find_class_output(
-            _parse_literal(text), signature.outputs, first_has_scores=bool(label)
-        )
+        scores, declared_names = find_class_output(parse_literal(text), signature.outputs, first_has_scores=bool(label))
         classes = validate_names(declared_names, text, scores.shape, -1, f"output {scores.name!r}")
     except ValueError as error:
         consequence = "answers have the model's own labels" if model_labels else "answers are numbers"

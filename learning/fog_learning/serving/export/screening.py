@@ -3,7 +3,7 @@
 A served model must read no other file and use only standard operators, and its cost must not depend on a request's
 values. Because of the last rule, a test run (a "trial" in the messages) with any values shows what rows (examples) of
 that shape cost. The one exception is selection by a boolean mask, as in `x[mask]`, whose worst case gets a test run of
-its own (see `varying_outputs`).
+its own (see `varying_outputs`). A detector with its own non-maximum suppression keeps the rule of `suppression`.
 """
 
 from __future__ import annotations
@@ -26,8 +26,10 @@ from onnx import (
 )
 
 from fog_common.errors import ConfigError
+from fog_learning.serving.export.declarations import BOXES_KEY, model_metadata
 from fog_learning.serving.export.graph import all_nodes, parse_model, required_inputs, subgraphs, walk_messages
 from fog_learning.serving.export.memory import peak_live_bytes
+from fog_learning.serving.export.suppression import check_selections, has_suppression
 from fog_learning.serving.export.varying_outputs import MASK_INPUT_INDEX
 
 _STRING_PASS_THROUGH_OPS: Final = {
@@ -142,7 +144,10 @@ def screen_model(content: bytes) -> tuple[int, int]:
         inputs = {info.name for info in required_inputs(model.graph)}
         read_tensors = {name for node in all_nodes(model.graph.node) for name in node.input}
         final_outputs = {info.name for info in model.graph.output} - read_tensors
-        request_dependent = _check_data_flow(model.graph, inputs, {}, final_outputs, _MaskTracker())
+        if BOXES_KEY in model_metadata(model) and has_suppression(model):
+            request_dependent = check_selections(model.graph, _SIZE_DECIDING_INPUTS)
+        else:
+            request_dependent = _check_data_flow(model.graph, inputs, {}, final_outputs, _MaskTracker())
         return _measure_sizes(model, request_dependent)
     except (
         onnx.checker.ValidationError,
@@ -301,12 +306,14 @@ def _check_non_max_suppression(
 ) -> None:
     if len(node.input) < 3 or not _is_valid_bound(constants.get(node.input[2])):
         raise ConfigError(
-            f"the model's NonMaxSuppression needs a constant max_output_boxes_per_class of at most {MAX_ITERATIONS}"
+            f"the model's NonMaxSuppression needs a constant max_output_boxes_per_class of at most {MAX_ITERATIONS}, "
+            "unless it is pushed as a detector, with --boxes FORM"
         )
     if node.output[0] not in final_outputs:
         raise ConfigError(
             "the values of a request decide how many boxes NonMaxSuppression selects, "
-            "so a trial cannot show what the steps after it cost; end the model with the selected indices"
+            "so a trial cannot show what the steps after it cost; push a detector with --boxes FORM, "
+            "or end the model with the selected indices"
         )
 
 

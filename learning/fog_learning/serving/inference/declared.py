@@ -13,12 +13,21 @@ from math import prod
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.config import convert
 from fog_common.errors import ConfigError
-from fog_common.wire.data.media import DeclaredImage, FitMode, ImageSide, Resample, SampleCount, SampleRate, SoundInput
+from fog_common.wire.data.media import (
+    DeclaredImage,
+    FitMode,
+    ImageSide,
+    PixelValue,
+    Resample,
+    SampleCount,
+    SampleRate,
+    SoundInput,
+)
 from fog_common.wire.serving.deployment import TensorSpec
 from fog_common.wire.types import Finite
 
@@ -47,6 +56,10 @@ class ImageKeys(Struct, frozen=True, forbid_unknown_fields=True):
     channels: Literal[1, 3] | None = None
     channels_last: bool | None = None
     bgr: bool = False
+    pad_value: PixelValue = 0
+    """The grey of the bars of `pad`, from 0 to 255."""
+    pad_at_end: bool = False
+    """Whether `pad` puts the image in the top left corner instead of the centre."""
 
 
 class SoundKeys(Struct, frozen=True, forbid_unknown_fields=True):
@@ -137,8 +150,11 @@ def _declare_image(raw_keys: Any, spec: TensorSpec) -> tuple[DeclaredImage, tupl
     if keys.bgr and channels == 1:
         raise ConfigError(f"image.bgr: {_describe_input(spec)}, which is grey; leave the key out")
     fit = keys.fit or ("crop" if isinstance(keys.resize, int) else "stretch")  # as torchvision's Resize
+    if fit != "pad" and (keys.pad_value or keys.pad_at_end):
+        raise ConfigError(f"image.fit: pad_value and pad_at_end go with pad, not with {fit}; leave them out")
     scale, mean, std = _image_scale(keys, spec, channels)
     image = DeclaredImage(size, channels, fit, keys.resample, resize, scale, mean, std, channels_last, keys.bgr)
+    image = replace(image, pad_value=keys.pad_value or UNSET, pad_at_end=keys.pad_at_end or UNSET)
     full_shape = (*size, channels) if channels_last else (channels, *size)
     row_shape_by_axis_count = {1: (prod(full_shape),), 2: size, 3: full_shape}
     return image, row_shape_by_axis_count[len(spec.shape) - 1]

@@ -1,0 +1,111 @@
+"""Prepares the ONNX file of a detector for the checks of a push. All errors are ConfigError."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+from onnx import ModelProto, helper, numpy_helper
+
+from fog_common.errors import ConfigError
+from fog_common.wire.serving.deployment import TensorSpec
+from fog_learning.serving.export.declarations import (
+    BOXES_KEY,
+    METADATA_PREFIX,
+    model_metadata,
+    tensor_spec,
+    write_boxes_declaration,
+    write_classes,
+    write_media_declaration,
+)
+from fog_learning.serving.export.detector_makers import may_be_detector, photo_input
+from fog_learning.serving.export.detector_signature import boxes_keys, sized_photo_input
+from fog_learning.serving.export.graph import all_nodes, required_inputs
+from fog_learning.serving.export.suppression import has_suppression
+from fog_learning.serving.export.transformers_config import CONFIG_KEY, config_beside
+from fog_learning.serving.inference.declared import to_json_value
+
+
+def looks_like_detector(proto: ModelProto) -> bool:
+    outputs = [tensor_spec(info) for info in proto.graph.output]
+    return may_be_detector(_input_specs(proto), outputs, model_metadata(proto))
+
+
+def declare_detector(proto: ModelProto, boxes: Any, image: Any, classes: Any) -> None:
+    """Write what the user has said of a detector over what the file says. Each may be None."""
+    if boxes is not None:
+        earlier_keys = boxes_keys(model_metadata(proto))
+        write_boxes_declaration(proto, boxes)
+        keys = boxes_keys(model_metadata(proto))
+        if keys.get("form", earlier_keys.get("form")) == earlier_keys.get("form"):
+            write_boxes_declaration(proto, earlier_keys | keys)
+    write_media_declaration(proto, image, None)
+    if classes is None:
+        return
+    names = to_json_value(classes)
+    if isinstance(names, dict) and len(names) == 1:  # they are given under the name of an output
+        (names,) = names.values()
+    if not isinstance(names, list) or not names:
+        raise ConfigError("classes: expected a list of names")
+    write_classes(proto, list(map(str, names)))
+    keys = boxes_keys(model_metadata(proto))
+    if "classes" in keys:
+        write_boxes_declaration(proto, keys | {"classes": list(map(str, names))})
+
+
+def add_config_beside(proto: ModelProto, file: Path) -> bool:
+    """Copy the facts from transformers' files beside a detector into its metadata, and return whether there are any."""
+    config = config_beside(file)
+    metadata = model_metadata(proto)
+    if config is None or not (BOXES_KEY in metadata or looks_like_detector(proto)):
+        return False
+    helper.set_model_props(proto, metadata | {CONFIG_KEY: msgspec.json.encode(config).decode()})
+    return True
+
+
+def declares_only_image(proto: ModelProto) -> bool:
+    metadata = model_metadata(proto)
+    return METADATA_PREFIX + "image" in metadata and BOXES_KEY not in metadata
+
+
+def fix_input_sizes(proto: ModelProto) -> None:
+    """Give the inputs of a declared detector the size of its photos.
+
+    A graph that suppresses boxes itself takes one photo at a time, since their number differs from photo to photo.
+    """
+    _add_batch_axis(proto)
+    photos = sized_photo_input(_input_specs(proto), model_metadata(proto))
+    sides = photos.shape[1:3] if photos.shape[3] in (1, 3) else photos.shape[2:]
+    has_flat_rows = [len(tensor_spec(info).shape) for info in proto.graph.output] == [2]
+    takes_one_photo = has_flat_rows or has_suppression(proto)
+    for info in required_inputs(proto.graph):
+        dims = info.type.tensor_type.shape.dim
+        row_shape = photos.shape[1:] if info.name == photos.name else {2: (2,), 3: sides}.get(len(dims), ())
+        for dim, length in zip(dims[1:], row_shape, strict=False):
+            dim.dim_value = max(dim.dim_value, 0) or length
+        if takes_one_photo and dims:
+            dims[0].dim_value = max(dims[0].dim_value, 1)
+
+
+def _add_batch_axis(proto: ModelProto) -> None:
+    """Let a graph that takes one photo (3, height, width), as torchvision exports it, take (1, 3, height, width)."""
+    spec = photo_input(_input_specs(proto))
+    if spec is None or len(spec.shape) != 3:
+        return
+    graph = proto.graph
+    single, shape = f"{spec.name}.single", f"{spec.name}.single.index"
+    for node in all_nodes(graph.node):
+        node.input[:] = [single if name == spec.name else name for name in node.input]
+    index = helper.make_node("Constant", [], [shape], value=numpy_helper.from_array(np.array(0, np.int64)))
+    graph.node.insert(0, helper.make_node("Gather", [spec.name, shape], [single]))
+    graph.node.insert(0, index)
+    info = next(info for info in graph.input if info.name == spec.name)
+    batched_shape = [1, *(length if length > 0 else None for length in spec.shape)]
+    info.type.CopyFrom(helper.make_tensor_type_proto(info.type.tensor_type.elem_type, batched_shape))
+
+
+def _input_specs(proto: ModelProto) -> Sequence[TensorSpec]:
+    return [tensor_spec(info) for info in required_inputs(proto.graph)]
