@@ -23,6 +23,7 @@ from foglearn.job_polling import poll_brief_status
 from support.broker import require_program
 from support.browser import CHROMIUM, BrowserUser, chromium
 from support.cli import JOB, data_of
+from support.spot_detector import GREEN, RED, encoded, spots, write_spot_file
 
 FOGCTL = str(Path(sys.executable).with_name("fogctl"))
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -253,6 +254,29 @@ def test_markup_in_data_is_shown_as_text(visitor, fleet, trained):
     visitor.open("jobs/serve-parts")
     visitor.page.get_by_label("An image").set_input_files(fleet.folder / "parts.csv")
     shows("Try it")
+
+
+@slow
+def test_the_objects_in_a_turned_photo_are_drawn_and_counted(visitor, fogctl, tmp_path):
+    fogctl("model", "push", str(write_spot_file(tmp_path / "spots.onnx", (MARKUP, "green"))))
+    fogctl("serve", "spots:1")
+    visitor.open("jobs/serve-spots")
+    card = visitor.card("Try it")
+    (photo := tmp_path / "turned.jpg").write_bytes(encoded(spots(10), "JPEG", is_turned=True))
+    visitor.page.get_by_label("An image").set_input_files(photo)
+    expect(visitor.row("Try it", MARKUP).get_by_role("cell")).to_have_text([MARKUP, "1"])
+    canvas = card.get_by_role("img", name=f"The photo: 1 {MARKUP}, 1 green")
+    expect(canvas).to_have_attribute("height", "240")
+    (answer,) = fogctl("infer", "spots", str(photo))["answers"]
+    read_pixel = "(canvas, [x, y]) => [...canvas.getContext('2d').getImageData(x, y, 1, 1).data]"
+    for found, spot, colour in zip(answer["boxes"], (RED, GREEN), ((255, 77, 77), (77, 129, 255)), strict=True):
+        assert found["box"] == pytest.approx([10 * edge for edge in spot], abs=20)
+        left, _, right, bottom = (edge / 5 for edge in found["box"])
+        assert canvas.evaluate(read_pixel, [(left + right) // 2, int(bottom)])[:3] == pytest.approx(colour, abs=5)
+    (empty := tmp_path / "empty.png").write_bytes(encoded(spots(boxes=())))
+    visitor.page.get_by_label("An image").set_input_files(empty)
+    expect(card).to_contain_text("No objects were found.")
+    fogctl("job", "stop", "serve-spots")
 
 
 @slow

@@ -9,8 +9,9 @@ import typer
 
 from fog_common.errors import ConfigError
 from fogctl.commands.predict import FormatOption
+from fogctl.prediction.box_options import BoxOptions, CsvOption, DrawOption, MinScoreOption
 from fogctl.session import Session
-from fogctl.show.answers import answer_lines
+from fogctl.show.answers import print_answers
 
 MAX_ID_LENGTH: Final = 100
 
@@ -31,7 +32,8 @@ def infer(
             help=(
                 "Raw samples: an image, a WAV file, a folder of either, npy, npz, JSON, or a table (CSV, "
                 "Parquet, JSON Lines, xlsx). A text model also takes a .txt file with a text on each line. "
-                "Use - for standard input. For a model with several inputs, give NAME=FILE for each."
+                "Use - for standard input. For a model with several inputs, give NAME=FILE for each. "
+                "A detector also takes several photos or folders."
             ),
         ),
     ],
@@ -54,6 +56,9 @@ def infer(
         ),
     ] = None,
     format: FormatOption = None,
+    draw: DrawOption = None,
+    min_score: MinScoreOption = None,
+    csv: CsvOption = False,
 ) -> None:
     """Send the samples in a file to a served model, and print its predictions."""
     if len(id) > MAX_ID_LENGTH or not id.isprintable():
@@ -64,9 +69,11 @@ def infer(
     from fogctl.prediction.video_source import refuse_videos
 
     refuse_videos(files)
+    box_options = BoxOptions(draw, min_score, csv)
+    box_options.check_output(session.out.json)
     with session.client() as client:
-        predictions = query_served_model(client, model, files, node, id, deadline or session.timeout, format or ())
-    for note in predictions["notes"]:
-        session.out.note(note)
+        predictions = query_served_model(
+            client, model, files, node, id, deadline or session.timeout, format or (), box_options
+        )
     answered_by = f"answered by {predictions['model']}:{predictions['version']} on {', '.join(predictions['nodes'])}"
-    session.out.result(predictions, [*answer_lines(predictions), answered_by])
+    print_answers(session.out, predictions, csv, [answered_by])

@@ -21,8 +21,9 @@ from fog_common.cli.extras import require_extra
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, parse_v1_options
+from fogctl.prediction.box_options import BoxOptions, CsvOption, DrawOption, MinScoreOption
 from fogctl.session import Session
-from fogctl.show.answers import answer_lines
+from fogctl.show.answers import print_answers
 
 if TYPE_CHECKING:
     from fog_agent.shared.source_config import SourceConfig
@@ -54,7 +55,8 @@ def predict(
                 "a folder of either, or the body of an HTTP request. Use - for standard input. Labels are not needed. "
                 "For a model with several sources, give one file for all of them or NAME=FILE for each. "
                 "The features of a source without a file are 0. "
-                "A model of images also takes a video file, an rtsp:// address or /dev/videoN."
+                "A model of images also takes a video file, an rtsp:// address or /dev/videoN. "
+                "A detector also takes several photos or folders."
             ),
         ),
     ],
@@ -108,6 +110,9 @@ def predict(
             help="File with the password for rtsp://USER@HOST/PATH, or for {password} anywhere in the address.",
         ),
     ] = "",
+    draw: DrawOption = None,
+    min_score: MinScoreOption = None,
+    csv: CsvOption = False,
 ) -> None:
     """Run the model of a finished job on the samples in a file, or on a video or a camera, on this machine."""
     from fog_learning.serving.results.result_file import read_learner_card
@@ -118,7 +123,11 @@ def predict(
     video = video_source(files, password_file) if any(map(is_video, files)) else None
     if video is None and (rate or duration or password_file):
         raise ConfigError("--rate, --duration and --password-file apply only to a video or a camera; leave them out")
+    box_options = BoxOptions(draw, min_score, csv)
+    box_options.check_output(session.out.json)
     if video is not None:
+        if draw:
+            raise ConfigError("--draw applies only to photos, not to a video or a camera; leave it out")
         if format:
             raise ConfigError("--format applies only to tables; leave it out")
         require_extra("video", "av", purpose="reading a video or a camera")
@@ -131,25 +140,29 @@ def predict(
         )
     if learner_card is None and project is not None:
         raise ConfigError(f"--project: {result} is not the result of a Learner; leave the option out")
-    sums_card = None if path.suffix == ".onnx" else _sums_card_for_onnx(path)
-    if learner_card is not None or sums_card is not None or path.suffix == ".onnx":
-        if sums_card is not None and (trained_on or scale or model):
+    numpy_card = None if path.suffix == ".onnx" else _numpy_card_for_onnx(path)
+    if learner_card is not None or numpy_card is not None or path.suffix == ".onnx":
+        if numpy_card is not None and (trained_on or scale or model):
             raise ConfigError(
                 f"{path} describes its model and its scale itself; leave out --trained-on, --scale and --model"
             )
-        if sums_card is None and (node or trained_on or scale or model):
+        if numpy_card is None and (node or trained_on or scale or model):
             raise ConfigError(
                 "--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; "
                 "leave them out"
             )
-        local_model = _load_as_served(path, learner_card or sums_card, project, allow_model or ())
+        local_model = _load_as_served(path, learner_card or numpy_card, project, allow_model or ())
+        local_model.set_min_score(min_score)
         if video is not None:
             from fogctl.prediction.video_answers import onnx_frame_model
 
-            _predict_frames(session, path, onnx_frame_model(local_model), video, rate, duration)
+            box_options.check_model(local_model.signature)
+            _predict_frames(session, path, onnx_frame_model(local_model), video, rate, duration, csv)
             return
-        predictions = _predict_as_served(path, local_model, files, format or ())
+        predictions = _predict_as_served(path, local_model, files, format or (), box_options)
     else:
+        if path.exists():  # otherwise that is the error
+            box_options.check_model(None)
         if find_spec("torch") is None:
             raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
         from fogctl.prediction.answers import predict_from_result
@@ -169,32 +182,41 @@ def predict(
                 path, file_args, node, allow_model or (), v1_metadata, parse_table_format(format or ())
             ),
         )
-    for note in predictions["notes"]:
-        session.out.note(note)
-    session.out.result(predictions, answer_lines(predictions))
+    print_answers(session.out, predictions, csv)
 
 
-def _sums_card_for_onnx(path: Path) -> ModelCard | None:
-    """Return the card of a model from sums that runs through its export, because of its base or for lack of torch."""
+def _numpy_card_for_onnx(path: Path) -> ModelCard | None:
+    """Return the card of a result that runs through its export, because of its frozen base or for lack of torch."""
     from fog_learning.job.pretrained import is_pretrained
-    from fog_learning.serving.results.result_file import read_sums_card
+    from fog_learning.serving.results.result_file import read_detector_card, read_sums_card
 
+    if (card := read_detector_card(path)) is not None:
+        return card
     card = read_sums_card(path)
     return card if card is not None and (is_pretrained(card.model) or find_spec("torch") is None) else None
 
 
 def _predict_frames(
-    session: Session, path: Path, model: FrameModel, video: SourceConfig, rate: float | None, duration_s: float | None
+    session: Session,
+    path: Path,
+    model: FrameModel,
+    video: SourceConfig,
+    rate: float | None,
+    duration_s: float | None,
+    as_csv: bool = False,
 ) -> None:
     from fogctl.prediction.video_answers import frame_answers, reader_notes
-    from fogctl.show.frames import print_frames
+    from fogctl.show.frames import print_frames, print_frames_as_csv
 
     notes = list(model.notes)
     for note in notes:
         session.out.note(note)
     about = {"result": str(path), "source": video.text, "notes": notes}
     with reader_notes(notes, session.out.note), closing(frame_answers(model, video, rate, duration_s)) as answers:
-        print_frames(session.out, about, model.signature.classes, answers)
+        if as_csv:
+            print_frames_as_csv(answers)
+        else:
+            print_frames(session.out, about, model.signature.classes, answers)
 
 
 def _load_as_served(
@@ -204,18 +226,18 @@ def _load_as_served(
 
     `card` is the model card of a result, or None if `path` is an ONNX file.
     """
-    from fog_learning.job.sums import is_from_sums
-    from fogctl.prediction.local_model import load_learner_model, load_onnx_model, load_sums_model
+    from fog_learning.job.pretrained import is_numpy_model
+    from fogctl.prediction.local_model import load_learner_model, load_numpy_model, load_onnx_model
 
     if card is None:
         return load_onnx_model(path)
-    if is_from_sums(card.model):
-        return load_sums_model(path, card)
+    if is_numpy_model(card.model):
+        return load_numpy_model(path, card)
     return load_learner_model(path, card, project.expanduser() if project is not None else None, allow_models)
 
 
 def _predict_as_served(
-    path: Path, local_model: LocalModel, files: Sequence[str], format: Sequence[str]
+    path: Path, local_model: LocalModel, files: Sequence[str], format: Sequence[str], box_options: BoxOptions
 ) -> dict[str, Any]:
     """Return the data for --json."""
     from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
@@ -227,7 +249,13 @@ def _predict_as_served(
         # A request's id and deadline matter only for a model that is served on a node.
         table_format = parse_table_format(format)
         answers = served_answers(
-            local_model, file_args, id="", deadline_s=0.0, format=table_format, label=local_model.label
+            local_model,
+            file_args,
+            id="",
+            deadline_s=0.0,
+            format=table_format,
+            label=local_model.label,
+            box_options=box_options,
         )
         return source_info | answers
 

@@ -1,7 +1,7 @@
 """Checks and runs an ONNX model on this machine for `fogctl predict`, in the way that a serving node would.
 
-The model is an ONNX file, or the result (the weights file) of a job with a model from sums or with a Learner, the
-user's own training code. Each is first turned into an export: the ONNX graph together with its signature, which
+The model is an ONNX file, or the result (the weights file) of a job with a model from sums, a detector or a Learner,
+the user's own training code. Each is first turned into an export: the ONNX graph together with its signature, which
 describes the inputs and outputs.
 """
 
@@ -22,7 +22,10 @@ from fog_learning.serving.inference.checks import request_problem
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensor, WarnedOutputs
 
 if TYPE_CHECKING:
+    from fog_learning.core.arrays import Array
+    from fog_learning.data.images.pixels import Framing
     from fog_learning.serving.export.files import ExportFiles
+    from fog_learning.serving.inference.photo_answers import Box
 
 
 class _Route(NamedTuple):
@@ -55,6 +58,22 @@ class LocalModel:
         self._session.review = InputReview(graph.metadata(TRAINING_TABLE_KEY), release)
         if text := self.signature.text:
             self._session.tokenizer = TextTokenizer(graph.metadata("tokenizer"), text.max_tokens)
+
+    def set_min_score(self, min_score: float | None) -> None:
+        """Let a detector leave out the boxes below this score, in place of its own. Any other model ignores it."""
+        from fog_learning.serving.inference.boxes import with_min_score
+
+        if min_score is not None and self.signature.detector:
+            self.signature = self._session.signature = with_min_score(self.signature, min_score)
+
+    def find_boxes(self, rows: Array, framings: Sequence[Framing]) -> list[list[Box]]:
+        """Run a detector on photos that are fitted already, such as the frames of a video. Raises JobFailed."""
+        from fog_learning.serving.inference.detections import photo_feed
+
+        try:
+            return self._session.find_boxes(photo_feed(self.signature, rows), framings)
+        except OpError as error:
+            raise JobFailed(f"the model failed on this frame: {error}") from None
 
     def signature_of(self, version: int) -> Signature:
         return self.signature
@@ -94,8 +113,8 @@ def load_onnx_model(file: Path) -> LocalModel:
         raise ConfigError(f"{file} cannot be read: {error.strerror}") from None
 
 
-def load_sums_model(result: Path, card: ModelCard) -> LocalModel:
-    """Export the result of `ridge` or `kmeans`, which takes no torch. Raises ConfigError if it cannot be served."""
+def load_numpy_model(result: Path, card: ModelCard) -> LocalModel:
+    """Export the result of `ridge`, `kmeans` or `detector` without torch. Raises ConfigError if it cannot be served."""
     _require_onnx()
     from fog_learning.serving.export.result import ERROR_SUBJECT
     from fog_learning.serving.export.source import export_source

@@ -7,6 +7,7 @@ Decoding and tokenising are left to the model.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -50,6 +51,23 @@ def load_media_samples(
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     return None
+
+
+def load_photos(file_args: Sequence[str], image: ImageInput) -> PredictionInputs | None:
+    """Load one or more photos or folders of them, without labels. Return None if an argument is anything else."""
+    paths = [Path(argument).expanduser() for argument in file_args]
+    if not all(path.is_dir() or path.suffix.lower() in IMAGE_SUFFIXES for path in paths):
+        return None
+    files: list[Path] = []
+    names: list[str] = []
+    notes: list[str] = []
+    for path in paths:
+        samples = load_media_samples(path, LoadOptions(labelled=False), image, None)
+        assert samples is not None
+        files += samples.x.tolist()
+        names += samples.names if len(paths) == 1 else map(str, samples.x)
+        notes += samples.notes
+    return PredictionInputs(np.array(files, object), tuple(names), notes=tuple(notes))
 
 
 def _load_text_lines(file: Path) -> PredictionInputs:

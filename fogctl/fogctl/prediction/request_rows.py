@@ -221,7 +221,7 @@ def row_answers(
             predictions = _classification_answers(samples, classes, predicted_classes, probabilities)
         else:
             predictions = _regression_answers(samples, outputs)
-    return _with_row_info(samples, predictions)
+    return with_row_info(samples, predictions)
 
 
 def anomaly_answers(
@@ -237,10 +237,10 @@ def anomaly_answers(
     ]
     if boxes is not None:
         answers = [answer | {"box": rounded_box(box)} for answer, box in zip(answers, boxes.tolist(), strict=True)]
-    return _with_row_info(samples, {"answers": answers, "anomalies": int(anomalies.sum())})
+    return with_row_info(samples, {"answers": answers, "anomalies": int(anomalies.sum())})
 
 
-def _with_row_info(samples: PredictionInputs, predictions: dict[str, Any]) -> dict[str, Any]:
+def with_row_info(samples: PredictionInputs, predictions: dict[str, Any]) -> dict[str, Any]:
     return {
         "rows": len(predictions["answers"]),
         **predictions,

@@ -29,7 +29,9 @@ from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.checks import HOW_TO_DECLARE, is_media, request_problem
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector, locates_anomalies
 from fog_learning.serving.inference.messages import InferRequest, unpack_bytes, unpack_texts
-from fogctl.prediction.media_rows import load_media_samples
+from fogctl.prediction.box_answers import above_score, detector_answers, with_drawings
+from fogctl.prediction.box_options import BoxOptions
+from fogctl.prediction.media_rows import load_media_samples, load_photos
 from fogctl.prediction.raw_rows import load_raw_rows, load_rows_by_input, takes_raw_rows
 from fogctl.prediction.request_rows import (
     ALL_SOURCES,
@@ -44,11 +46,18 @@ from fogctl.prediction.request_rows import (
 from fogctl.prediction.sound_rows import SOUND_SUFFIXES, load_sound_samples
 from foglearn.client import Client
 from foglearn.inference import InferenceClient
-from foglearn.prediction import ServedModel, cast_to_input_type, predict
+from foglearn.prediction import Prediction, ServedModel, cast_to_input_type, predict
 
 
 def query_served_model(
-    client: Client, model: str, files: Sequence[str], node: str, id: str, deadline_s: float, format: Sequence[str] = ()
+    client: Client,
+    model: str,
+    files: Sequence[str],
+    node: str,
+    id: str,
+    deadline_s: float,
+    format: Sequence[str] = (),
+    box_options: BoxOptions = BoxOptions(),
 ) -> dict[str, Any]:
     """Ask a served model about the rows of these files, and return the data of `fogctl infer --json`.
 
@@ -63,7 +72,9 @@ def query_served_model(
         )
     return predict_with_stdin(
         files,
-        lambda file_args: served_answers(inference_client, file_args, id, deadline_s, parse_table_format(format)),
+        lambda file_args: served_answers(
+            inference_client, file_args, id, deadline_s, parse_table_format(format), box_options=box_options
+        ),
         inference_client.signature.text or None,  # set for a model that takes texts
     )
 
@@ -75,6 +86,7 @@ def served_answers(
     deadline_s: float,
     format: TableFormat = TableFormat(),
     label: str | None = None,
+    box_options: BoxOptions = BoxOptions(),
 ) -> dict[str, Any]:
     """Query a model with the rows of these files, and return the data for --json.
 
@@ -83,9 +95,32 @@ def served_answers(
     the column with the true answers, unless it has a usual name. Raises ConfigError if the rows do not fit the model,
     and passes on the errors of the model's `infer`.
     """
+    box_options.check_model(model.signature)
     samples, arrays = _load_inputs(file_args, model.signature, format, label)
+    if arrays[0].dtype != object:
+        box_options.refuse_without_photos()
     prediction = predict(model, arrays, id, deadline_s, by_name=not samples.assumed_column_order)
     samples = dataclasses.replace(samples, notes=(*samples.notes, *prediction.warnings))
+    if prediction.boxes is None:
+        answers = _tensor_answers(samples, prediction)
+    else:
+        prediction = above_score(prediction, box_options.min_score) if box_options.min_score else prediction
+        answers = detector_answers(samples, prediction)
+    if box_options.draw and prediction.signature:
+        box_options.check_model(prediction.signature)  # during a rollout, another version may have answered
+        answers = with_drawings(answers, arrays[0].tolist(), prediction.signature, box_options.draw)
+    return {
+        "model": prediction.model,
+        "version": prediction.version,
+        "nodes": list(prediction.nodes),
+        "id": prediction.id,
+        **answers,
+        "outputs": {name: _as_lists(values) for name, values in prediction.outputs.items()},
+    }
+
+
+def _tensor_answers(samples: PredictionInputs, prediction: Prediction) -> dict[str, Any]:
+    """Return the fields of `row_answers` or `anomaly_answers` for the outputs of a graph."""
     first_output = prediction.output
     if first_output.shape[:1] != (len(samples.names),):
         # The output does not have one answer for each row, so it is shown as a single answer for all of them.
@@ -122,14 +157,7 @@ def served_answers(
     if is_ragged:
         for answer in answers["answers"]:
             answer["answer"] = answer["answer"].ravel().tolist()
-    return {
-        "model": prediction.model,
-        "version": prediction.version,
-        "nodes": list(prediction.nodes),
-        "id": prediction.id,
-        **answers,
-        "outputs": {name: _as_lists(values) for name, values in prediction.outputs.items()},
-    }
+    return answers
 
 
 def _as_lists(values: Array) -> Any:
@@ -142,6 +170,9 @@ def _load_inputs(
     file_args: Sequence[str], signature: Signature, format: TableFormat, label: str | None
 ) -> tuple[PredictionInputs, list[Array]]:
     """Return the rows' names and true labels (the "samples"), and an array for each input of the model."""
+    finds_boxes = signature.detector or locates_anomalies(signature)
+    if finds_boxes and signature.accepted_image and (photos := load_photos(file_args, signature.accepted_image)):
+        return photos, [photos.x]
     specs = signature.inputs
     has_raw_rows = takes_raw_rows(signature)
     takes_file_per_input = len(specs) > 1 and not has_raw_rows

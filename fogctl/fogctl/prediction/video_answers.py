@@ -15,10 +15,12 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.core.arrays import Array
+from fog_learning.data.images.pixels import Framing
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.flat_answers import FlatAnswer, flat_answers
 from fog_learning.serving.inference.messages import InferTensors
+from fog_learning.serving.inference.photo_answers import pack_boxes
 
 if TYPE_CHECKING:
     from fog_agent.sources.video_frames import FrameRow
@@ -37,8 +39,8 @@ class FrameModel(NamedTuple):
     """A model that takes images, whether ONNX Runtime or torch runs it."""
 
     signature: Signature
-    run: Callable[[Array], InferTensors]
-    """Takes a batch of one frame, and returns all outputs."""
+    run: Callable[[Array, Framing], InferTensors]
+    """Takes a batch of one frame, and returns the outputs that a photo would get."""
     notes: Sequence[str] = ()
 
 
@@ -48,9 +50,11 @@ def onnx_frame_model(model: LocalModel) -> FrameModel:
     if signature.accepted_image is None:
         raise _no_images_error(model.route.model)
 
-    def run(batch: Array) -> InferTensors:
+    def run(batch: Array, framing: Framing) -> InferTensors:
+        if signature.detector:
+            return pack_boxes(model.find_boxes(batch, [framing]))
         _, answer = model.infer([array_tensor(signature.inputs[0], batch)])
-        return answer.outputs
+        return with_boxes_in_photos(signature, answer.outputs, [framing.seen])
 
     return FrameModel(signature, run, model.notes)
 
@@ -69,7 +73,7 @@ def torch_frame_model(name: str, model: LoadedModel) -> FrameModel:
     frames = TensorSpec("input", "FP32", (-1, *model.image.shape))
     signature = Signature((frames,), specs, model.classes, probabilities=False, image=model.image)
 
-    def run(batch: Array) -> InferTensors:
+    def run(batch: Array, framing: Framing) -> InferTensors:
         with torch.no_grad():
             output = model(torch.tensor(batch)).double()
         arrays = [output] if model.threshold is None else [output, model.is_anomaly(output)]
@@ -95,7 +99,7 @@ def frame_answers(
     for seconds, row, framing in frames:
         if duration_s is not None and seconds >= duration_s:
             return
-        outputs = with_boxes_in_photos(model.signature, model.run(row.reshape(1, *row_shape)), [framing.seen])
+        outputs = model.run(row.reshape(1, *row_shape), framing)
         (answer,) = flat_answers(model.signature, outputs, max_values=MAX_FRAME_VALUES)
         yield {"time": round(seconds, 3), **answer}
     if source.video:

@@ -10,11 +10,22 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from fog_common.wire.text import printable
-from fogctl.show.output import align_columns, format_full_table, format_number, format_score
+from fogctl.show.boxes import box_csv, box_lines
+from fogctl.show.output import Output, align_columns, format_full_table, format_number, format_score
 from fogctl.show.tensors import is_shortened, shape_of, value_lines
 
 MAX_ANSWER_VALUES: Final = 100
 """An answer with more values than this is summarised in the table of outputs."""
+
+
+def print_answers(out: Output, predictions: dict[str, Any], as_csv: bool, footer: Sequence[str] = ()) -> None:
+    """Print the notes, and the predictions as a table, CSV or JSON. Only the table gets the `footer`."""
+    for note in predictions["notes"]:
+        out.note(note)
+    if as_csv:
+        out.result(predictions, box_csv(predictions["answers"]), wrap=False)
+    else:
+        out.result(predictions, [*answer_lines(predictions), *footer])
 
 
 def answer_lines(predictions: dict[str, Any]) -> list[Any]:
@@ -22,7 +33,10 @@ def answer_lines(predictions: dict[str, Any]) -> list[Any]:
 
     A classifier's predictions have the key `accuracy`, and an anomaly detector's have `anomalies`. `labelled` counts
     the rows whose true answer is known. `column_order` is the order that was assumed for input values without names.
+    An object detector's predictions have `counts`.
     """
+    if "counts" in predictions:
+        return box_lines(predictions)
     footer_lines = [
         f"{name} {format_number(predictions[name])} on {predictions['labelled']} samples"
         for name in ("accuracy", "rmse")

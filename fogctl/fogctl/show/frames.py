@@ -16,6 +16,7 @@ from typing import Any, Final
 from fog_common.cli import json_envelope
 from fog_common.wire.text import printable
 from fogctl.show.answers import box_text
+from fogctl.show.boxes import box_csv, counts_text
 from fogctl.show.output import Output, align_columns, format_duration, format_number, format_score, write_line
 from fogctl.show.tensors import shape_of
 from fogctl.stopping import interrupt_on_signals
@@ -28,7 +29,7 @@ _ANSWERS_KEY: Final = '"answers": ['
 
 
 class FrameSummary:
-    """Counts the frames, and how often each class or an anomaly was the answer."""
+    """Counts the frames, and how often each class or an anomaly was the answer, or an object of a class was found."""
 
     def __init__(self) -> None:
         self.frames = 0
@@ -43,6 +44,8 @@ class FrameSummary:
             self.last_time_s = answer["time"]
             if (verdict := _verdict(answer)) is not None:
                 self.counts[verdict] += 1
+            elif _has_objects(answer):
+                self.counts.update(name for name, count in answer["counts"].items() if count)
             yield answer
         self.is_interrupted = False
 
@@ -81,6 +84,13 @@ def print_frames(out: Output, about: dict[str, Any], classes: Iterable[str], ans
         write_line(line)
 
 
+def print_frames_as_csv(answers: Iterable[dict[str, Any]]) -> None:
+    """Print the boxes of a detector until the frames end or the user stops them."""
+    with suppress(KeyboardInterrupt), interrupt_on_signals():
+        for line in box_csv(answers, key="time", title="time"):
+            write_line(line)
+
+
 def _print_envelope(about: dict[str, Any], summary: FrameSummary, answers: Iterable[dict[str, Any]]) -> None:
     with tempfile.TemporaryFile("w+") as spool:
         with suppress(KeyboardInterrupt), interrupt_on_signals():
@@ -102,6 +112,11 @@ def _verdict(answer: dict[str, Any]) -> str | None:
     return answer["class"] if isinstance(answer.get("class"), str) else None
 
 
+def _has_objects(answer: dict[str, Any]) -> bool:
+    """Whether it is a detector's answer. No output of a graph becomes a dict."""
+    return isinstance(answer.get("counts"), dict)
+
+
 def _other_fields(answer: dict[str, Any]) -> dict[str, Any]:
     """Return the fields that follow the time and the verdict."""
     verdict_key = "anomaly" if isinstance(answer.get("anomaly"), bool) else "class"
@@ -117,6 +132,8 @@ def _header(answer: dict[str, Any]) -> list[str]:
 
 def _cells(answer: dict[str, Any]) -> list[str]:
     """Return the cells under `_header`, and then any further outputs with their names."""
+    if _has_objects(answer):
+        return [counts_text(answer["counts"])]
     verdict = _verdict(answer)
     cells = [] if verdict is None else [verdict]
     for key, value in _other_fields(answer).items():

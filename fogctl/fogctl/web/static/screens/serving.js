@@ -58,6 +58,18 @@ function values(tensor) {
   return [tensor].flat().map(nested).join(", ") || "none";
 }
 
+/** How many objects of each class a detector has found, the most first. */
+function objectCounts({ counts }) {
+  const rows = Object.entries(counts)
+    .filter(([, number]) => number)
+    .sort(([, first], [, second]) => second - first);
+  const columns = [
+    ["Class", ([name]) => name, "text"],
+    ["Count", ([, number]) => number, "number"],
+  ];
+  return html`<${Table} rows=${rows} first=${10} columns=${columns} none="No objects were found." />`;
+}
+
 function answers(found) {
   const outputs = Object.entries(found.outputs);
   const named = outputs.length > 1 && !("anomalies" in found) ? outputs : [];
@@ -76,7 +88,7 @@ function answers(found) {
   return html`
     ${found.notes.map((note) => notice(note))}
     ${found.column_order && notice(`The values have no names, and were taken in the order ${found.column_order.join(", ")}.`)}
-    <${Table} rows=${found.answers} first=${10} columns=${columns} />
+    ${found.counts ? objectCounts(found) : html`<${Table} rows=${found.answers} first=${10} columns=${columns} />`}
     <p class="note" role="status">Answered by ${found.model}:${found.version} on ${found.nodes.join(", ")}${metrics}</p>`;
 }
 
