@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from fog_common.wire.api.serving import DriftAccepted as DriftAccepted
     from fog_common.wire.serving.monitoring import DriftState as DriftState
     from fog_learning import load as load
+    from fog_learning.serving.inference.photo_answers import Box as Box
     from fog_learning.strategies.base import Strategy as Strategy
     from fog_learning.strategies.base import StrategyWrapper as StrategyWrapper
     from fog_learning.strategies.base import Update as Update
@@ -78,6 +79,7 @@ _NAMES_BY_MODULE: Final = {
     "fog_common.wire.api.models": ("ModelRow", "ModelVersion"),
     "fog_common.wire.api.plans": ("DryRun",),
     "fog_learning": ("load",),
+    "fog_learning.serving.inference.photo_answers": ("Box",),
     "fog_learning.strategies.base": ("Strategy", "StrategyWrapper", "Update", "Updates"),
     "fog_learning.strategies.fedavg": ("FedAvg",),
     "fog_learning.strategies.robust": ("ClippedMean", "Krum", "Median", "MultiKrum", "TrimmedMean"),

@@ -348,6 +348,7 @@ class Fleet:
 
         Returns:
             The outputs for all samples. Its `warnings`, such as of an unknown word, are also issued as Python warnings.
+                For the photos of a detector, its `boxes` has the objects in each.
 
         Raises:
             ConfigError: No job serves the model, or the samples do not fit it.

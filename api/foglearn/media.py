@@ -16,10 +16,11 @@ import numpy as np
 
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
-from fog_learning.data.images.pixels import Region
+from fog_learning.data.images.pixels import Framing, decode_photo
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.checks import FILE_MAGIC_BYTES, ITEM_BYTES, MAX_MEDIA_ITEMS
-from fog_learning.serving.inference.media import decode_files
+from fog_learning.serving.inference.fitted_photos import fitted_png
+from fog_learning.serving.inference.media import decode_files, naming_the_file
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pack_texts
 
 MAX_REQUEST_VALUES: Final = 1 << 17
@@ -31,8 +32,8 @@ class Encoding(NamedTuple):
     """The inputs of one request."""
 
     inputs: list[InferTensor]
-    seen: Sequence[Region] = ()
-    """For images that were decoded here, the part of each that its row shows."""
+    framings: Sequence[Framing] = ()
+    """For images that were decoded here, how each was fitted."""
 
 
 def media_array(rows: Any, signature: Signature) -> Array | None:
@@ -74,13 +75,17 @@ def _request_encodings(examples: Array, offset: int, signature: Signature) -> It
     """Yield the encodings of one request. `offset` is the index of its first example, for error messages.
 
     Files are offered as they are only if they are smaller than their decoded tensor. The fallback, also for files that
-    the node cannot decode, is to decode them here in the same way as the node would.
+    the node cannot decode, is to decode them here in the same way as the node would. A detector then gets the fitted
+    pixels as files again, because it answers only files with boxes.
     """
     spec = signature.inputs[0]
     if not signature.takes_files:
         yield Encoding([InferTensor(spec.name, "BYTES", (len(examples),), pack_texts(examples))])
         return
     decoded_bytes = len(examples) * prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
+    detector_image = signature.accepted_image if signature.detector else None
+    if detector_image:
+        decoded_bytes = len(examples) * prod(detector_image.shape)
     sources = [source if isinstance(source, bytes) else Path(source).expanduser() for source in examples]
     files = []
     with suppress(OSError):  # decoding, below, reports an unreadable file by its name
@@ -89,5 +94,13 @@ def _request_encodings(examples: Array, offset: int, signature: Signature) -> It
             files = [source if isinstance(source, bytes) else source.read_bytes() for source in sources]
     if files and all(file.startswith(FILE_MAGIC_BYTES) for file in files):
         yield Encoding([InferTensor(spec.name, "BYTES", (len(files),), pack_bytes(files))])
-    rows, seen = decode_files(sources, signature, offset)
-    yield Encoding([array_tensor(spec, rows)], seen)
+    if detector_image:
+        photos = []
+        for index, source in enumerate(sources, offset):
+            with naming_the_file(source, index, signature):
+                photos.append(decode_photo(source, detector_image))
+        content = pack_bytes(fitted_png(pixels, detector_image) for pixels, _ in photos)
+        yield Encoding([InferTensor(spec.name, "BYTES", (len(photos),), content)], [framing for _, framing in photos])
+    else:
+        rows, framings = decode_files(sources, signature, offset)
+        yield Encoding([array_tensor(spec, rows)], framings)

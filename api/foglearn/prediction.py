@@ -16,8 +16,10 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, WireError
+from fog_common.wire.data.boxes import BOXES_OUTPUT, CLASSES_OUTPUT, COUNT_OUTPUT, SCORES_OUTPUT
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_learning.core.arrays import Array
+from fog_learning.data.images.pixels import Framing
 from fog_learning.data.requests.served_columns import (
     column_inputs,
     convert_cells,
@@ -30,8 +32,10 @@ from fog_learning.data.requests.served_columns import (
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
 from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.checks import DTYPES, HOW_TO_DECLARE
+from fog_learning.serving.inference.fitted_photos import boxes_in_original
 from fog_learning.serving.inference.input_warnings import warning_texts
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor, InputWarning
+from fog_learning.serving.inference.photo_answers import Box, photo_answer_problem, unpack_boxes
 from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.media import Encoding, media_array, media_requests
 
@@ -72,6 +76,7 @@ class Prediction:
             whose length depends on the sample, such as the boxes that a detector finds, is an array of objects with one
             array for each sample.
         classes: The names of the first output's columns; empty unless the model is a classifier that knows them.
+            For the photos of a detector, they are the classes that it can find.
         model: The model's name.
         version: The version that answered. It is the same for all samples, also during a rollout.
         nodes: The nodes that answered.
@@ -79,6 +84,7 @@ class Prediction:
         signature: That version's inputs and outputs.
         warnings: Signs that the model has misread the samples, such as a word that it does not know, or values without
             names that seem to be in the wrong order.
+        boxes: For photos that were sent to a detector, the objects in each photo, the best first. Otherwise None.
     """
 
     outputs: dict[str, Array]
@@ -89,6 +95,7 @@ class Prediction:
     id: str
     signature: Signature | None = field(default=None, repr=False)
     warnings: tuple[str, ...] = ()
+    boxes: list[list[Box]] | None = field(default=None, repr=False)
 
     @property
     def output(self) -> Array:
@@ -269,6 +276,7 @@ def predict(
     """
     replies: list[tuple[str, InferAnswer]] = []
     warnings: list[InputWarning] = []
+    photos: list[list[Box]] = []
     sent_rows = 0
     expected_signature = model.signature_of(version) if version else model.signature
     is_media = expected_signature.takes_media and arrays[0].dtype == object
@@ -279,37 +287,69 @@ def predict(
     else:
         requests = (iter([Encoding(inputs)]) for inputs in _split_into_requests(arrays, expected_signature))
     for index, encodings in enumerate(requests):
-        inputs, seen = next(encodings)
+        inputs, framings = next(encodings)
         request_id = f"{id}-{index}" if id and index else id
         try:
             node, answer = model.infer(inputs, request_id, deadline_s, version)
         except ConfigError:
             if (fallback := next(encodings, None)) is None:
                 raise
-            inputs, seen = fallback
+            inputs, framings = fallback
             node, answer = model.infer(inputs, request_id, deadline_s, version)
-        if seen:
-            placed = with_boxes_in_photos(model.signature_of(answer.version), answer.outputs, seen)
-            answer = replace(answer, outputs=placed)
+        if is_media:
+            actual_signature = model.signature_of(answer.version)
+            if _preprocessing(actual_signature) != _preprocessing(expected_signature) and actual_signature.takes_files:
+                # Start again, because the files may have been decoded with another version's preprocessing.
+                return predict(model, arrays, f"{id}-v{answer.version}" if id else id, deadline_s, answer.version)
+            if actual_signature.detector:
+                photos += _checked_boxes(node, answer, actual_signature, inputs[0].shape[0], framings)
+            elif framings:
+                placed = with_boxes_in_photos(actual_signature, answer.outputs, [framing.seen for framing in framings])
+                answer = replace(answer, outputs=placed)
         replies.append((node, answer))
         warnings += [replace(warning, first_row=sent_rows + warning.first_row) for warning in answer.warnings or ()]
         sent_rows += inputs[0].shape[0] if inputs[0].shape else 1
         _, first_answer = replies[0]
         version = first_answer.version  # during a rollout, too, one version answers for all rows
-        if is_media:
-            actual_signature = model.signature_of(version)
-            # `declared_input` is the image or sound format that the model's author has declared.
-            if actual_signature.declared_input != expected_signature.declared_input and actual_signature.takes_files:
-                # Start again, because the files may have been decoded with another version's preprocessing.
-                return predict(model, arrays, f"{id}-v{version}" if id else id, deadline_s, version)
     signature = model.signature_of(version)
     nodes = tuple(sorted({node for node, _ in replies}))
-    outputs = _join_outputs(replies, signature)
+    outputs = box_outputs(photos) if photos else _join_outputs(replies, signature)
+    classes = signature.detector.classes if photos and signature.detector else signature.classes
     _, first_answer = replies[0]
     texts = tuple(warning_texts(warnings, signature, by_name))
     return Prediction(
-        outputs, tuple(signature.classes), model.route.model, version, nodes, first_answer.id, signature, texts
+        outputs, tuple(classes), model.route.model, version, nodes, first_answer.id, signature, texts, photos or None
     )
+
+
+def _preprocessing(signature: Signature) -> tuple[object, object]:
+    """Return what decides how a client encodes files. `declared_input` is the format that the model's author gave."""
+    return signature.declared_input, signature.accepted_image if signature.detector else None
+
+
+def _checked_boxes(
+    node: str, answer: InferAnswer, signature: Signature, photo_count: int, framings: Sequence[Framing]
+) -> list[list[Box]]:
+    """Return the boxes of each photo of one request. `framings` is given if the photos were fitted here."""
+    if problem := photo_answer_problem(signature, answer.outputs, photo_count):
+        raise WireError(f"the answer of {node} {problem}; upgrade its agent, or ask another node with --node")
+    photos = unpack_boxes(answer.outputs)
+    if not framings:
+        return photos
+    image = signature.accepted_image
+    assert image is not None
+    return [boxes_in_original(boxes, image, framing) for boxes, framing in zip(photos, framings, strict=True)]
+
+
+def box_outputs(photos: list[list[Box]]) -> dict[str, Array]:
+    """Return the tensors that answer photos, without their padding."""
+    edges = [np.array([box.edges for box in boxes], np.float32).reshape(-1, 4) for boxes in photos]
+    return {
+        BOXES_OUTPUT: _ragged_array(edges),
+        SCORES_OUTPUT: _ragged_array([np.array([box.score for box in boxes], np.float32) for boxes in photos]),
+        CLASSES_OUTPUT: _ragged_array([np.array([box.name for box in boxes], object) for boxes in photos]),
+        COUNT_OUTPUT: np.array([len(boxes) for boxes in photos], np.int64),
+    }
 
 
 def cast_to_input_type(file: str, x: Array, spec: TensorSpec) -> Array:

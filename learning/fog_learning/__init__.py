@@ -59,13 +59,19 @@ def load(
         A torch module in evaluation mode that takes raw, unscaled examples. The result of a Learner gives a dict of
             numpy arrays, which needs neither torch nor the Learner's code. With `project`, or if `allow_models` names
             the Learner, it gives the torch module that `Learner.module` builds from them, if the Learner has one.
+            The model `detector` needs no torch. It is called with a list of photos, and gives a list of `Box` for each.
 
     Raises:
         ConfigError: The file is not a result, has an unknown format version, or lacks something that was not supplied.
             It is also raised if the Learner cannot be built here, or has a different frozen base than in the job.
         Refused: The result's module is not allowed.
     """
-    from fog_learning.serving.results.result_file import SuppliedDetails, assumptions, read_learner_card
+    from fog_learning.serving.results.result_file import (
+        SuppliedDetails,
+        assumptions,
+        read_detector_card,
+        read_learner_card,
+    )
 
     supplied = SuppliedDetails(str(trained_on), scale, model)
     # The model card is the description of the model in the file's metadata.
@@ -75,11 +81,16 @@ def load(
         if node:
             raise ConfigError(f"{path} is the result of a Learner, which is the same for all nodes; leave out `node`")
         return load_learner(Path(path), card, allow_models, project, datasets or {}, weights or {})
+    weight_files = {name: str(file) for name, file in (weights or {}).items()}
+    if (card := read_detector_card(Path(path), supplied)) is not None:
+        from fog_learning.serving.results.detector import load_detector
+
+        if node:
+            raise ConfigError(f"{path} is a detector, which is the same for all nodes; leave out `node`")
+        return load_detector(Path(path), card, weight_files)
     from fog_learning.serving.results import loaded
 
-    loaded_model = loaded.load(
-        path, node, allow_models, supplied, {name: str(file) for name, file in (weights or {}).items()}
-    )
+    loaded_model = loaded.load(path, node, allow_models, supplied, weight_files)
     # Warn of whatever had to be assumed because a result of format version 1 did not store it.
     for warning in assumptions(loaded_model.card):
         warnings.warn(warning, stacklevel=2)

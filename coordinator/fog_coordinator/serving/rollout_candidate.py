@@ -111,6 +111,10 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
             yield "it takes no text"
     elif old.takes_files and (old_units := _input_units(old)) != (new_units := _input_units(new)):
         yield f"its tensors hold {new_units}, not {old_units}"
+    if old.accepted_image and new.accepted_image and bool(old.detector) != bool(new.detector):
+        yield (
+            "it answers photos with boxes, not tensors" if new.detector else "it answers photos with tensors, not boxes"
+        )
     if old.windows and new.windows:  # how clients cut a time series into examples
         # The distance between windows (`step`) and the handling of missing values may differ without breaking clients.
         comparable_windows = replace(new.windows, step=old.windows.step, skips_missing=old.windows.skips_missing)
@@ -121,6 +125,7 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
         ("input", _describe_tensors(old.inputs), _describe_tensors(new.inputs)),
         ("output", _describe_tensors(old.outputs), _describe_tensors(new.outputs)),
         ("class", old.classes, new.classes),
+        ("class", old.detector.classes if old.detector else (), new.detector.classes if new.detector else ()),
         ("feature", old.features, new.features),
     ):
         if before and after and len(before) != len(after):

@@ -25,6 +25,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.types import ShortStr
 from fog_learning.serving.inference.checks import FILE_MAGIC_BYTES, ITEM_BYTES
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
+from fog_learning.serving.inference.photo_answers import is_photo_answer
 
 BINARY_MARKER: Final = 1
 """The first byte of the binary format. No JSON text begins with it."""
@@ -140,7 +141,11 @@ class BinaryFormat(Struct, frozen=True, gc=False):
 
     def encode_answer(self, origin: AnswerOrigin, signature: Signature, answer: InferAnswer) -> bytes:
         header = REPLY_HEADER.pack(BINARY_MARKER, 200, self.id, answer.version)
-        return b"".join([header, *(tensor.data for tensor in answer.outputs)])
+        outputs = answer.outputs
+        if is_photo_answer(signature, outputs):  # the count comes first, since it gives the length of the others
+            *others, count = outputs
+            outputs = (count, *others)
+        return b"".join([header, *(tensor.data for tensor in outputs)])
 
     def encode_error(self, error: HttpError) -> bytes:
         return REPLY_HEADER.pack(BINARY_MARKER, error.status, self.id, 0) + f"{error.reason}: {error}".encode()

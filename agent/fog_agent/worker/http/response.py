@@ -19,9 +19,10 @@ from fog_agent.worker.request_errors import HttpError
 from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.requests.served_columns import describe_column_order
-from fog_learning.serving.inference.checks import is_classifier
+from fog_learning.serving.inference.checks import answer_specs, is_classifier
 from fog_learning.serving.inference.input_warnings import warning_texts
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor, pack_texts
+from fog_learning.serving.inference.photo_answers import PHOTO_OUTPUTS
 
 CLASS_OUTPUT: Final = "class"
 COLUMN_ORDER_PARAMETER: Final = "column_order"
@@ -39,7 +40,7 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
     if _has_class_output(signature):
         class_outputs.append({"name": CLASS_OUTPUT, "datatype": "BYTES", "shape": signature.outputs[0].shape[:1]})
     parameters = {
-        "classes": signature.classes,
+        "classes": signature.detector.classes if signature.detector else signature.classes,
         "features": signature.features,  # the names of the input's columns
         "columns": signature.columns,  # their types, unless all are plain numbers
         "windows": signature.windows,  # how a client cuts a time series into samples
@@ -47,6 +48,9 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
         "image": signature.accepted_image,  # this and the next two are set if the node itself decodes such inputs
         "sound": signature.sound,
         "text": signature.text,
+        "detector": signature.detector,
+        # `inputs` and `outputs` describe a request with tensors, so a client that builds one from them finds its answer.
+        "photo_outputs": PHOTO_OUTPUTS if signature.detector else (),
     }
     return {
         "name": served_versions.model,
@@ -65,7 +69,7 @@ def needed_outputs(request: ParsedRequest, signature: Signature) -> tuple[str, .
     """
     if request.flat:
         return ()
-    for spec in signature.outputs:
+    for spec in answer_specs(request.inputs, signature):
         if spec.datatype == "FP16" and _is_requested_as_json(request, spec.name):
             raise HttpError(
                 "bad_input",
@@ -159,4 +163,6 @@ def _is_requested_as_json(request: ParsedRequest, output_name: str) -> bool:
 
 
 def _has_class_output(signature: Signature) -> bool:
+    if signature.detector:
+        return False
     return is_classifier(signature) and all(spec.name != CLASS_OUTPUT for spec in signature.outputs)

@@ -1,4 +1,4 @@
-"""Converts the boxes that a model gives from fractions of its input to fractions of the original photo.
+"""Converts the boxes that a model gives from fractions of its input to fractions or pixels of the original photo.
 
 A model sees a photo after it has been cropped, padded or stretched. Whoever fits the photo knows the `seen` region,
 which is the part of the photo that the input covers, and converts the boxes: the node for a file in a request, the
@@ -15,10 +15,11 @@ from msgspec.structs import replace
 from fog_common.wire.data.anomalies import BOX_OUTPUT, PATCHES_BOX_OUTPUT
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
-from fog_learning.data.images.pixels import Region
+from fog_learning.data.images.pixels import Framing, Region
 from fog_learning.models.boxes import Detections
 from fog_learning.serving.inference.flat_answers import locates_anomalies
 from fog_learning.serving.inference.messages import InferTensor, InferTensors
+from fog_learning.serving.inference.photo_answers import Box
 
 
 def boxes_in_photos(boxes: Array, seen: Sequence[Region]) -> Array:
@@ -31,11 +32,26 @@ def boxes_in_photos(boxes: Array, seen: Sequence[Region]) -> Array:
 def detections_in_photo(found: Detections, seen: Region, size: tuple[int, int]) -> Detections:
     """Convert boxes from fractions of the input to pixels of the upright photo, which has this width and height.
 
-    The boxes are clipped to the photo. Those that lie wholly outside it, as in the black bars, are dropped.
+    The boxes are clipped to the part of the photo that the model saw. Those that lie wholly outside it, as in the black
+    bars, are dropped.
     """
-    boxes = (boxes_in_photos(found.boxes, [seen]).clip(0, 1) * np.tile(size, 2)).astype(np.float32)
+    fractions = boxes_in_photos(found.boxes.clip(0, 1), [seen]).clip(0, 1)
+    boxes = (fractions * np.tile(size, 2)).astype(np.float32)
     has_area = (boxes[:, 2:] > boxes[:, :2]).all(1)
     return found._replace(boxes=boxes).select(has_area)
+
+
+def named_boxes(found: Detections, framing: Framing, class_names: Sequence[str]) -> list[Box]:
+    """Do the same as `detections_in_photo`, and name the classes."""
+    boxes, scores, classes = detections_in_photo(found, *framing)
+    objects = zip(classes.tolist(), scores.astype(np.float32).tolist(), boxes.tolist(), strict=True)
+    return [Box(class_names[number], score, *edges) for number, score, edges in objects]
+
+
+def with_min_score(signature: Signature, min_score: float) -> Signature:
+    """Return the signature of a detector that leaves out the boxes below this score."""
+    assert signature.detector
+    return replace(signature, detector=replace(signature.detector, min_score=min_score))
 
 
 def with_boxes_in_photos(signature: Signature, outputs: InferTensors, seen: Sequence[Region]) -> InferTensors:

@@ -27,6 +27,7 @@ from fog_learning.serving.inference.messages import (
     unpack_bytes,
     unpack_texts,
 )
+from fog_learning.serving.inference.photo_answers import PHOTO_OUTPUTS
 
 DTYPES: Final[dict[Datatype, str]] = {
     "BOOL": "|b1",
@@ -105,6 +106,11 @@ def is_media(inputs: Sequence[InferTensor], signature: Signature) -> bool:
     return signature.takes_media and len(inputs) == 1 and inputs[0].datatype == "BYTES"
 
 
+def answer_specs(inputs: Sequence[InferTensor], signature: Signature) -> tuple[TensorSpec, ...]:
+    """Return the outputs that answer these inputs: boxes for the photos of a detector, and otherwise the graph's own."""
+    return PHOTO_OUTPUTS if signature.detector and is_media(inputs, signature) else signature.outputs
+
+
 def _media_problem(tensor: InferTensor, signature: Signature) -> str | None:
     spec = signature.inputs[0]
     plural_noun = f"{signature.media_noun}s"
@@ -128,8 +134,12 @@ def _media_problem(tensor: InferTensor, signature: Signature) -> str | None:
 
 def _outputs_problem(request: InferRequest, signature: Signature) -> str | None:
     if request.outputs:
-        if unknown := set(request.outputs) - {spec.name for spec in signature.outputs}:
-            return f"the model has no output {min(unknown)!r}, only {_format_names(signature.outputs)}"
+        specs = answer_specs(request.inputs, signature)
+        if unknown := set(request.outputs) - {spec.name for spec in specs}:
+            condition = ""
+            if signature.detector:
+                condition = " for a photo" if is_media(request.inputs, signature) else " for a tensor"
+            return f"the model has no output {min(unknown)!r}{condition}, only {_format_names(specs)}"
         if len(set(request.outputs)) < len(request.outputs):
             return "an output is requested twice"
     return None

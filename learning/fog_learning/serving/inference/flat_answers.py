@@ -21,7 +21,9 @@ from fog_common.wire.data.anomalies import (
     SCORE_OUTPUT,
 )
 from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
+from fog_learning.serving.inference.flat_boxes import flat_boxes
 from fog_learning.serving.inference.messages import InferTensor, InferTensors, unpack_texts
+from fog_learning.serving.inference.photo_answers import is_photo_answer, unpack_boxes
 
 FlatAnswer = dict[str, Any]
 OMITTED_FIELD: Final = "omitted"
@@ -79,7 +81,7 @@ def flat_answers(
     A classifier gives `class`, and `probability` if it has scores. An anomaly detector gives `score` and `anomaly`, and
     `box` if it judges the patches of a photo, but not their scores. Any other model gives `value` for one number or
     text, `values` for a list, or a field for each of several outputs. NaN and infinity become None. Scores with NaN name
-    no class, and count as an anomaly.
+    no class, and count as an anomaly. An object detector answers a photo with the fields of `flat_boxes`.
 
     Args:
         signature: That of the version that answered.
@@ -87,6 +89,8 @@ def flat_answers(
         rows: The number of rows in the request. The default is one, unless the model batches its rows.
         max_values: An output with more values in a row is left out without being decoded, and named in OMITTED_FIELD.
     """
+    if signature.detector and is_photo_answer(signature, outputs):
+        return [flat_boxes(boxes, signature.detector.classes) for boxes in unpack_boxes(outputs)]
     tensors = {tensor.name: tensor for tensor in outputs}
     length_outputs = signature.length_outputs
     if signature.batches or length_outputs:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from fog_learning.serving.inference.photo_answers import Box
+
 if TYPE_CHECKING:
     from fog_learning.models.boxes import Detections
 
@@ -13,18 +15,18 @@ SCORE_DIGITS: Final = 3
 
 def flat_detections(found: Detections, class_names: Sequence[str]) -> dict[str, Any]:
     """Return the fields for one photo, whose boxes are in pixels. See `flat_boxes`."""
-    names = [class_names[number] for number in found.classes.tolist()]
-    return flat_boxes(zip(names, found.scores.tolist(), found.boxes.tolist(), strict=True), class_names)
+    objects = zip(found.classes.tolist(), found.scores.tolist(), found.boxes.tolist(), strict=True)
+    return flat_boxes([Box(class_names[number], score, *edges) for number, score, edges in objects], class_names)
 
 
-def flat_boxes(objects: Iterable[tuple[str, float, Sequence[float]]], class_names: Sequence[str]) -> dict[str, Any]:
-    """Return `count`, `counts` and `boxes` for objects that are each a class name, a score and a box in pixels.
+def flat_boxes(boxes: Iterable[Box], class_names: Sequence[str]) -> dict[str, Any]:
+    """Return `count`, `counts` and `boxes` for one photo.
 
     `counts` has every class, also those that were not found, so that a dashboard sees a count fall to 0.
     """
     counts = dict.fromkeys(class_names, 0)
-    boxes = []
-    for name, score, box in objects:
-        counts[name] = counts.get(name, 0) + 1
-        boxes.append({"class": name, "score": round(score, SCORE_DIGITS), "box": [round(edge) for edge in box]})
-    return {"count": len(boxes), "counts": counts, "boxes": boxes}
+    fields = []
+    for box in boxes:
+        counts[box.name] += 1
+        fields.append({"class": box.name, "score": round(box.score, SCORE_DIGITS), "box": [*map(round, box.edges)]})
+    return {"count": len(fields), "counts": counts, "boxes": fields}

@@ -7,7 +7,8 @@ range of the pixel values), the mean and the std. Nodes use this module, and so 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -17,7 +18,7 @@ from numpy.typing import NDArray
 from fog_common.wire.data.media import DeclaredImage
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.errors import DataError
-from fog_learning.data.images.pixels import BadImage, Region, decode_image_and_region
+from fog_learning.data.images.pixels import BadImage, Framing, decode_photo
 from fog_learning.data.sound import BadSound, decode_sound
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.checks import DTYPES
@@ -32,8 +33,8 @@ MAX_SOUND_BYTES: Final = 1 << 30
 
 class DecodedRows(NamedTuple):
     rows: NDArray[Any]
-    seen: Sequence[Region] = ()
-    """For images, the part of each that its row shows."""
+    framings: Sequence[Framing] = ()
+    """For images, how each was fitted into its row."""
 
 
 def media_rows(tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None) -> NDArray[Any]:
@@ -61,17 +62,17 @@ def decode_media(
     if not signature.takes_files:
         raise DataError("this node has no tokenizer for the model")
     rows = np.empty((count, *spec.shape[1:]), DTYPES[spec.datatype])
-    seen: list[Region] = []
+    framings: list[Framing] = []
     for index, content in enumerate(unpack_bytes(tensor.data, count)):
         if is_cancelled():
             raise DataError(f"the {noun}s were not decoded within the deadline")
         try:
-            rows[index], regions = _decode_file(content, signature, IMAGE_FORMATS, MAX_PIXELS)
+            rows[index], file_framings = _decode_file(content, signature, IMAGE_FORMATS, MAX_PIXELS)
         except (BadImage, BadSound) as error:
             subject = f"{noun} {index + 1}" if count > 1 else f"the {noun}"
             raise DataError(f"{subject} {error}") from None
-        seen += regions
-    return DecodedRows(rows, seen)
+        framings += file_framings
+    return DecodedRows(rows, framings)
 
 
 def file_rows(sources: list[Path | bytes], signature: Signature) -> NDArray[Any]:
@@ -87,15 +88,22 @@ def decode_files(sources: list[Path | bytes], signature: Signature, index_offset
     """
     spec = signature.inputs[0]
     rows = np.empty((len(sources), *spec.shape[1:]), DTYPES[spec.datatype])
-    seen: list[Region] = []
+    framings: list[Framing] = []
     for index, source in enumerate(sources):
-        try:
-            rows[index], regions = _decode_file(source, signature)
-        except (BadImage, BadSound) as error:
-            subject = f"{signature.media_noun} {index_offset + index + 1}" if isinstance(source, bytes) else source
-            raise DataError(f"{subject} {error}") from None
-        seen += regions
-    return DecodedRows(rows, seen)
+        with naming_the_file(source, index_offset + index, signature):
+            rows[index], file_framings = _decode_file(source, signature)
+        framings += file_framings
+    return DecodedRows(rows, framings)
+
+
+@contextmanager
+def naming_the_file(source: Path | bytes, index: int, signature: Signature) -> Iterator[None]:
+    """Turn an error in decoding one of the caller's own files into a DataError with its path, or else its number."""
+    try:
+        yield
+    except (BadImage, BadSound) as error:
+        subject = f"{signature.media_noun} {index + 1}" if isinstance(source, bytes) else source
+        raise DataError(f"{subject} {error}") from None
 
 
 def read_sound_file(file: Path) -> bytes:
@@ -111,7 +119,7 @@ def read_sound_file(file: Path) -> bytes:
 def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any) -> DecodedRows:
     """Decode one file into a row. `image_limits` are the allowed formats and the most pixels, or empty for defaults."""
     spec = signature.inputs[0]
-    seen = []
+    framings = []
     if sound := signature.sound:
         # Samples are decoded to the range -1 to 1, and the model's `scale` starts at -1 or at -32768.
         amplitude = -sound.scale[0]
@@ -121,11 +129,11 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
     else:
         image = signature.accepted_image  # a DeclaredImage if there is one, or else the plain image format
         assert image is not None
-        values, region = decode_image_and_region(source, image, *image_limits)
-        seen.append(region)
+        values, framing = decode_photo(source, image, *image_limits)
+        framings.append(framing)
         if isinstance(image, DeclaredImage):
             values = scaled_pixels(values, image)
-    return DecodedRows(values.reshape(spec.shape[1:]), seen)
+    return DecodedRows(values.reshape(spec.shape[1:]), framings)
 
 
 def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:

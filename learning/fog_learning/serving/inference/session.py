@@ -18,12 +18,13 @@ from numpy.typing import NDArray
 from fog_common.errors import OpError
 from fog_common.system.headroom import memory_shortage
 from fog_common.wire.serving.deployment import Release
-from fog_learning.data.images.pixels import Region
+from fog_learning.data.images.pixels import Framing
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.arrays import has_nan, tensor_array
-from fog_learning.serving.inference.boxes import with_boxes_in_photos
+from fog_learning.serving.inference.boxes import named_boxes, with_boxes_in_photos
 from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media, runs_row_by_row
+from fog_learning.serving.inference.detections import decode_detections, photo_feed
 from fog_learning.serving.inference.input_review import InputReview
 from fog_learning.serving.inference.media import decode_media
 from fog_learning.serving.inference.messages import (
@@ -34,6 +35,7 @@ from fog_learning.serving.inference.messages import (
     RunResult,
     WarnedOutputs,
 )
+from fog_learning.serving.inference.photo_answers import Box
 
 Feed = dict[str, NDArray[Any]]
 """The input arrays of a run, by name."""
@@ -46,10 +48,10 @@ SELF_TEST_STRING: Final = "1"
 class MediaFeed(dict[str, NDArray[Any]]):
     """A feed that was decoded from files or texts."""
 
-    def __init__(self, arrays: Feed, seen: Sequence[Region]) -> None:
+    def __init__(self, arrays: Feed, framings: Sequence[Framing]) -> None:
         super().__init__(arrays)
-        self.seen = seen
-        """For images, the part of each that its row shows."""
+        self.framings = framings
+        """For images, how each was fitted into its row."""
 
 
 class Terminable(Protocol):
@@ -122,17 +124,17 @@ class ModelSession:
             if self.review:
                 self.review.restore_words(feed)
             return feed
-        rows, seen = decode_media(
+        rows, framings = decode_media(
             inputs[0], self.signature, self.tokenizer, is_cancelled=lambda: bool(options and options.terminate)
         )
-        return MediaFeed({self.signature.inputs[0].name: rows}, seen)
+        return MediaFeed(photo_feed(self.signature, rows), framings)
 
     def finish(self, feed: Feed, result: InferTensors | InferRefusal) -> RunResult:
         """Complete the outputs for a feed from `make_feed`: place boxes in its photos, and add any warnings."""
         if isinstance(result, InferRefusal):
             return result
         if isinstance(feed, MediaFeed):
-            result = with_boxes_in_photos(self.signature, result, feed.seen)
+            result = with_boxes_in_photos(self.signature, result, [framing.seen for framing in feed.framings])
         warnings = self.review.warnings(feed) if self.review else ()
         return WarnedOutputs(result, warnings) if warnings else result
 
@@ -162,18 +164,9 @@ class ModelSession:
         outputs_by_chunk = []
         output_bytes = 0
         for chunk in self._split_rows(feed):
-            outputs = self._graph.run(self._output_names, chunk | self._scale_inputs, options)
+            outputs = self._run_chunk(chunk, options)
             outputs_by_chunk.append(outputs)
-            self.peak_rows = max(self.peak_rows, _row_count(chunk) if self.signature.batches else 1)
             for spec, output in zip(self.signature.outputs, outputs, strict=True):
-                shape = (_row_count(chunk), *spec.shape[1:]) if self.signature.batches else spec.shape
-                if output.dtype != DTYPES[spec.datatype] or (
-                    output.shape != shape and not shape_matches(output.shape, shape)
-                ):
-                    raise BadRun(
-                        f"output {spec.name!r} is {output.dtype} {list(output.shape)}, "
-                        f"the signature says {spec.datatype} {list(shape)}"
-                    )
                 output_bytes += output.nbytes
                 if spec.datatype == "BYTES":
                     output_bytes += sum(len(text.encode()) for text in output.flat)
@@ -186,6 +179,38 @@ class ModelSession:
         if self._pads_outputs:
             return _pad_and_stack(outputs_by_chunk)
         return [np.concatenate(chunks) for chunks in zip(*outputs_by_chunk, strict=True)]
+
+    def find_boxes(self, feed: Feed, framings: Sequence[Framing], options: Terminable | None = None) -> list[list[Box]]:
+        """Return the objects that a detector finds in each row, in the pixels of its photo. Raises as `run` does.
+
+        The raw outputs are decoded chunk by chunk and are never sent, so they may be larger than an answer.
+        """
+        detector = self.signature.detector
+        assert detector
+        if self.signature.batches:
+            chunks = self._split_rows(feed)
+        else:
+            chunks = [_single_row(feed, row) for row in range(_row_count(feed))]
+        found = []
+        for chunk in chunks:
+            outputs = dict(zip(self._output_names, self._run_chunk(chunk, options), strict=True))
+            found += decode_detections(self.signature, outputs)
+        return [named_boxes(row, framing, detector.classes) for row, framing in zip(found, framings, strict=True)]
+
+    def _run_chunk(self, chunk: Feed, options: Terminable | None) -> list[NDArray[Any]]:
+        """Run the graph once. Raises BadRun if an output contradicts the signature."""
+        outputs = self._graph.run(self._output_names, chunk | self._scale_inputs, options)
+        self.peak_rows = max(self.peak_rows, _row_count(chunk) if self.signature.batches else 1)
+        for spec, output in zip(self.signature.outputs, outputs, strict=True):
+            shape = (_row_count(chunk), *spec.shape[1:]) if self.signature.batches else spec.shape
+            if output.dtype != DTYPES[spec.datatype] or (
+                output.shape != shape and not shape_matches(output.shape, shape)
+            ):
+                raise BadRun(
+                    f"output {spec.name!r} is {output.dtype} {list(output.shape)}, "
+                    f"the signature says {spec.datatype} {list(shape)}"
+                )
+        return outputs
 
     def _runs_row_by_row(self, feed: Feed) -> bool:
         return not self.signature.batches and runs_row_by_row(self.signature, [x.shape for x in feed.values()])
@@ -248,7 +273,9 @@ class ModelSession:
                 feed[spec.name] = np.full(shape, SELF_TEST_STRING, object)
             else:
                 feed[spec.name] = values.astype(DTYPES[spec.datatype])
-        if any(map(has_nan, self.run(feed))):
+        # A detector answers photos even if its raw outputs are too large for an answer.
+        outputs = self._run_chunk(self._split_rows(feed)[0], None) if self.signature.detector else self.run(feed)
+        if any(map(has_nan, outputs)):
             raise OpError("its outputs hold NaN")
 
 

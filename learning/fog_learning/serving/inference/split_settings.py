@@ -116,6 +116,8 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """
         if export.signature.has_strings:
             raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
+        if export.signature.detector:
+            raise ConfigError("method.cut, method.exits: a model that finds objects cannot be split; serve it whole")
         if not export.borders and is_anomaly_detector(export.signature):
             raise ConfigError("method.cut, method.exits: an anomaly detector cannot be split; serve it whole")
         if export.parts:

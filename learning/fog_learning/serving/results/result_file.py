@@ -36,6 +36,7 @@ from fog_learning.core.model_card import (
 from fog_learning.data.known import find_known_dataset
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.scaling import IDENTITY_SCALE
+from fog_learning.job.detector import is_detector
 from fog_learning.job.sections import FixedScale
 from fog_learning.job.sums import is_from_sums
 from fog_learning.models import check_model
@@ -119,6 +120,11 @@ def read_learner_card(path: Path, supplied: SuppliedDetails = SuppliedDetails())
 def read_sums_card(path: Path, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard | None:
     """Do the same as `read_learner_card` for a model from sums."""
     return _read_card_if(lambda card: is_from_sums(card.model), path, supplied)
+
+
+def read_detector_card(path: Path, supplied: SuppliedDetails = SuppliedDetails()) -> ModelCard | None:
+    """Do the same as `read_learner_card` for the model `detector`."""
+    return _read_card_if(lambda card: is_detector(card.model), path, supplied)
 
 
 def _read_card_if(is_wanted: Callable[[ModelCard], bool], path: Path, supplied: SuppliedDetails) -> ModelCard | None:

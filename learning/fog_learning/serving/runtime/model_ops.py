@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from math import prod
+from statistics import fmean
 from typing import Any, Final
 
 import numpy as np
@@ -26,15 +27,18 @@ from fog_common.wire.text import printable
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.data.errors import DataError
+from fog_learning.data.images.pixels import Framing
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.models.pretrained.frozen_graph import complete_graph
 from fog_learning.serving.inference.arrays import array_tensor, has_nan, values_problem
+from fog_learning.serving.inference.box_agreement import box_agreement
 from fog_learning.serving.inference.checks import ITEM_BYTES, request_problem
 from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
 from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors, RunResult
 from fog_learning.serving.inference.op_table import ShadowRequest, ShadowResult
-from fog_learning.serving.inference.session import BadRun, Feed, ModelSession, Terminable, scale_feed
+from fog_learning.serving.inference.photo_answers import Box, pack_boxes
+from fog_learning.serving.inference.session import BadRun, Feed, MediaFeed, ModelSession, Terminable, scale_feed
 from fog_learning.serving.providers.choice import GraphSource
 from fog_learning.serving.runtime.backend import SessionBackend
 
@@ -45,6 +49,8 @@ TEXT_COPIES: Final = 16
 MAX_TIMED_PAIRS: Final = 9
 TIMING_BUDGET_S: Final = 0.02
 """Timing a shadow request stops after these CPU seconds or MAX_TIMED_PAIRS pairs, but not before two pairs."""
+WHOLE_INPUT: Final = Framing((0.0, 0.0, 1.0, 1.0), (1, 1))
+"""Leaves the boxes for a tensor, which has no photo, in fractions of the input."""
 
 
 def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
@@ -138,18 +144,28 @@ def run_requests(session: ModelSession, requests: Sequence[InferTensors], option
 
 def _run_batched(session: ModelSession, feeds: list[Feed], options: Terminable) -> list[InferTensors | InferRefusal]:
     """Run the feeds as one batch. Return an empty list if there are fewer than two, or if one makes the batch fail."""
-    if len(feeds) > 1:
+    framings_by_feed = [_detector_framings(session, feed) for feed in feeds]
+    mixes_photos_and_tensors = any(framings_by_feed) and not all(framings_by_feed)
+    if len(feeds) > 1 and not mixes_photos_and_tensors:
         with suppress(Exception):
             batch_feed = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
-            outputs = session.run(batch_feed, options)
             first_input = session.signature.inputs[0].name
+            row_ranges = pairwise(accumulate((len(feed[first_input]) for feed in feeds), initial=0))
+            if framings := [*chain.from_iterable(framings_by_feed)]:
+                photos = session.find_boxes(batch_feed, framings, options)
+                return [pack_boxes(photos[first:end]) for first, end in row_ranges]
+            outputs = session.run(batch_feed, options)
             if not _feed_problem(session.signature, batch_feed):
-                row_ranges = pairwise(accumulate((len(feed[first_input]) for feed in feeds), initial=0))
                 return [
                     _output_tensors(session.signature, [output[first:end] for output in outputs])
                     for first, end in row_ranges
                 ]
     return []
+
+
+def _detector_framings(session: ModelSession, feed: Feed) -> Sequence[Framing]:
+    """Return the framings of photos that are answered with boxes, and none for any other feed."""
+    return feed.framings if session.signature.detector and isinstance(feed, MediaFeed) else ()
 
 
 def decode(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
@@ -177,10 +193,13 @@ def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> Infer
     The input values are checked after the run. The check releases the GIL, and before the run it would have to wait to
     get it back, because the server is then still busy with the previous answers.
     """
-    if refusal := _refusal_for_memory(_expected_output_bytes(session.signature, feed)):
+    framings = _detector_framings(session, feed)
+    if not framings and (refusal := _refusal_for_memory(_expected_output_bytes(session.signature, feed))):
         return refusal
     result: InferTensors | InferRefusal
     try:
+        if framings:
+            return pack_boxes(session.find_boxes(feed, framings, options))
         outputs = session.run(feed, options)
         output_bytes = sum(output.nbytes for output in outputs)
         result = _refusal_for_memory(output_bytes) or _output_tensors(session.signature, outputs)
@@ -232,7 +251,8 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
     # `[::order]` turns (active, standby) into the order of the runs, and back.
     order = -1 if request.standby_first else 1
     sessions = (active, standby)[::order]
-    first_runs = [_try_first_output(session, request) for session in sessions]
+    compares_boxes = request.agree_by != "value" and all(session.signature.detector for session in sessions)
+    first_runs = [_try_answer(session, request, compares_boxes) for session in sessions]
     (old, _), (new, _) = first_runs[::order]
     if old is None or new is None:
         both_failed = old is None and new is None
@@ -249,14 +269,19 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
         seconds = [session.seconds(feed) for session, (_, feed) in zip(sessions, first_runs, strict=True)]
         timing_pairs.append(seconds[::order])
     active_s, standby_s = map(min, zip(*timing_pairs, strict=True))
-    agreement = _agreement(request, old, new, active.signature, standby.signature)
+    if isinstance(old, list) or isinstance(new, list):
+        agreement = fmean(map(box_agreement, old, new))
+    else:
+        agreement = _agreement(request, old, new, active.signature, standby.signature)
     return {"result": ShadowResult(agreement, active_s, standby_s)}, {}
 
 
-def _try_first_output(session: ModelSession, request: ShadowRequest) -> tuple[NDArray[Any] | None, Feed]:
-    """Return the model's first output, with at least two axes, and the feed.
+def _try_answer(
+    session: ModelSession, request: ShadowRequest, as_boxes: bool
+) -> tuple[NDArray[Any] | list[list[Box]] | None, Feed]:
+    """Return the boxes of each row, or else the model's first output with at least two axes, and the feed.
 
-    The output is None if the version refuses the request, fails, or gives NaN.
+    The answer is None if the version refuses the request, fails, or gives NaN.
     """
     with suppress(Exception):
         if request_problem(InferRequest(request.inputs), session.signature):
@@ -264,6 +289,9 @@ def _try_first_output(session: ModelSession, request: ShadowRequest) -> tuple[ND
         feed = session.make_feed(request.inputs)
         if _feed_problem(session.signature, feed):
             return None, {}
+        if as_boxes:
+            row_count = len(feed[session.signature.inputs[0].name])
+            return session.find_boxes(feed, _detector_framings(session, feed) or [WHOLE_INPUT] * row_count), feed
         output = session.run(feed)[0]
         if has_nan(output):
             return None, feed
