@@ -27,7 +27,7 @@ from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import group_by_value
 from fog_learning.core.box_histograms import check_class_count
-from fog_learning.data.merged_classes import merged_class_names
+from fog_learning.data.merged_classes import box_classes_problem, merged_class_names
 from fog_learning.data.scaling import columns_losing_precision, derive_model_inputs
 from fog_learning.data.tables.columns import column_kinds
 from fog_learning.job.detector import is_detector
@@ -311,7 +311,11 @@ def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
     output_count_groups = group_by_value({name: class_set.output_count for name, class_set in classes.items()})
     meaning_groups = group_by_value({name: class_set.digest for name, class_set in classes.items()})
     if _merges_classes(job) and all(class_set.digest for class_set in classes.values()):
-        names = _all_class_names(example_sets(job, node_table))
+        sets = example_sets(job, node_table)
+        names_by_node = {node: summary.classes for node, summary in sets.get("", {}).items()}
+        if is_detector(job.spec.get("model") or {}) and (problem := box_classes_problem(names_by_node)):
+            return problem
+        names = _all_class_names(sets)
         if any(class_set.output_count < len(names) for class_set in classes.values()):
             return (
                 f"the nodes have {len(names)} classes between them ({format_list(names, 8)}); "

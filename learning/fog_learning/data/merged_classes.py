@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
+
+from fog_common.wire.text import format_list
 
 
 def merged_class_names(names_by_node: Collection[tuple[str, ...]]) -> tuple[str, ...]:
@@ -10,6 +12,32 @@ def merged_class_names(names_by_node: Collection[tuple[str, ...]]) -> tuple[str,
     if len(set(names_by_node)) == 1:
         return next(iter(names_by_node))
     return tuple(sorted({name for names in names_by_node for name in names}))
+
+
+def box_classes_problem(names_by_node: Mapping[str, tuple[str, ...]]) -> str | None:
+    """Return why the classes of the boxes on these nodes cannot be merged, or None if they can."""
+    if names_by_node and not any(names_by_node.values()):
+        return "no node has a photo with a box; label the objects, see `fogctl docs box-labels`"
+    numbered = [node for node, names in names_by_node.items() if names and all(map(str.isdecimal, names))]
+    named = [node for node, names in names_by_node.items() if names and not any(map(str.isdecimal, names))]
+    if numbered and named:
+        return (
+            f"the classes have only numbers on {format_list(numbered, 4)}, but names on {format_list(named, 4)}; "
+            "put a file classes.txt with a name on each line beside the numbered labels"
+        )
+    nodes_by_name: dict[str, list[str]] = {}
+    for node, names in names_by_node.items():
+        for name in names:
+            nodes_by_name.setdefault(name, []).append(node)
+    first_spellings: dict[str, str] = {}
+    for name, nodes in nodes_by_name.items():
+        first = first_spellings.setdefault("".join(name.casefold().replace("_", " ").split()), name)
+        if len(name) > 1 and set(nodes).isdisjoint(nodes_by_name[first]):  # a node that has both means two classes
+            return (
+                f"a class is called {first} on {format_list(nodes_by_name[first], 4)}, but {name} on "
+                f"{format_list(nodes, 4)}; spell it alike, or give different classes clearly different names"
+            )
+    return None
 
 
 def needs_renumbering(names: Sequence[str], job_names: Sequence[str]) -> bool:
