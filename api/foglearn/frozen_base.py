@@ -63,7 +63,7 @@ def export_base(model: dict[str, Any], overrides: ImageSection, log: Callable[[s
     shape: tuple[int, ...] = (parameters.max_tokens,) if isinstance(parameters, SumsParameters) else ()
     if description.preprocessing is not None:
         image = description.preprocessing.image
-        shape = replace(image, size=overrides.height_and_width or image.size).shape
+        shape = replace(image, size=overrides.height_and_width or image.size, resize=None).shape
     export = export_detector_base if is_detector(model) else export_frozen_base
     with translate_transformers_errors(parameters.source):
         content = export(replace(description, provenance=provenance), backbone, shape, parameters.precision)
