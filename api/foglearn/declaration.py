@@ -1,7 +1,7 @@
 """The input format and class names that a user declares when pushing (uploading) an ONNX file to the model registry.
 
 `image` and `sound` say how an image or audio file becomes the model's input tensor, so that the served model can take
-such files. The declaration is written into the ONNX file's metadata, so that it stays with the model.
+such files. `boxes` says how to read a detector's outputs. The declaration is written into the ONNX file's metadata, so that it stays with the model.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Declaration(NamedTuple):
-    """The arguments `image`, `sound` and `classes` of `Registry.push`, not yet validated.
+    """The arguments `image`, `sound`, `classes` and `boxes` of `Registry.push`, not yet validated.
 
     The methods raise ConfigError for an invalid declaration.
     """
@@ -30,6 +30,7 @@ class Declaration(NamedTuple):
     image: Mapping[str, Any] | None = None
     sound: Mapping[str, Any] | None = None
     classes: Sequence[str] | Mapping[str, Sequence[str]] | None = None
+    boxes: str | Mapping[str, Any] | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -37,21 +38,26 @@ class Declaration(NamedTuple):
 
     def check_file(self, file: Path) -> None:
         if not self.is_empty and file.suffix != ".onnx":
-            raise ConfigError(
-                f"image, sound and classes describe an ONNX file, which {file.name} is not; leave them out"
-            )
+            keys = "image, sound and classes" if self.boxes is None else "boxes, image and classes"
+            raise ConfigError(f"{keys} describe an ONNX file, which {file.name} is not; leave them out")
 
     def apply_to(self, file: Path, source: Path | bytes) -> Path | bytes:
-        """Return the content to upload for `file`, which is `source` with the declaration added to its metadata."""
-        if self.is_empty:
+        """Return the content to upload for `file`, which is `source` with the declaration added to its metadata.
+
+        For a detector, that includes what the files of transformers beside it say.
+        """
+        from fog_learning.serving.export.transformers_config import config_beside
+
+        config = config_beside(file) if file.suffix == ".onnx" else None
+        if self.is_empty and (config is None or find_spec("onnx") is None):
             return source
         if find_spec("onnx") is None:
             raise ConfigError(
-                "declaring an image, a sound or classes needs the package onnx here: pip install 'foglearn[export]'"
+                "declaring an image, a sound, boxes or classes needs the package onnx here: pip install 'foglearn[export]'"
             )
         from onnx import ModelProto
 
-        from fog_learning.serving.export.declarations import write_classes, write_media_declaration
+        from fog_learning.serving.export.detector_file import add_config
 
         try:
             proto = ModelProto.FromString(source if isinstance(source, bytes) else source.read_bytes())
@@ -59,20 +65,50 @@ class Declaration(NamedTuple):
             proto = ModelProto()
         if not proto.graph.output:
             raise ConfigError(f"{file} is not an ONNX model, or it is not complete")
-        write_media_declaration(proto, self.image, self.sound)
-        if self.classes is not None:
-            write_classes(proto, _checked_classes(self.classes, proto))
-        return bytes(proto.SerializeToString(deterministic=True))
+        self._write_into(proto)
+        has_config = config is not None and add_config(proto, config)
+        return bytes(proto.SerializeToString(deterministic=True)) if has_config or not self.is_empty else source
+
+    def _write_into(self, proto: Any) -> None:
+        from fog_learning.serving.export.declarations import (
+            BOXES_KEY,
+            model_metadata,
+            write_classes,
+            write_media_declaration,
+        )
+        from fog_learning.serving.export.detector_file import declare_detector, looks_like_detector
+
+        if self.boxes is not None or BOXES_KEY in model_metadata(proto):
+            if self.sound is not None:
+                raise ConfigError("sound: a detector takes photos; leave it out")
+            declare_detector(proto, self.boxes, self.image, self.classes)
+            return
+        # What is not enough for any other model may be for a detector, such as a part of the keys of `image`.
+        may_be_detector = self.sound is None and looks_like_detector(proto)
+        try:
+            write_media_declaration(proto, self.image, self.sound)
+        except ConfigError:
+            if not may_be_detector:
+                raise
+            declare_detector(proto, {}, self.image, self.classes)
+            return
+        try:
+            if self.classes is not None:
+                write_classes(proto, _checked_classes(self.classes, proto))
+        except ConfigError:
+            if not may_be_detector:
+                raise
+            declare_detector(proto, None, None, self.classes)
 
     def note_if_ignored(self, client: Client, pushed: ModelPushed) -> ModelPushed:
         """Add a note to the reply if the coordinator is too old to understand the image or sound declaration.
 
         This shows in the new version's exports (its ONNX files in the registry), none of which then has a declaration.
         """
-        if self.image is None and self.sound is None:
+        if self.image is None and self.sound is None and self.boxes is None:
             return pushed
         exports = client.ask(ReadModel(pushed.model)).version.exports
-        if any(export.signature.declared_input for export in exports.values()):
+        if any(export.signature.declared_input or export.signature.detector for export in exports.values()):
             return pushed
         note = (
             f"{pushed.model} takes no files, because an older coordinator has checked it; "
@@ -105,5 +141,6 @@ def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str
     if len(scores.shape) > 1 and scores.shape[-1] not in (-1, len(names)):
         raise ConfigError(
             f"classes: there are {len(names)} names, but output {scores.name!r} has shape {list(scores.shape)}"
+            + ("; if it is a detector, name its form, as in --boxes yolo" if len(scores.shape) == 3 else "")
         )
     return {scores.name: list(map(str, names))}

@@ -62,7 +62,7 @@ def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[E
     if signature.text:
         max_examples = MAX_REQUEST_TEXTS
     else:
-        values_per_example = prod(signature.inputs[0].shape[1:])
+        values_per_example = prod(signature.file_row_shape)
         max_examples = min(MAX_MEDIA_ITEMS, MAX_REQUEST_VALUES // values_per_example)
     batch_size = max(1, max_examples) if signature.batches else 1
     return (

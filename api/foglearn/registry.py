@@ -120,6 +120,7 @@ class Registry:
         image: Mapping[str, Any] | None = None,
         sound: Mapping[str, Any] | None = None,
         classes: Sequence[str] | Mapping[str, Sequence[str]] | None = None,
+        boxes: str | Mapping[str, Any] | None = None,
     ) -> str:
         """Add a file as the next version of a model, and wait for the coordinator's check.
 
@@ -132,6 +133,8 @@ class Registry:
                 then takes JPEG and PNG files.
             sound: The same for WAV files, such as `{"rate": 16000}`.
             classes: The names of an ONNX model's classes; if it has several outputs, as `{OUTPUT: names}`.
+            boxes: The form of a detector that is not recognised, such as `"yolo"`, or a dict that may also have keys
+                such as `min_score`. `fogctl docs detectors` lists them.
 
         Returns:
             NAME:N. A file that is a version of this model already keeps its number.
@@ -142,7 +145,7 @@ class Registry:
         path = Path(file).expanduser()
         # What the user declares about an ONNX model's inputs and classes is written into the upload. A coordinator that
         # is too old ignores `image` and `sound`, and the user is then warned.
-        declaration = Declaration(image, sound, classes)
+        declaration = Declaration(image, sound, classes, boxes)
         declaration.check_file(path)
         if weights or is_plain_weights(path):
             check_weights_file(path)

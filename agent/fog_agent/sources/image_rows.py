@@ -12,6 +12,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.images.pixels import Region, fitted_region
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.detections import photo_feed
 from fog_learning.serving.inference.media import scaled_pixels
 from fog_learning.serving.inference.messages import InferTensors
 
@@ -43,12 +44,13 @@ def model_row(pixels: NDArray[Any], signature: Signature) -> NDArray[Any]:
     spec = signature.inputs[0]
     if signature.declared_image:
         pixels = scaled_pixels(pixels, signature.declared_image)
-    return pixels.astype(DTYPES[spec.datatype], order="C").reshape(spec.shape[1:])
+    return pixels.astype(DTYPES[spec.datatype], order="C").reshape(signature.file_row_shape)
 
 
 def model_inputs(pixels: NDArray[Any], signature: Signature) -> InferTensors:
     """Turn the result of `fit_image` into the inputs of a request."""
-    return (array_tensor(signature.inputs[0], model_row(pixels, signature)[None]),)
+    feed = photo_feed(signature, model_row(pixels, signature)[None])
+    return tuple(array_tensor(spec, feed[spec.name]) for spec in signature.inputs if spec.name in feed)
 
 
 def jpeg_bytes(image: Image) -> bytes:

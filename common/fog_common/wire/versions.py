@@ -27,6 +27,8 @@ MIN_VERSION_FOR_DISTINCT_EXAMPLES: Final = "0.3.0"
 """The oldest agent that counts the copies of an input once for the gate on labels."""
 MIN_VERSION_FOR_SUMS: Final = "0.3.0"
 """The oldest agent that knows the models `ridge` and `kmeans`."""
+MIN_VERSION_FOR_DETECTORS: Final = "0.3.0"
+"""The oldest agent that answers photos with boxes, and limits the memory of a graph that has its own NMS."""
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 
@@ -84,6 +86,16 @@ def sums_refusal(agent_version: str) -> str | None:
     if is_before(agent_version, MIN_VERSION_FOR_SUMS):
         return (
             f"{_describe_versions(agent_version)}; ridge and kmeans need {MIN_VERSION_FOR_SUMS} or later: "
+            "upgrade the node"
+        )
+    return None
+
+
+def detector_refusal(agent_version: str) -> str | None:
+    """Return why an agent of that version cannot run a detector that was trained here or has its own NMS, or None."""
+    if is_before(agent_version, MIN_VERSION_FOR_DETECTORS):
+        return (
+            f"{_describe_versions(agent_version)}; this detector needs {MIN_VERSION_FOR_DETECTORS} or later: "
             "upgrade the node"
         )
     return None

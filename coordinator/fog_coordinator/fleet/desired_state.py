@@ -488,7 +488,7 @@ class DesiredStateTracker:
             (
                 job.id,
                 excerpts[job.id].placement.view,
-                current_deployment(job, node.node, now),
+                current_deployment(job, node.node, now, node.profile.version),
                 self._key_state(job, node.node),
             )
             for job in jobs
@@ -557,6 +557,7 @@ class DesiredStateTracker:
         history = self._job_table[job.id].history
         root = job.assignment_of(job.root)
         runs_root = root is not None and root.node == node
+        known_node = self._node_table.get(node)
         desired_job = DesiredJob(
             job=job.id,
             spec=job.worker_spec,
@@ -571,7 +572,7 @@ class DesiredStateTracker:
             max_payload_bytes=self._payload_limits[job.id],
             user=job.user,
             files=job.files,
-            deployment=current_deployment(job, node, now),
+            deployment=current_deployment(job, node, now, known_node.profile.version if known_node else ""),
             memory_bytes=job.memory_on(node),
             new_data_rules=job.new_data_rules,
         )

@@ -22,7 +22,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.access_control import Right
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED_STATES
 from fog_common.wire.control.messages import Profile, WorkerState
-from fog_common.wire.versions import sealing_refusal, string_serving_refusal, sums_refusal
+from fog_common.wire.versions import detector_refusal, sealing_refusal, string_serving_refusal, sums_refusal
 from fog_coordinator.placement.disk_space import free_disk_bytes, root_disk_bytes
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import worker_bytes
@@ -38,6 +38,7 @@ from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.costs.demands import TORCH_FREE_WORKER_BYTES, WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
+from fog_learning.job.detector import is_detector
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, NodeConstraints, Nodes, PlacementSection
 from fog_learning.job.sums import is_from_sums
@@ -246,6 +247,8 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
         return Refusal("torch", f"has no torch, which {role} needs")
     if is_from_sums(job.spec.get("model", {})) and (reason := sums_refusal(node.profile.version)):
         return Refusal("record", reason)
+    if is_detector(job.spec.get("model", {})) and (reason := detector_refusal(node.profile.version)):
+        return Refusal("record", reason)
     if role == job.root_role and (disk_refusal := _disk_refusal(node, job)) is not None:
         return disk_refusal
     if job.evaluator_role and role == job.evaluator_role and node.node not in job.roster:  # the nodes with data
@@ -280,6 +283,9 @@ def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | No
 
 def _compatibility_refusal(node: Node, served: ServedVersion) -> Refusal | None:
     if served.export.signature.has_strings and (reason := string_serving_refusal(node.profile.version)):
+        return Refusal("onnx", reason)
+    detector = served.export.signature.detector
+    if detector and (detector.suppresses or served.export.parts) and (reason := detector_refusal(node.profile.version)):
         return Refusal("onnx", reason)
     # An older agent drops `parts`, so it would fetch another file and find the signature of a sealed job wrong.
     if served.export.parts and (reason := sums_refusal(node.profile.version)):

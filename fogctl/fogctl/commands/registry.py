@@ -9,8 +9,9 @@ supply what results of format version 1 did not store.
 from __future__ import annotations
 
 import sys
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from pathlib import Path
-from typing import Annotated, Any, get_args
+from typing import TYPE_CHECKING, Annotated, Any, get_args
 
 import typer
 
@@ -25,6 +26,9 @@ from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedO
 from fogctl.completion import model_names, node_names
 from fogctl.session import Session, command
 from fogctl.show.versions import VERSION_COLUMNS, version_cells, version_lines
+
+if TYPE_CHECKING:
+    from foglearn.declaration import Declaration
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -136,21 +140,27 @@ def push(
         str,
         typer.Option(
             metavar="[OUTPUT=]A,B,…",
-            help="The classes of an ONNX model, and if it has several outputs, the one with their scores.",
+            help="The classes of an ONNX model, and if it has several outputs, the one with their scores. "
+            "A .txt or .names file may hold them, one a line.",
         ),
     ] = "",
+    boxes: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FORM|KEY=VALUE",
+            help="Say how to read an ONNX detector, as in --boxes yolo --boxes min_score=0.4. "
+            "The usual forms are recognised without it.",
+        ),
+    ] = None,
 ) -> None:
     """Upload a file as the next version of a model or module.
 
     The coordinator checks a model before it accepts it.
     """
     from foglearn import registry
-    from foglearn.declaration import Declaration
 
     file = file.expanduser()
-    declaration = Declaration(
-        _parse_key_values("--image", image), _parse_key_values("--sound", sound), _parse_classes(classes)
-    )
+    declaration = parse_declaration(image, sound, classes, boxes)
     declaration.check_file(file)
     has_v1_options = bool(trained_on or scale or model)
     if has_v1_options and (module or file.suffix != ".safetensors"):
@@ -173,7 +183,7 @@ def push(
     v1_metadata = parse_v1_options(trained_on, scale, model) if file.suffix == ".safetensors" else None
     upload = registry.model_source(file, v1_metadata, session.out.note)
     name = registry.model_name(file, name)
-    upload = declaration.apply_to(file, upload)  # records --image, --sound and --classes in the ONNX metadata
+    upload = declaration.apply_to(file, upload)  # records the declaration in the ONNX metadata
     with session.client() as client:
         reply = registry.push_model(
             client, name, upload, lambda: session.out.note(f"the coordinator is checking {file.name}")
@@ -182,6 +192,22 @@ def push(
     notes = [printable(text, 500) for text in reply.notes or ()]
     # `repeated` means that the registry had this file as a version before.
     session.out.result(reply, [f"{file.name} is {reply.model}{' already' if reply.repeated else ''}", *notes])
+
+
+def parse_declaration(
+    image: list[str] | None, sound: list[str] | None, classes: str, boxes: list[str] | None
+) -> Declaration:
+    """Parse the options that describe an ONNX file."""
+    from foglearn.declaration import Declaration
+
+    boxes_settings = [setting if "=" in setting else f"form={setting}" for setting in boxes or ()]
+    boxes_keys = _parse_key_values("--boxes", boxes_settings)
+    for key, _, name in (setting.partition("=") for setting in boxes_settings):
+        if boxes_keys and key.endswith(("_input", "_output")):  # exporters often name tensors by numbers
+            boxes_keys[key] = name
+    return Declaration(
+        _parse_key_values("--image", image), _parse_key_values("--sound", sound), _parse_classes(classes), boxes_keys
+    )
 
 
 def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any] | None:
@@ -196,7 +222,7 @@ def _parse_key_values(option: str, settings: list[str] | None) -> dict[str, Any]
         if not value:
             raise ConfigError(
                 f"{option}: expected KEY=VALUE, got {printable(setting, 60)!r}; "
-                "`fogctl docs photos-and-sound` lists the keys"
+                f"`fogctl docs {'detectors' if option == '--boxes' else 'photos-and-sound'}` lists the keys"
             )
         assignment = f"{key}=[{value.strip('[]()')}]" if "," in value else setting
         _, parsed_value = parse_assignment(assignment, option)
@@ -208,6 +234,8 @@ def _parse_classes(text: str) -> list[str] | dict[str, list[str]] | None:
     """Parse 'A,B' into a list of class names, and 'OUTPUT=A,B' into that list under the name of the model's output."""
     if not text:
         return None
+    if "," not in text and text.endswith((".txt", ".names")):
+        return _read_class_names(Path(text).expanduser())
     has_output_name = "=" in text.partition(",")[0]
     if has_output_name:
         output, _, class_list = text.partition("=")
@@ -216,6 +244,18 @@ def _parse_classes(text: str) -> list[str] | dict[str, list[str]] | None:
         class_list = text
     names = [name.strip() for name in class_list.split(",")]
     return {output: names} if output else names
+
+
+def _read_class_names(file: Path) -> list[str]:
+    """Read one name from each line. An empty line between two names stands for a number that is not used."""
+    try:
+        content = file.read_bytes()
+        text = content.decode("utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
+    except OSError as error:
+        raise ConfigError(f"--classes: {file} cannot be read: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"--classes: {file} is not in UTF-8; save it in that encoding") from None
+    return [line.strip() for line in text.rstrip().splitlines()]
 
 
 def _push_weights(session: Session, file: Path, name: str) -> None:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from fog_learning.data.images.pixels import Framing
     from fog_learning.serving.export.files import ExportFiles
     from fog_learning.serving.inference.photo_answers import Box
+    from foglearn.declaration import Declaration
 
 
 class _Route(NamedTuple):
@@ -100,14 +101,15 @@ class LocalModel:
         return "", InferAnswer(outputs, 1)
 
 
-def load_onnx_model(file: Path) -> LocalModel:
-    """Load an ONNX file. Raises ConfigError if it cannot be read or served."""
+def load_onnx_model(file: Path, declaration: Declaration | None = None) -> LocalModel:
+    """Load an ONNX file as it would be pushed. Raises ConfigError if it cannot be read or served."""
     _require_onnx()
     from fog_learning.serving.export.source import export_source
+    from foglearn.declaration import Declaration
     from foglearn.registry import model_source
 
-    source = model_source(file)
     try:
+        source = (declaration or Declaration()).apply_to(file, model_source(file))
         return LocalModel(str(file), export_source(source if isinstance(source, bytes) else source.read_bytes()))
     except OSError as error:
         raise ConfigError(f"{file} cannot be read: {error.strerror}") from None

@@ -91,7 +91,7 @@ def frame_answers(
     """
     from fog_agent.sources.video_frames import video_rows
 
-    row_shape = model.signature.inputs[0].shape[1:]
+    row_shape = model.signature.file_row_shape
     frames = video_rows(source.rtsp or source.device or source.video, model.signature, rate)
     if duration_s is not None and not source.video:
         frames = _ending_after(frames, duration_s)

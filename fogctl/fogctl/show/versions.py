@@ -118,7 +118,10 @@ def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
     if version.card is not None:
         yield from _card_facts(version.card)
     if (export := next(iter(version.exports.values()), None)) is not None:
-        yield "classes", _format_names(export.signature.classes) if version.card is None else ""
+        detector = export.signature.detector
+        classes = detector.classes if detector else export.signature.classes
+        is_in_card_facts = version.card is not None and not (detector and version.card.learner)
+        yield "classes", "" if is_in_card_facts else _format_names(classes)
         yield "inputs", _tensor_specs_text(export.signature.inputs)
         yield from _column_facts(export.signature)
         yield from _media_facts(export.signature)
@@ -134,8 +137,11 @@ def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
 
 def _media_facts(signature: Signature) -> Iterator[tuple[str, str]]:
     if image := signature.declared_image:
-        resized = f" from {image.resize[0]} x {image.resize[1]}" if image.resize else ""
-        yield "image", f"{image.size[0]} x {image.size[1]}{resized}, {image.fit}, {image.resample}; {image.units}"
+        yield "image", image.text
+    if detector := signature.detector:
+        if plain := signature.image:
+            yield "image", f"{plain.size[0]} x {plain.size[1]}, {plain.fit}, {plain.resample}"
+        yield "detector", printable(detector.text)
     if sound := signature.sound:
         yield "sound", f"{sound.length} {sound.units}"
 

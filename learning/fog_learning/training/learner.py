@@ -19,6 +19,7 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
+from fog_common.wire.data.boxes import FORMS
 from fog_learning.training.captured import CAPTURED_DATASET_NAME, read_captured
 
 Arrays = dict[str, np.ndarray[Any, Any]]
@@ -268,14 +269,23 @@ def describe(learner: Learner, weights: Arrays) -> tuple[Arrays, dict[str, Any]]
 
 
 def declarations_digest(learner: Learner) -> str:
-    """Return a digest of the Learner's `classes`, `features`, `image` and `sound`, or '' if it declares none.
+    """Return a digest of the Learner's `classes`, `features`, `image`, `sound` and `boxes`, or '' if it declares none.
 
     These optional attributes describe the model's inputs and outputs for its export to ONNX.
     """
     # Read __dict__ directly, because a property might load data.
     values = [getattr(learner, "__dict__", {}).get(key) for key in ("classes", "features", "image", "sound")]
     declared = [*map(_as_declaration, values)]
+    if boxes := boxes_declaration(getattr(learner, "__dict__", {}).get("boxes")):
+        declared.append(boxes)
     return hashlib.sha256(repr(declared).encode()).hexdigest()[:16] if any(declared) else ""
+
+
+def boxes_declaration(value: Any) -> dict[str, Any] | None:
+    """Return the keys of a Learner's attribute `boxes`, or None if it names no form, as when it holds the labels."""
+    if isinstance(value, str):
+        return {"form": value} if value in FORMS else None
+    return dict(value) if isinstance(value, Mapping) and "form" in value else None
 
 
 def _as_declaration(value: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, get_args
 
 from msgspec import Meta, Struct
 
@@ -19,6 +19,8 @@ FP32 (photos, n), `classes` is BYTES (photos, n) with the names, and `count` is 
 """
 
 
+Form = Literal["yolo", "yolov5", "rows", "lists", "detr"]
+FORMS: Final[tuple[str, ...]] = get_args(Form)
 Coordinates = Literal["xyxy", "yxyx", "xywh", "cxcywh"]
 """The four numbers of a box: two corners with x or y first, or the top left corner or the centre and then the size."""
 Unit = Literal["pixels", "fractions"]

@@ -288,7 +288,8 @@ def fit_image(image: Image, image_input: ImageInput, high_bit_depth: bool = Fals
     resample = get_args(Resample).index(image_input.resample)  # the names are in the order of Pillow's numbers
     if image_input.fit == "pad":
         resized = image.resize((resized_width, resized_height), resample)
-        image = Image.new(mode, (width, height))
+        grey = (image_input.pad_value or 0) if isinstance(image_input, DeclaredImage) else 0
+        image = Image.new(mode, (width, height), (grey,) * Image.getmodebands(mode))
         image.paste(resized, (-left, -top))
     else:
         box = (
@@ -323,6 +324,8 @@ def _placement(size: tuple[int, int], image_input: ImageInput) -> tuple[int, int
             resized_width = max(1, resized_height * image_width // image_height)
         else:
             resized_height = max(1, resized_width * image_height // image_width)
+    if isinstance(image_input, DeclaredImage) and image_input.pad_at_end:
+        return resized_width, resized_height, 0, 0
     # A model with a `DeclaredImage` is cropped as by torchvision's CenterCrop, which rounds the offset. Others are
     # cropped as by the transformers library, which truncates it.
     round_offset = round if isinstance(image_input, DeclaredImage) and image_input.fit != "pad" else int

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -11,6 +11,7 @@ import numpy as np
 from onnx import ModelProto, helper, numpy_helper
 
 from fog_common.errors import ConfigError
+from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import TensorSpec
 from fog_learning.serving.export.declarations import (
     BOXES_KEY,
@@ -24,8 +25,7 @@ from fog_learning.serving.export.declarations import (
 from fog_learning.serving.export.detector_makers import may_be_detector, photo_input
 from fog_learning.serving.export.detector_signature import boxes_keys, sized_photo_input
 from fog_learning.serving.export.graph import all_nodes, required_inputs
-from fog_learning.serving.export.suppression import has_suppression
-from fog_learning.serving.export.transformers_config import CONFIG_KEY, config_beside
+from fog_learning.serving.export.transformers_config import CONFIG_KEY, TransformersConfig
 from fog_learning.serving.inference.declared import to_json_value
 
 
@@ -42,7 +42,8 @@ def declare_detector(proto: ModelProto, boxes: Any, image: Any, classes: Any) ->
         keys = boxes_keys(model_metadata(proto))
         if keys.get("form", earlier_keys.get("form")) == earlier_keys.get("form"):
             write_boxes_declaration(proto, earlier_keys | keys)
-    write_media_declaration(proto, image, None)
+    if image is not None:
+        _write_image_keys(proto, to_json_value(image))
     if classes is None:
         return
     names = to_json_value(classes)
@@ -56,11 +57,18 @@ def declare_detector(proto: ModelProto, boxes: Any, image: Any, classes: Any) ->
         write_boxes_declaration(proto, keys | {"classes": list(map(str, names))})
 
 
-def add_config_beside(proto: ModelProto, file: Path) -> bool:
-    """Copy the facts from transformers' files beside a detector into its metadata, and return whether there are any."""
-    config = config_beside(file)
+def _write_image_keys(proto: ModelProto, keys: Any) -> None:
+    """Declare the image. A trained detector keeps the keys of its training that the user leaves out."""
+    with suppress(msgspec.MsgspecError, TypeError):
+        trained = msgspec.json.decode(model_metadata(proto).get("image", ""), type=ImageInput)
+        keys = {"scale": [0, 255], "fit": trained.fit, "resample": trained.resample} | keys
+    write_media_declaration(proto, keys, None)
+
+
+def add_config(proto: ModelProto, config: TransformersConfig) -> bool:
+    """Copy the facts from transformers' files into the metadata if the model is a detector, and return whether it is."""
     metadata = model_metadata(proto)
-    if config is None or not (BOXES_KEY in metadata or looks_like_detector(proto)):
+    if not (BOXES_KEY in metadata or looks_like_detector(proto)):
         return False
     helper.set_model_props(proto, metadata | {CONFIG_KEY: msgspec.json.encode(config).decode()})
     return True
@@ -74,19 +82,20 @@ def declares_only_image(proto: ModelProto) -> bool:
 def fix_input_sizes(proto: ModelProto) -> None:
     """Give the inputs of a declared detector the size of its photos.
 
-    A graph that suppresses boxes itself takes one photo at a time, since their number differs from photo to photo.
+    It then takes one photo at a time, since the number of its boxes may differ from photo to photo, and trying a large
+    detector on batches would take minutes. The export of a trained detector stays as it is.
     """
+    if "classes" in boxes_keys(model_metadata(proto)) and "image" in model_metadata(proto):
+        return
     _add_batch_axis(proto)
     photos = sized_photo_input(_input_specs(proto), model_metadata(proto))
     sides = photos.shape[1:3] if photos.shape[3] in (1, 3) else photos.shape[2:]
-    has_flat_rows = [len(tensor_spec(info).shape) for info in proto.graph.output] == [2]
-    takes_one_photo = has_flat_rows or has_suppression(proto)
     for info in required_inputs(proto.graph):
         dims = info.type.tensor_type.shape.dim
         row_shape = photos.shape[1:] if info.name == photos.name else {2: (2,), 3: sides}.get(len(dims), ())
         for dim, length in zip(dims[1:], row_shape, strict=False):
             dim.dim_value = max(dim.dim_value, 0) or length
-        if takes_one_photo and dims:
+        if dims:
             dims[0].dim_value = max(dims[0].dim_value, 1)
 
 

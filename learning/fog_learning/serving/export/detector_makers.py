@@ -79,6 +79,8 @@ def may_be_detector(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec],
     shapes = {spec.name: spec.shape for spec in outputs}
     if "boxes_output" in roles and {"scores_output", "classes_output"} & roles.keys():
         shape = shapes[roles["boxes_output"]]
+        if len(shape) == 2 and (shape[0] == 1 or "classes_output" not in roles):
+            return False  # a classifier may give one box for each photo
         return not shape or (len(shape) in (2, 3) and shape[-1] in (-1, 4, 5))
     shape = outputs[0].shape
     has_yolo_names = photos.name == "images" and outputs[0].name in ("output", "output0")

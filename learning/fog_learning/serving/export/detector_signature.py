@@ -7,7 +7,7 @@ the file's maker (see `detector_makers.py`), and a note says so. What nothing te
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from fog_common.config import convert
 from fog_common.errors import ConfigError
-from fog_common.wire.data.boxes import Activation, ClassNumber, Coordinates, Detector, RowPart, Unit
+from fog_common.wire.data.boxes import Activation, ClassNumber, Coordinates, Detector, Form, RowPart, Unit
 from fog_common.wire.serving.deployment import LENGTH_SUFFIX, Signature, TensorSpec
 from fog_common.wire.text import format_list, printable
 from fog_common.wire.types import Ratio
@@ -50,7 +50,7 @@ _FIT_KEYS: Final = ("fit", "pad_value", "pad_at_end")
 class BoxesKeys(Struct, frozen=True, forbid_unknown_fields=True):
     """The keys of the declaration `boxes`. Most are fields of `Detector`. A key at None is left to the file."""
 
-    form: Literal["yolo", "yolov5", "rows", "lists", "detr"] | None = None
+    form: Form | None = None
     classes: tuple[str, ...] | None = None
     """The names of a trained detector, none of which stands for a gap."""
     first_class: ClassNumber | None = None
@@ -126,6 +126,10 @@ def describe_detector(session: ProbeSession, signature: Signature, suppresses: b
     maker = _find_maker(declared.get("form"), evidence)
     keys = _without_none(maker.boxes) | declared | further_inputs
     detector, notes = _build_detector(keys, names, evidence)
+    if signature.batches and evidence.values[detector.boxes_output].ndim == 2:
+        raise NotADetector(
+            f"boxes: {detector.boxes_output!r} has one row for each photo, not for each box; leave it out"
+        )
     signature = replace(signature, detector=detector)
     if not signature.image or _declared_image_keys(metadata):  # the result of a job has `image` already
         signature, image_notes = _with_image(signature, photos, maker, evidence)
@@ -463,7 +467,9 @@ def _with_image(
     signature = replace(signature, image=UNSET, declared_image=image)
     if not defaults and ("size" in declared or -1 not in signature.inputs[0].shape[1:]):
         return signature, []
-    return signature, [f"assumed for photos: {image.text}; if training differed, push with --image KEY=VALUE"]
+    assert signature.detector
+    remedy = f"if training differed, push with --boxes {signature.detector.form} --image KEY=VALUE"
+    return signature, [f"assumed for photos: {image.text}; {remedy}"]
 
 
 def _tensors_text(specs: Sequence[TensorSpec]) -> str:

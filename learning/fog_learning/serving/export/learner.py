@@ -31,6 +31,7 @@ from fog_learning.core.model_card import check_base_digest
 from fog_learning.serving.export.backend import ExportBackend
 from fog_learning.serving.export.comparison import check_against_module
 from fog_learning.serving.export.declarations import apply_declarations
+from fog_learning.serving.export.detector_file import declare_detector
 from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.graph import OPSET, BlockModel, strip_source_info
 from fog_learning.serving.export.learner_classes import assign_classes_to_output
@@ -38,7 +39,7 @@ from fog_learning.serving.export.learner_file import check_learner_file
 from fog_learning.serving.export.precision import with_float16
 from fog_learning.serving.export.probe import COMPARISON_BATCH_SIZES, ProbeSession
 from fog_learning.serving.export.pushed import remove_zip_maps
-from fog_learning.serving.export.scale_check import batch_notes
+from fog_learning.serving.export.scale_check import batch_notes, check_scale
 from fog_learning.serving.export.writing import NO_MODULE_MESSAGE, REAL_ROWS_PREFIX
 from fog_learning.training.process.parent import LearnerProcess
 
@@ -72,6 +73,8 @@ class ExportReport(Struct, frozen=True):
     """How to preprocess an image file for the model, if the Learner declares that. It is not validated yet."""
     sound: Any = None
     """The same for a sound file."""
+    boxes: Any = None
+    """How to read the outputs, if the Learner declares a detector."""
 
 
 def export_learner(backend: ExportBackend, source: bytes) -> ExportFiles:
@@ -136,20 +139,27 @@ def write_and_check_export(
     _fix_class_axis(proto, report, arrays)
     session = _open_session(proto)
     check_against_module(proto, session, _unpack_test_cases(report, arrays))
-    classes, notes = assign_classes_to_output(report.classes, session.outputs)
-    notes += _write_feature_names(proto, report.features, session.inputs[0])
-    # If the Learner declares an image or sound input, the declared range of values is compared with real inputs. A
-    # mismatch is an error for its example input, but only a note for a training batch.
-    declared_media_input = apply_declarations(
-        proto, classes=classes, image=report.image, sound=report.sound, example=arrays.get(f"{REAL_ROWS_PREFIX}example")
-    )
-    training_batch = arrays.get(f"{REAL_ROWS_PREFIX}batch")
-    if declared_media_input is not None and training_batch is not None:
-        notes += batch_notes(declared_media_input, training_batch)
+    example = arrays.get(f"{REAL_ROWS_PREFIX}example")
+    notes: list[str] = []
+    if report.boxes is not None:
+        with _mark_errors_public():
+            declare_detector(proto, report.boxes, report.image, next(iter(report.classes.values()), None))
+    else:
+        classes, notes = assign_classes_to_output(report.classes, session.outputs)
+        notes += _write_feature_names(proto, report.features, session.inputs[0])
+        apply_declarations(proto, classes=classes, image=report.image, sound=report.sound, example=example)
     if precision == "float16":
         proto = with_float16(BlockModel(proto, {})).proto  # {}: the model has no points at which it can be split
     with _mark_errors_public():
         files = check_learner_file(proto.SerializeToString(deterministic=True))
+    # If the Learner declares an image or sound input, the declared range of values is compared with real inputs. A
+    # mismatch is an error for its example input, but only a note for a training batch.
+    declared_media_input = files.export.signature.declared_input
+    if declared_media_input is not None and report.boxes is not None and example is not None:
+        check_scale(declared_media_input, example)
+    training_batch = arrays.get(f"{REAL_ROWS_PREFIX}batch")
+    if declared_media_input is not None and training_batch is not None:
+        notes += batch_notes(declared_media_input, training_batch)
     notes = [*report.notes, *notes, *(files.export.notes or ())]
     shortened_notes = tuple(note[:500] for note in notes)
     export = replace(files.export, precision=precision, flops=report.flops, notes=shortened_notes or UNSET)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from fog_learning.serving.export.declarations import BOXES_KEY, model_metadata
 from fog_learning.serving.export.files import ExportFiles, check_onnx_file
 from fog_learning.serving.export.graph import parse_model
 from fog_learning.serving.export.probe import ProbeSession
@@ -18,10 +19,10 @@ def check_learner_file(content: bytes) -> ExportFiles:
     """Validate a Learner's file, and find out what its outputs mean. Raises ConfigError.
 
     For a torch module, the class names in the metadata say which output has the scores, even if the module also returns
-    an argmax. Any other file is treated like one that a user pushed (uploaded) to the model registry.
+    an argmax. A detector or any other file is treated like one that a user pushed (uploaded) to the model registry.
     """
     proto = parse_model(content)
-    if proto.producer_name != "pytorch":
+    if proto.producer_name != "pytorch" or BOXES_KEY in model_metadata(proto):
         return check_pushed_file(content)
     files = check_onnx_file(content)
     signature = files.export.signature

@@ -41,6 +41,8 @@ _DATATYPES: Final[dict[str, Datatype]] = {
 }
 """The datatypes, keyed by onnxruntime's type names."""
 PROBE_ROWS: Final = 5
+LARGE_ROW_VALUES: Final = 500_000
+"""Larger rows, such as a detector's photos, are tried in batches of two, so that the trial keeps its time limit."""
 PROBE_LENGTHS: Final = {1: 32, 32: 64, 224: 256}
 """The keys are the lengths tried for free axes, in order, until the model runs. Its value is the length for a second
 run, and comparing the two shows which output axes vary with the input.
@@ -224,14 +226,16 @@ def random_inputs(session: ProbeSession, rows: int, seed: int, length: int = 1) 
 
 def has_independent_rows(session: ProbeSession, length: int = 1) -> bool:
     """Whether a row's output is nearly the same when run alone, and exactly the same in a batch of other rows."""
-    batch = random_inputs(session, PROBE_ROWS, 0, length)
+    has_large_rows = any(prod(spec.concrete_shape(1, length)) > LARGE_ROW_VALUES for spec in session.inputs)
+    row_count = 2 if has_large_rows else PROBE_ROWS
+    batch = random_inputs(session, row_count, 0, length)
     try:
         batch_results = session.run(batch)
-        if any(result.shape[:1] != (PROBE_ROWS,) for result in batch_results):
+        if any(result.shape[:1] != (row_count,) for result in batch_results):
             return False
-        for row in range(PROBE_ROWS):
+        for row in range(row_count):
             row_slice = slice(row, row + 1)
-            other_batch = random_inputs(session, PROBE_ROWS, row + 1, length)
+            other_batch = random_inputs(session, row_count, row + 1, length)
             for spec in session.inputs:
                 other_batch[spec.name][row_slice] = batch[spec.name][row_slice]
             single_results = session.run(batch | {spec.name: batch[spec.name][row_slice] for spec in session.inputs})

@@ -21,8 +21,9 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
+from fog_common.wire.data.boxes import FORMS
 from fog_learning.serving.export.converted import MISSING_PACKAGE_PREFIX, ConvertedModel
-from fog_learning.training.learner import Arrays, Learner, full_model
+from fog_learning.training.learner import Arrays, Learner, boxes_declaration, full_model
 from fog_learning.training.process.child import as_arrays
 
 NO_MODULE_MESSAGE: Final = "the Learner has no method module(weights) that returns a model"
@@ -67,6 +68,9 @@ def write(
     library = _detect_library(name, module)
     declared = {key: getattr(learner, key, None) for key in ("image", "sound")}
     media = {key: _to_json_types(value) for key, value in declared.items() if isinstance(value, Mapping)}
+    boxes = getattr(learner, "boxes", None)
+    if boxes_keys := boxes_declaration(boxes):
+        media["boxes"] = _to_json_types(boxes_keys)
     arrays: Arrays = {}
     if library == "onnx":
         converted = ConvertedModel(module)
@@ -87,6 +91,8 @@ def write(
             converted.notes.append(
                 f"`{key}` is not used: it is a {type(value).__name__}; declare the input with a dict"
             )
+    if not boxes_keys and (isinstance(boxes, str) or (isinstance(boxes, Mapping) and "min_score" in boxes)):
+        converted.notes.append(f"`boxes` is not used: it names none of the forms {', '.join(FORMS)}")
     Path(file).write_bytes(converted.proto.SerializeToString())
     string_arrays: dict[str, Any] = {}
     for title, test_case in converted.test_cases.items():

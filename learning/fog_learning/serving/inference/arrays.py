@@ -47,7 +47,8 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
     The message quotes no value. The array must already have the input's shape.
     """
     declared = signature.declared_input
-    if declared and _has_unscaled_row(array, *declared.value_range):
+    # A detector may have been recognised without any declaration, and then takes the tensors that it always took.
+    if declared and not signature.detector and _has_unscaled_row(array, *declared.value_range):
         low, high = declared.value_range
         return (
             f"input {name!r} holds unscaled whole numbers, but the model takes values from {low:.3g} to {high:.3g}; "

@@ -116,9 +116,9 @@ def _media_problem(tensor: InferTensor, signature: Signature) -> str | None:
     plural_noun = f"{signature.media_noun}s"
     if not tensor.shape or not tensor.shape[0] or tensor.shape[1:] not in ((), (1,)):
         return f"input {tensor.name!r} has shape {list(tensor.shape)}; that of {plural_noun} is [their number]"
-    row_bytes = prod(spec.shape[1:]) * ITEM_BYTES[spec.datatype]
+    row_bytes = prod(signature.file_row_shape) * ITEM_BYTES[spec.datatype]
     takes_several_rows = signature.batches or signature.length_outputs or signature.takes_single_rows
-    limit = min(MAX_MEDIA_ITEMS, MAX_TENSOR_BYTES // row_bytes) if takes_several_rows else 1
+    limit = min(MAX_MEDIA_ITEMS, MAX_TENSOR_BYTES // row_bytes) if takes_several_rows or signature.detector else 1
     if tensor.shape[0] > limit:
         return (
             f"the request has {tensor.shape[0]} {plural_noun}, and the limit for this model is {limit}; "
@@ -184,8 +184,11 @@ def has_free_axes(signature: Signature) -> bool:
 def has_varying_cost(signature: Signature) -> bool:
     """Whether the time and memory that a request takes depend on more than its number of rows.
 
-    That is so with free input axes, and if the values of the inputs may decide the size of an output.
+    That is so with free input axes, and if the values of the inputs may decide the size of an output or, in a
+    detector with its own non-maximum suppression, of any tensor.
     """
+    if signature.detector and signature.detector.suppresses:
+        return True
     return has_free_axes(signature) or (not signature.batches and any(-1 in spec.shape for spec in signature.outputs))
 
 

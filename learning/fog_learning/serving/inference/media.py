@@ -61,7 +61,7 @@ def decode_media(
         return DecodedRows(tokenizer(texts).astype(DTYPES[spec.datatype]))
     if not signature.takes_files:
         raise DataError("this node has no tokenizer for the model")
-    rows = np.empty((count, *spec.shape[1:]), DTYPES[spec.datatype])
+    rows = np.empty((count, *signature.file_row_shape), DTYPES[spec.datatype])
     framings: list[Framing] = []
     for index, content in enumerate(unpack_bytes(tensor.data, count)):
         if is_cancelled():
@@ -87,7 +87,7 @@ def decode_files(sources: list[Path | bytes], signature: Signature, index_offset
     earlier files, for numbering them in errors.
     """
     spec = signature.inputs[0]
-    rows = np.empty((len(sources), *spec.shape[1:]), DTYPES[spec.datatype])
+    rows = np.empty((len(sources), *signature.file_row_shape), DTYPES[spec.datatype])
     framings: list[Framing] = []
     for index, source in enumerate(sources):
         with naming_the_file(source, index_offset + index, signature):
@@ -133,7 +133,7 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
         framings.append(framing)
         if isinstance(image, DeclaredImage):
             values = scaled_pixels(values, image)
-    return DecodedRows(values.reshape(spec.shape[1:]), framings)
+    return DecodedRows(values.reshape(signature.file_row_shape), framings)
 
 
 def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:

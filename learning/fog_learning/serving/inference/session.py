@@ -273,9 +273,9 @@ class ModelSession:
                 feed[spec.name] = np.full(shape, SELF_TEST_STRING, object)
             else:
                 feed[spec.name] = values.astype(DTYPES[spec.datatype])
-        # A detector answers photos even if its raw outputs are too large for an answer.
-        outputs = self._run_chunk(self._split_rows(feed)[0], None) if self.signature.detector else self.run(feed)
-        if any(map(has_nan, outputs)):
+        if self.signature.detector:  # it answers photos even if its raw outputs hold NaN or are too large for an answer
+            self._run_chunk(self._split_rows(feed)[0], None)
+        elif any(map(has_nan, self.run(feed))):
             raise OpError("its outputs hold NaN")
 
 

@@ -73,6 +73,7 @@ class TorchLearner(Learner):
         features: For export: the names of the columns of its input.
         image: For export: how a photo becomes its input, so that the served model takes a JPEG or PNG.
         sound: For export: how a recording becomes its input, so that the served model takes a WAV file.
+        boxes: For export: the form of a detector's outputs, such as `"yolo"`, so that photos are answered with boxes.
 
     Raises:
         ValueError: The module has nothing to train, or a pattern of `statistics` matches no buffer.
@@ -98,6 +99,7 @@ class TorchLearner(Learner):
         features: Sequence[str] | None = None,
         image: Mapping[str, Any] | None = None,
         sound: Mapping[str, Any] | None = None,
+        boxes: str | Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__(context)
         self.model = model
@@ -117,7 +119,8 @@ class TorchLearner(Learner):
         """Trainable parameters that no optimiser holds; None until they are compared."""
         self._keep_state = keep_state
         self._example_input = example_input
-        for name, value in (("classes", classes), ("features", features), ("image", image), ("sound", sound)):
+        declarations = {"classes": classes, "features": features, "image": image, "sound": sound, "boxes": boxes}
+        for name, value in declarations.items():
             if value is not None:  # a subclass may have its own
                 setattr(self, name, value)
         # named_parameters and named_buffers give a tied tensor once, under its first name
