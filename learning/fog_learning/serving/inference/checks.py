@@ -205,6 +205,11 @@ def has_independent_rows(signature: Signature) -> bool:
 
 def labelling_problem(signature: Signature) -> str | None:
     """Return why a model's requests cannot be stored and labelled for retraining, or None if they can."""
+    if signature.detector:
+        return (
+            "an object detector cannot be labelled or retrained in a loop; record photos with `fogctl data record`, "
+            "draw their boxes in a labelling tool, and see `fogctl docs train-a-detector`"
+        )
     if not is_classifier(signature):
         return "labels need a classifier with named classes (a Learner names them in its attribute `classes`)"
     # A model that takes texts (`signature.text`) may have free axes.
