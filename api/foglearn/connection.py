@@ -216,6 +216,8 @@ class Fleet:
         sources: str | Iterable[str] = (),
         events: str | None = None,
         hold: float | None = None,
+        count: str | Iterable[str] = (),
+        min_score: float | None = None,
         precision: str = "float32",
         name: str | None = None,
         changes: Mapping[str, Any] | None = None,
@@ -233,6 +235,8 @@ class Fleet:
                 that have one of them serve.
             events: The broker on which the answers for `sources` are published, by its name in agent.yaml.
             hold: Publish only changes that have lasted for this many seconds; by default every answer.
+            count: The classes that a detector reports for `sources`; by default all.
+            min_score: The score from which a detector's box counts for `sources`; by default the model's own.
             precision: float32, float16 or int8. If necessary, a node first converts the version to ONNX.
             name: The job's name; by default serve-NAME.
             changes: Further keys of the serving job, such as `{"method.cut": "auto"}` to split the model between nodes.
@@ -256,7 +260,8 @@ class Fleet:
             select["labels"] = labels
         source_names = [sources] if isinstance(sources, str) else list(dict.fromkeys(sources))
         job = submission.serving_job(model, has_sources=bool(source_names))
-        source_keys = {"sources": source_names or None, "events": events, "hold_s": hold}
+        source_keys = {"sources": source_names or None, "events": events, "hold_s": hold, "min_score": min_score}
+        source_keys["count_classes"] = ([count] if isinstance(count, str) else list(count)) or None
         job["method"] |= {key: value for key, value in source_keys.items() if value is not None}
         if select:
             job["nodes"] = {"select": select}
