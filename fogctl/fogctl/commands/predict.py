@@ -113,9 +113,19 @@ def predict(
     draw: DrawOption = None,
     min_score: MinScoreOption = None,
     csv: CsvOption = False,
+    boxes: Annotated[
+        list[str] | None,
+        typer.Option(metavar="FORM|KEY=VALUE", help="For an ONNX file: as for `fogctl model push`."),
+    ] = None,
+    image: Annotated[
+        list[str] | None, typer.Option(metavar="KEY=VALUE", help="For an ONNX file: as for `fogctl model push`.")
+    ] = None,
+    classes: Annotated[str, typer.Option(metavar="A,B,…", help="For an ONNX file: as for `fogctl model push`.")] = "",
 ) -> None:
     """Run the model of a finished job on the samples in a file, or on a video or a camera, on this machine."""
     from fog_learning.serving.results.result_file import read_learner_card
+    from fogctl.commands.registry import parse_declaration
+    from fogctl.prediction.local_model import load_onnx_model
     from fogctl.prediction.video_source import is_video, video_source
 
     if is_video(str(result)):
@@ -132,6 +142,8 @@ def predict(
             raise ConfigError("--format applies only to tables; leave it out")
         require_extra("video", "av", purpose="reading a video or a camera")
     path = result.expanduser()
+    declaration = parse_declaration(image, None, classes, boxes)
+    declaration.check_file(path)
     learner_card = None if path.suffix == ".onnx" else read_learner_card(path)
     if learner_card is not None and project is None and not allow_model:
         raise ConfigError(
@@ -151,7 +163,10 @@ def predict(
                 "--node, --trained-on, --scale and --model do not apply to a Learner's result or an ONNX file; "
                 "leave them out"
             )
-        local_model = _load_as_served(path, learner_card or numpy_card, project, allow_model or ())
+        card = learner_card or numpy_card
+        local_model = (
+            _load_result(path, card, project, allow_model or ()) if card else load_onnx_model(path, declaration)
+        )
         local_model.set_min_score(min_score)
         if video is not None:
             from fogctl.prediction.video_answers import onnx_frame_model
@@ -219,18 +234,11 @@ def _predict_frames(
             print_frames(session.out, about, model.signature.classes, answers)
 
 
-def _load_as_served(
-    path: Path, card: ModelCard | None, project: Path | None, allow_models: Sequence[str]
-) -> LocalModel:
-    """Load the model through ONNX, as a serving node would.
-
-    `card` is the model card of a result, or None if `path` is an ONNX file.
-    """
+def _load_result(path: Path, card: ModelCard, project: Path | None, allow_models: Sequence[str]) -> LocalModel:
+    """Load a result through ONNX, as a serving node would."""
     from fog_learning.job.pretrained import is_numpy_model
-    from fogctl.prediction.local_model import load_learner_model, load_numpy_model, load_onnx_model
+    from fogctl.prediction.local_model import load_learner_model, load_numpy_model
 
-    if card is None:
-        return load_onnx_model(path)
     if is_numpy_model(card.model):
         return load_numpy_model(path, card)
     return load_learner_model(path, card, project.expanduser() if project is not None else None, allow_models)

@@ -73,7 +73,7 @@ def may_be_detector(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec],
     photos = photo_input(inputs)
     if photos is None or not outputs:
         return False
-    if _is_ultralytics(metadata):
+    if is_ultralytics(metadata):
         return metadata.get("task", "detect") in _TASKS_WITH_BOXES and len(outputs[0].shape) in (2, 3)
     roles = output_roles(outputs)
     shapes = {spec.name: spec.shape for spec in outputs}
@@ -92,7 +92,7 @@ def may_be_detector(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec],
 def task_without_boxes(metadata: Mapping[str, str]) -> str | None:
     """Return the task of an Ultralytics model whose output must not be read as upright boxes, such as `obb`."""
     task = metadata.get("task", "detect")
-    return task if _is_ultralytics(metadata) and task not in _TASKS_WITH_BOXES else None
+    return task if is_ultralytics(metadata) and task not in _TASKS_WITH_BOXES else None
 
 
 class Evidence(NamedTuple):
@@ -121,11 +121,11 @@ def recognise(evidence: Evidence) -> Maker | None:
     if len(output.shape) == 2 and output.shape[1] == 7:
         if output.name.endswith("flat_predictions"):  # YOLO-NAS
             return Maker({"form": "rows", "row": ["photo", "box", "score", "class"]}, LETTERBOX)
-        is_yolov7 = evidence.suppresses or _is_ultralytics(evidence.metadata)
+        is_yolov7 = evidence.suppresses or is_ultralytics(evidence.metadata)
         return Maker({"form": "rows"}, LETTERBOX) if is_yolov7 else None
     if len(output.shape) != 3:
         return None
-    return _ultralytics_maker(evidence) if _is_ultralytics(evidence.metadata) else _bare_yolo_maker(evidence)
+    return _ultralytics_maker(evidence) if is_ultralytics(evidence.metadata) else _bare_yolo_maker(evidence)
 
 
 def form_defaults(form: str, evidence: Evidence) -> Maker:
@@ -138,7 +138,7 @@ def form_defaults(form: str, evidence: Evidence) -> Maker:
     return Maker({"form": form}, LETTERBOX)
 
 
-def _is_ultralytics(metadata: Mapping[str, str]) -> bool:
+def is_ultralytics(metadata: Mapping[str, str]) -> bool:
     return "names" in metadata and not {"task", "stride", "imgsz"}.isdisjoint(metadata)
 
 
@@ -146,7 +146,7 @@ def _ultralytics_maker(evidence: Evidence) -> Maker | None:
     metadata, class_count = evidence.metadata, evidence.class_count
     table = evidence.values[evidence.outputs[0].name][0]
     task = metadata.get("task", "detect")
-    extra_columns = _extra_columns(evidence)
+    extra_columns = count_extra_columns(evidence)
     note = {"segment": "its masks are not used", "pose": "its keypoints are not used"}.get(task, "")
     arguments = parse_literal(metadata.get("args", ""))
     says_final = metadata.get("end2end") == "True" or (isinstance(arguments, dict) and arguments.get("nms") is True)
@@ -176,7 +176,7 @@ def _ultralytics_maker(evidence: Evidence) -> Maker | None:
     return None
 
 
-def _extra_columns(evidence: Evidence) -> int:
+def count_extra_columns(evidence: Evidence) -> int:
     """Return the number of columns after the class scores, which hold mask coefficients or keypoints."""
     if evidence.metadata.get("task") == "pose":
         shape = parse_literal(evidence.metadata.get("kpt_shape", ""))
@@ -198,7 +198,8 @@ def _bare_yolo_maker(evidence: Evidence) -> Maker | None:
     has_pixels = (table[:, 2:4] >= 0).all() and np.max(table[:, :2]) > min(evidence.size) / 2
     if not (has_probabilities and has_pixels):
         return None
-    has_objectness = table.shape[1] == 5 + evidence.class_count if evidence.class_count else transposed
+    # With the candidates last, a further column is no objectness, but the angle of a rotated box.
+    has_objectness = transposed and table.shape[1] != 4 + evidence.class_count
     return Maker({"form": "yolov5" if has_objectness else "yolo", "transposed": transposed}, LETTERBOX)
 
 

@@ -28,7 +28,9 @@ from fog_learning.serving.export.detector_makers import (
     Evidence,
     Keys,
     Maker,
+    count_extra_columns,
     form_defaults,
+    is_ultralytics,
     photo_input,
     recognise,
     task_without_boxes,
@@ -193,19 +195,27 @@ def _class_names(declared: Keys, metadata: Mapping[str, str]) -> list[str]:
     """Return the names by their position, with '' for a number that has none. The user's own come first."""
     if "classes" in declared:
         return list(declared["classes"])
-    for key in ("classes", "names"):
-        if key not in metadata:
-            continue
-        names = parse_literal(metadata[key])
-        if isinstance(names, dict) and len(names) == 1 and isinstance(only := next(iter(names.values())), list):
-            names = only  # they are given under the name of an output
-        if isinstance(names, dict) and all(str(number).isdecimal() for number in names):
-            names = _by_position({int(number): name for number, name in names.items()})
-        if not isinstance(names, list | tuple) or not all(isinstance(name, str | int | float) for name in names):
-            raise ConfigError(f"the metadata `{key}` is not a list of class names; give them, as in --classes cat,dog")
-        return list(map(str, names))
+    if "classes" in metadata:
+        names = _names_in_metadata("classes", metadata)
+        original_names = parse_literal(metadata.get("names", ""))
+        if isinstance(original_names, dict) and len(original_names) != len(names):
+            raise ConfigError(f"classes: there are {len(names)} names, but the model has {len(original_names)} classes")
+        return names
+    if "names" in metadata:
+        return _names_in_metadata("names", metadata)
     config = stored_config(metadata)
     return _by_position(config.classes) if config else []
+
+
+def _names_in_metadata(key: str, metadata: Mapping[str, str]) -> list[str]:
+    names = parse_literal(metadata[key])
+    if isinstance(names, dict) and len(names) == 1 and isinstance(only := next(iter(names.values())), list):
+        names = only  # they are given under the name of an output
+    if isinstance(names, dict) and all(str(number).isdecimal() for number in names):
+        names = _by_position({int(number): name for number, name in names.items()})
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str | int | float) for name in names):
+        raise ConfigError(f"the metadata `{key}` is not a list of class names; give them, as in --classes cat,dog")
+    return list(map(str, names))
 
 
 def _by_position(names: Mapping[int, Any]) -> list[Any]:
@@ -248,7 +258,8 @@ def _find_maker(form: str | None, evidence: Evidence) -> Maker:
     if form is not None:
         return maker if maker is not None and maker.boxes["form"] == form else form_defaults(form, evidence)
     if maker is None:
-        raise NotADetector(
+        error_type = ConfigError if is_ultralytics(evidence.metadata) else NotADetector
+        raise error_type(
             f"boxes.form is missing: the outputs {_tensors_text(evidence.outputs)} do not tell it; "
             f"give {FORMS_TEXT}, as in --boxes yolo"
         )
@@ -316,22 +327,21 @@ def _complete_yolo(keys: Keys, class_count: int, evidence: Evidence) -> tuple[Ke
     expected = f"(photos, {leading} + classes, candidates) or its transpose"
     if len(spec.shape) != 3 or spec.shape[0] != 1:
         raise _misfit(keys, expected, [spec])
-    maker = recognise(evidence)
-    is_recognised = maker is not None and maker.boxes["form"] == keys["form"] and "names" in evidence.metadata
-    width = leading + keys.get("first_class", 0) + class_count
+    other_columns = leading + count_extra_columns(evidence)
+    width = other_columns + keys.get("first_class", 0) + class_count
     if "transposed" not in keys:
         fits = [length == width for length in spec.shape[1:]] if class_count else [False, False]
         keys = keys | {"transposed": fits[1] if fits[0] != fits[1] else spec.shape[1] > spec.shape[2]}
     columns = spec.shape[2 if keys["transposed"] else 1]
-    if columns <= leading:
+    if columns <= other_columns:
         raise _misfit(keys, expected, [spec])
-    if class_count and columns != width and not is_recognised:
-        other_form = {4 + class_count: "yolo", 5 + class_count: "yolov5"}.get(columns)
+    if class_count and columns != width:
+        other_form = {4 + class_count: "yolo", 5 + class_count: "yolov5" if keys["transposed"] else ""}.get(columns)
         raise ConfigError(
-            f"classes: there are {class_count} names, but {_tensors_text([spec])} has scores for {columns - leading}"
+            f"classes: there are {class_count} names, but {_tensors_text([spec])} has scores for {columns - other_columns}"
             + (f"; it would fit --boxes {other_form}" if other_form else "")
         )
-    return keys | {"boxes_output": spec.name}, columns - leading
+    return keys | {"boxes_output": spec.name}, columns - other_columns
 
 
 def _complete_rows(keys: Keys, _: int, evidence: Evidence) -> tuple[Keys, int]:
