@@ -11,6 +11,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+Boxes = list[dict[str, Any]]
 ROUNDING_S: Final = 1e-4
 SIGHTING_WEIGHT: Final = 3.0
 """An answer that still shows the objects takes back this many times its time from a fall of the count.
@@ -28,16 +29,24 @@ class _Run:
     """How much longer the answers have been on this side than not. It is None while they have no lead."""
     tally: Counter[int] = field(default_factory=Counter)
     """How often each count has come during the lead."""
+    usual_boxes: Boxes | None = None
+    """Those of the newest answer whose count had the majority."""
 
-    def extend(self, count: int, step_s: float, hold_s: float) -> bool:
-        """Take an answer on this side, and return whether its count is the new one."""
+    def extend(self, boxes: Boxes, step_s: float, hold_s: float) -> Boxes | None:
+        """Take an answer on this side. Once the lead is long enough, return the boxes that make the new count.
+
+        They are this answer's, unless most of the answers had another count, which makes it an outlier.
+        """
         self.lead_s = 0.0 if self.lead_s is None else self.lead_s + step_s
-        self.tally[count] += 1
+        self.tally[len(boxes)] += 1
+        half = self.tally.total() / 2
+        if self.tally[len(boxes)] > half:
+            self.usual_boxes = boxes
+        elif self.usual_boxes is not None and self.tally[len(self.usual_boxes)] <= half:
+            self.usual_boxes = None
         if self.lead_s < hold_s - ROUNDING_S:
-            return False
-        # If most of the answers had one count, another one is an outlier until that has lost its majority.
-        usual_count, times = self.tally.most_common(1)[0]
-        return count == usual_count or 2 * times <= self.tally.total()
+            return None
+        return boxes if self.usual_boxes is None else self.usual_boxes
 
     def shorten(self, step_s: float) -> None:
         if self.lead_s is not None:
@@ -51,12 +60,12 @@ class _Run:
 class _HeldCount:
     count: int = -1
     """It is -1 until a count has lasted, so that the first one is a rise."""
-    boxes: list[dict[str, Any]] = field(default_factory=list)
+    boxes: Boxes = field(default_factory=list)
     """Those of the newest answer that had this count."""
     rise: _Run = field(default_factory=_Run)
     fall: _Run = field(default_factory=_Run)
 
-    def follow(self, boxes: list[dict[str, Any]], step_s: float, hold_s: float) -> bool:
+    def follow(self, boxes: Boxes, step_s: float, hold_s: float) -> bool:
         """Take the boxes of this class in the next answer, and return whether the count has changed."""
         count = len(boxes)
         if count <= self.count:
@@ -67,9 +76,10 @@ class _HeldCount:
             self.boxes = boxes
             return False
         run = self.rise if count > self.count else self.fall
-        if not run.extend(count, step_s, hold_s):
+        lasting = run.extend(boxes, step_s, hold_s)
+        if lasting is None:
             return False
-        self.count, self.boxes = count, boxes
+        self.count, self.boxes = len(lasting), lasting
         self.rise, self.fall = _Run(), _Run()
         return True
 
@@ -85,7 +95,7 @@ class HeldCounts:
         """Take the next answer, which came `step_s` after the previous one, and return whether a count has changed."""
         if not self._by_class:
             self._by_class = {name: _HeldCount() for name in fields["counts"]}
-        boxes_by_class: dict[str, list[dict[str, Any]]] = {}
+        boxes_by_class: dict[str, Boxes] = {}
         for box in fields["boxes"]:
             boxes_by_class.setdefault(box["class"], []).append(box)
         has_changed = False
