@@ -33,7 +33,12 @@ def stats_lines(stats: DataStats) -> list[str]:
     reporting_nodes = sum(bool(node.columns) for node in stats.nodes)
     total_text = f" of {len(stats.nodes)}" if reporting_nodes < len(stats.nodes) else ""
     node_word = "node" if len(stats.nodes) == 1 else "nodes"
-    lines = [f"{stats.data}: {stats.rows} rows on {reporting_nodes}{total_text} {node_word}"]
+    lines = [
+        f"{stats.data}: {stats.rows} {'photos' if stats.objects else 'rows'} on {reporting_nodes}{total_text} {node_word}"
+    ]
+    if stats.objects:
+        rows = [[entry.name, str(entry.photos), str(entry.boxes)] for entry in stats.objects]
+        lines += ["", *format_table(("CLASS", "PHOTOS", "BOXES"), rows)]
     shown_columns = [
         column for index, column in enumerate(stats.columns) if index < MAX_COLUMNS_SHOWN or column.name == stats.label
     ]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from math import prod
 from pathlib import Path
@@ -21,6 +22,9 @@ from fog_common.disclosure import RUN_CHECK_HINT, problem_of
 from fog_common.wire.data.contents import DatasetContents
 from fog_learning.data import LoadOptions
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset
+from fog_learning.data.boxes.folder import PHOTO_FOLDERS, part_named
+from fog_learning.data.boxes.formats import holds_box_labels
+from fog_learning.data.boxes.targets import are_boxes, label_classes
 from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.images.folders import load_image_folders
 from fog_learning.data.images.rows import DEFAULT_SIZE, LARGE_IMAGE_PIXELS
@@ -45,7 +49,7 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
             options = LoadOptions(read_mode="headers")
         else:
             options = with_default_image_size(name, path, LoadOptions(read_mode="lazy"))
-        dataset = load_without_job(name, path, options)
+        dataset = load_if_boxes(name, path, options) or load_without_job(name, path, options)
     except DataError as error:
         is_ambiguous = isinstance(error, AmbiguousDataError)
         problem = problem_of(error).unsealed if headers_only else str(error)
@@ -57,18 +61,36 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
             problem=problem,
             open=is_ambiguous,
         )
-    counts = np.bincount(np.concatenate([dataset.train_y, dataset.test_y]), minlength=dataset.classes)
-    names = dataset.class_names or tuple(map(str, range(dataset.classes)))
+    has_boxes = are_boxes(dataset.train_y)
+    class_count = len(dataset.class_names) if has_boxes else dataset.classes
+    counts = np.bincount(label_classes(np.concatenate([dataset.train_y, dataset.test_y])), minlength=class_count)
+    names = dataset.class_names or tuple(map(str, range(class_count)))
     return DatasetContents(
         name,
         len(dataset.train_y),
         len(dataset.test_y),
         dataset.input_shape,
-        dataset.classes,
+        class_count,
         dict(zip(names[:MAX_NAMES_SHOWN], counts.tolist(), strict=False)),
         dataset.features[:MAX_NAMES_SHOWN],
         dataset.notes,
+        has_boxes=has_boxes or msgspec.UNSET,
     )
+
+
+def load_if_boxes(name: str, path: str, options: LoadOptions) -> Dataset | None:
+    """Load photos with boxes to describe them. Return None for other data, and for folders of classes with bad boxes."""
+    if not holds_box_labels(Path(path).expanduser()):
+        return None
+    try:
+        return load_dataset(name, {name: path}, {}, replace(options, boxes=True))
+    except DataError:
+        with suppress(DataError):
+            dataset = load_dataset(name, {name: path}, {}, LoadOptions(read_mode="headers"))
+            is_layout = any(part_named(folder) or folder.lower() in PHOTO_FOLDERS for folder in dataset.class_names)
+            if dataset.image and dataset.classes > 1 and not is_layout:
+                return None
+        raise
 
 
 def load_without_job(name: str, path: str, options: LoadOptions) -> Dataset:

@@ -143,7 +143,9 @@ def _read_with_box_hint(name: str, path: Path, options: LoadOptions) -> Dataset:
         raise type(error)(
             wrap_problem(f"data set {name}: {DETECTOR_HINT}. Without boxes: ", problem_of(error))
         ) from None
-    if options.labelled and holds_box_labels(path):
+    # The text files beside photos can pass for a table.
+    has_photos = dataset.image or (dataset.features and path.is_dir() and IMAGES.files_in(innermost_folder(path)))
+    if options.labelled and has_photos and holds_box_labels(path):
         return replace(dataset, notes=(f"{path}: {DETECTOR_HINT}", *dataset.notes))
     return dataset
 

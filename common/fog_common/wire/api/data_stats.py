@@ -65,6 +65,14 @@ class ColumnStats(Struct, frozen=True, kw_only=True):
     """How far one node's values are from those of the other nodes, from 0 (alike) to 1 (no overlap)."""
 
 
+class ObjectStats(Struct, frozen=True, kw_only=True):
+    """One class of photos with boxes. A node counts only if at least 10 of its photos show the class."""
+
+    name: str
+    photos: int
+    boxes: int
+
+
 class NodeStats(Struct, frozen=True, kw_only=True):
     node: str
     rows: int | None = None
@@ -77,6 +85,8 @@ class NodeStats(Struct, frozen=True, kw_only=True):
     """Empty if the node has given no statistics; a finding says why."""
     notes: tuple[str, ...] = ()
     """What the node has inferred or left out while reading its files."""
+    objects: tuple[ObjectStats, ...] = ()
+    """The classes of photos with boxes."""
 
 
 class DataFinding(Struct, frozen=True, kw_only=True):
@@ -101,3 +111,5 @@ class DataStats(Struct, frozen=True, kw_only=True):
     columns: tuple[ColumnStats, ...]
     nodes: tuple[NodeStats, ...]
     findings: tuple[DataFinding, ...]
+    objects: tuple[ObjectStats, ...] = ()
+    """The classes of photos with boxes, the one with the most boxes first."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.wire.types import MAX_ITEMS, Dims, Names, NonNegativeInt, Text, Texts
 
@@ -31,6 +31,8 @@ class DatasetContents(Struct, frozen=True):
     """Whether `problem` only means that the contents are unknown, for example because the files can be read in several
     ways. A job that specifies how to read them can still use the data set.
     """
+    has_boxes: bool | UnsetType = UNSET
+    """Whether the rows are photos with boxes around their objects. `counts` then counts boxes."""
 
     @property
     def text(self) -> str:
@@ -40,6 +42,9 @@ class DatasetContents(Struct, frozen=True):
         counts = ", ".join(f"{name}: {count}" for name, count in self.counts.items())
         if self.classes > len(self.counts):
             counts += " …"
+        if self.has_boxes:
+            photos = f"{self.rows} training and {self.test_rows} test photos with boxes, {self.classes} classes"
+            return "; ".join((f"{self.name}: {photos}" + (f" (boxes of {counts})" if self.counts else ""), *self.notes))
         has_more_columns = len(self.shape) == 1 and self.shape[0] > len(self.columns)
         ellipsis = " …" if has_more_columns else ""
         columns = f", columns {', '.join(self.columns)}{ellipsis}" if self.columns else ""

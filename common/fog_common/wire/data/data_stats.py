@@ -155,11 +155,15 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
     notes: Texts = ()
     problem: Text = ""
     """Why the files cannot be read."""
+    objects: Annotated[dict[ShortStr, tuple[ReportedCount, ReportedCount]], Meta(max_length=MAX_ITEMS)] | None = None
+    """For photos with boxes: the number of photos that show each class, and the number of its boxes."""
 
     def __post_init__(self) -> None:
         has_impossible_shape = self.values_per_channel > 1 << 40 or not self.values_per_channel
         if has_impossible_shape or (self.columns and self.rows is None):
             raise ValueError("the columns have no rows, or an impossible shape")
+        if any(photos > min(boxes, self.rows or 0) for photos, boxes in (self.objects or {}).values()):
+            raise ValueError("the counts of a class do not fit the photos")
         for name, column in self.columns.items():
             edges = [edge for first, end, _ in column.bin_runs for edge in (first, end)]
             total_count = max(sum(column.category_counts.values()), sum(count for _, _, count in column.bin_runs))

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from fog_common.system.headroom import memory_shortage
 from fog_learning.data.base import DataError
-from fog_learning.data.boxes.folder import BoxFolder, decode_text, part_named, read_bytes, read_start
+from fog_learning.data.boxes.folder import BoxFolder, decode_text, part_named, path_names, read_bytes, read_start
 from fog_learning.data.boxes.photo_labels import (
     NO_PHOTO,
     TWICE_LABELLED,
@@ -39,7 +39,9 @@ def find_coco_files(folder: BoxFolder) -> list[Path]:
 def _is_coco(start: str) -> bool:
     """Whether a file's start has the keys of any of the three lists, which come in any order."""
     keys = (('"images"', '"file_name"'), ('"annotations"', '"image_id"'), ('"images"', '"categories"'))
-    return start.lstrip().startswith("{") and any(first in start and second in start for first, second in keys)
+    return not start.lstrip().startswith(("[", '"')) and any(
+        first in start and second in start for first, second in keys
+    )
 
 
 def read_coco(folder: BoxFolder, files: list[Path]) -> tuple[dict[Path, PhotoLabels], list[PartList]]:
@@ -69,8 +71,10 @@ def _read_file(folder: BoxFolder, file: Path) -> dict[Path, PhotoLabels]:
             raise label_error(file, "has an image without a file_name; export it again as COCO JSON")
         labels_by_id[key] = None
         if (photo := folder.find_photo(written, file, part_named(file.stem))) is None:
-            folder.note_files(NO_PHOTO, file / Path(written.replace("\\", "/")).name[:100])
+            folder.note_files(NO_PHOTO, file / "".join(path_names(written)[-1:])[:100])
             continue
+        if photo in labels:
+            folder.note_files("photos that are listed twice get the boxes of both entries", photo)
         size = declared_size(image.get("width"), image.get("height"))
         labels_by_id[key] = labels.setdefault(photo, PhotoLabels(file, True, size))
     for position, annotation in enumerate(_entries(file, content, "annotations"), 1):
@@ -86,7 +90,8 @@ def _read_file(folder: BoxFolder, file: Path) -> dict[Path, PhotoLabels]:
             name = names.get(_id_text(annotation.get("category_id")))
             if not isinstance(name, str | int):
                 raise _annotation_error(file, position, "has a category_id that is not named in categories; add it")
-            photo_labels.add(str(name), edges)
+            attributes = annotation.get("attributes")
+            photo_labels.add(str(name), edges, attributes.get("rotation") if isinstance(attributes, dict) else None)
     return labels
 
 
@@ -100,7 +105,7 @@ def _parse(file: Path) -> dict[str, Any]:
     try:
         content: dict[str, Any] = json.loads(decode_text(read_bytes(file, MAX_COCO_BYTES)), object_hook=_shrink)
     except (ValueError, RecursionError) as error:
-        location = f"{file}, line {error.lineno}" if isinstance(error, json.JSONDecodeError) else file
+        location = f"{file}, line {error.lineno}," if isinstance(error, json.JSONDecodeError) else file
         raise label_error(location, "is not complete and valid JSON; export or copy it again") from None
     return content
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, Literal
 from urllib.parse import unquote
 
+from fog_common.wire.text import printable
 from fog_learning.data.base import DataError
 from fog_learning.data.class_folders import TRAIN_FOLDERS, format_file_count, walk_files
 from fog_learning.data.images.folders import IMAGE_SUFFIXES, IMAGES
@@ -81,7 +82,7 @@ class BoxFolder:
             f"{self.root}: {finding}: {format_file_count([Path(self.shown(file)) for file in files])}"
             for finding, files in self._files_by_finding.items()
         ]
-        return [*dict.fromkeys(self._notes), *findings]
+        return [printable(note) for note in (*dict.fromkeys(self._notes), *findings)]
 
     def photos_of(self, label_files: Iterable[Path]) -> dict[Path, Path]:
         """Pair label files with the photos of the same name, and return the photo of each file that has one.
@@ -91,13 +92,18 @@ class BoxFolder:
         photo_by_place = {self._place(photo): photo for photo in reversed(self.photos)}
         photos = {file: photo_by_place.get(self._place(file)) for file in label_files}
         taken = set(photos.values())
+        mirrored_folders = {place[:-1] for place in photo_by_place} - {()}
         for file in [file for file, photo in photos.items() if photo is None]:
+            if self._place(file)[:-1] in mirrored_folders:
+                continue  # its photo is missing, and one of that name in another folder is another photo
             if (photo := self._closest((*self.folders_of(file), file.stem), "", file)) not in taken:
                 photos[file] = photo
         return {file: photo for file, photo in photos.items() if photo is not None}
 
     def find_photo(self, written: str, source: Path, part: Part | None = None) -> Path | None:
         """Return the photo that a path in the file `source` means. `part` is the one that this file describes."""
+        if (beside := source.parent.joinpath(*path_names(written))) in self._photo_set:
+            return beside
         for text in dict.fromkeys((written, unquote(written).rpartition("?d=")[2].partition("?")[0])):
             *folders, name = path_names(text) or ("",)
             stem, suffix = os.path.splitext(name)
@@ -108,15 +114,22 @@ class BoxFolder:
                     return photo
         return None
 
+    def _names_other_folder(self, folders: Sequence[str], photo: Path) -> bool:
+        """Whether a written path ends in a folder of photos that is here, but is not the one of this photo."""
+        return bool(folders) and folders[-1] in self._photo_folder_names and folders[-1] not in self.folders_of(photo)
+
     def _closest(self, names: Sequence[str], suffix: str, source: Path, part: Part | None = None) -> Path | None:
         """Return the photo whose path ends most like `names`. Raise `DataError` if several are equally likely."""
         folder_part = self.part_of(source)
+        scope = next((parent for parent in source.parents if parent in self.photo_folders), self.root).parts
         ending = tuple(map(_folded, names[-10:]))
         for start in range(len(ending)):
             photos = [
                 photo
                 for photo in self._photos_by_ending.get(ending[start:], ())
-                if folder_part is None or self.part_of(photo) in (None, folder_part)
+                if photo.parts[: len(scope)] == scope
+                and (folder_part is None or self.part_of(photo) in (None, folder_part))
+                and not self._names_other_folder(names[:-1], photo)
             ]
             if photos:
                 break
@@ -146,6 +159,20 @@ class BoxFolder:
     def _place(self, file: Path) -> tuple[str, ...]:
         """Return what the paths of a photo and of its label file have in common in the usual layouts."""
         return *(name for name in self.folders_of(file) if name.lower() not in _LAYOUT_FOLDERS), file.stem
+
+    @cached_property
+    def photo_folders(self) -> set[Path]:
+        """The root, and every folder in it that has photos somewhere below it."""
+        folders = {self.folders_of(photo) for photo in self.photos}
+        return {self.root.joinpath(*names[:depth]) for names in folders for depth in range(len(names) + 1)}
+
+    @cached_property
+    def _photo_folder_names(self) -> set[str]:
+        return {name for photo in self.photos for name in self.folders_of(photo)[-1:]}
+
+    @cached_property
+    def _photo_set(self) -> set[Path]:
+        return set(self.photos)
 
     @cached_property
     def _photos_by_ending(self) -> dict[tuple[str, ...], list[Path]]:

@@ -52,7 +52,7 @@ def holds_box_labels(path: Path) -> bool:
             or any(map(is_yolo, written_texts[:_FILES_TRIED]))
             or find_coco_files(folder)
             or (texts and not written_texts)
-            or (_has_photo_folder(folder, *folder.photos) and read_settings(folder))
+            or _is_yolo_without_files(folder)
         )
     except (DataError, OSError):
         return False
@@ -78,7 +78,7 @@ def read_labels(folder: BoxFolder) -> FolderLabels:
             f"{folder.root}: none of its labels belongs to one of its photos; {advice}",
             f"none of its labels belongs to one of its photos; {advice}",
         )
-    if not labels and not (settings and _has_photo_folder(folder, *folder.photos)):
+    if not labels and not _is_yolo_without_files(folder):
         raise _no_labels_error(folder)
     formats = [name for name, found in (("COCO JSON", coco), ("Pascal VOC", has_voc), ("YOLO", has_yolo)) if found]
     if len(formats) > 1:
@@ -115,6 +115,14 @@ def _photos_without_file(
             "photos without a label file count as showing no objects; remove those that are not labelled yet", *empty
         )
     return empty
+
+
+def _is_yolo_without_files(folder: BoxFolder) -> bool:
+    """Whether the folder has YOLO's layout and class names. Folders of classes may have a `classes.txt` too."""
+    return _has_photo_folder(folder, *folder.photos) and any(
+        settings.paths_by_key is not None or (settings.source.parent / "labels").is_dir()
+        for settings in read_settings(folder)
+    )
 
 
 def _has_photo_folder(folder: BoxFolder, *photos: Path) -> bool:

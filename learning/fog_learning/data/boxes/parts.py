@@ -9,7 +9,15 @@ from collections.abc import Collection, Container
 from pathlib import Path
 from typing import Final
 
-from fog_learning.data.boxes.folder import PART_BY_WORD, BoxFolder, Part, decode_text, part_named, read_bytes
+from fog_learning.data.boxes.folder import (
+    PART_BY_WORD,
+    BoxFolder,
+    Part,
+    decode_text,
+    part_named,
+    read_bytes,
+    shared_depth,
+)
 from fog_learning.data.boxes.photo_labels import PartList
 from fog_learning.data.train_test import unused_validation_note
 
@@ -56,10 +64,13 @@ def _folder_parts(folder: BoxFolder, photos: Collection[Path], lists: list[PartL
     A name such as `test_rig` counts only if there is a training part too.
     """
     listed = {photo for part_list in lists for photo in part_list.photos}
+    wrappers = shared_depth(min(photos), max(photos)) - len(folder.root.parts)  # the folders that hold all photos
     by_folder: dict[Path, PartList] = {}
     for photo in photos:
         names = folder.folders_of(photo)
-        named = [(depth, part) for depth, name in enumerate(names, 1) if (part := part_named(name))]
+        named = [
+            (depth, part) for depth, name in enumerate(names, 1) if depth > wrappers and (part := part_named(name))
+        ]
         if named and photo not in listed:
             depth, part = next((entry for entry in named if names[entry[0] - 1].lower() in PART_BY_WORD), named[0])
             source = folder.root.joinpath(*names[:depth])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from math import isfinite
+from math import cos, isfinite, radians, sin
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -16,6 +16,7 @@ Edges = tuple[float, float, float, float]
 NO_PHOTO: Final = "labels whose photo is not in the folder are left out"
 TWICE_LABELLED: Final = "photos that are labelled in several files keep the labels of the first; not read"
 MAX_COORDINATE: Final = 1e9
+MAX_BOXES_PER_PHOTO: Final = 10_000
 
 
 @dataclass(slots=True)
@@ -30,7 +31,18 @@ class PhotoLabels:
     names: list[str] = field(default_factory=list)
     edges: list[Edges] = field(default_factory=list)
 
-    def add(self, name: str, edges: Edges) -> None:
+    def add(self, name: str, edges: Edges, rotation: object = None) -> None:
+        """Add a box. One with a `rotation` in degrees, as CVAT writes it, becomes the upright box around it."""
+        if len(self.edges) >= MAX_BOXES_PER_PHOTO:
+            raise label_error(
+                self.source, f"has more than {MAX_BOXES_PER_PHOTO} boxes for one photo; cut it into tiles"
+            )
+        if rotation and (degrees := parse_numbers([rotation])) and degrees[0]:
+            left, top, right, bottom = edges
+            along, across = abs(cos(radians(degrees[0]))), abs(sin(radians(degrees[0])))
+            width, height = right - left, bottom - top
+            size = width * along + height * across, width * across + height * along
+            edges = centred_edges((left + right) / 2, (top + bottom) / 2, *size)
         self.names.append(name)
         self.edges.append(edges)
 
@@ -56,6 +68,10 @@ def declared_size(width: object, height: object) -> tuple[float, float] | None:
     """Return the size that a label file states, or None if it is missing or 0."""
     size = parse_numbers((width, height))
     return (size[0], size[1]) if size and min(size) >= 1 else None
+
+
+def centred_edges(x: float, y: float, width: float, height: float) -> Edges:
+    return x - width / 2, y - height / 2, x + width / 2, y + height / 2
 
 
 def polygon_edges(points: Sequence[float]) -> Edges:

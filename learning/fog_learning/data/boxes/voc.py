@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
@@ -52,11 +53,10 @@ def read_voc(folder: BoxFolder, files: list[Path], done: Container[Path]) -> dic
 
 def _parse(file: Path) -> ElementTree.Element:
     content = read_bytes(file)
-    declared = _ENCODING.match(content)
-    try:
-        text = content.decode(declared[1].decode()) if declared else decode_text(content)
-    except (LookupError, ValueError):
-        text = decode_text(content)
+    text = decode_text(content)
+    if (declared := _ENCODING.match(content)) and text.encode() != content:  # it is not UTF-8
+        with suppress(LookupError, ValueError):
+            text = content.decode(declared[1].decode())
     if "<!ENTITY" in text:  # entities can expand without bound, and can name other files
         raise label_error(file, "declares XML entities, which no labelling tool writes; remove its DOCTYPE")
     try:
@@ -78,5 +78,6 @@ def _photo_labels(folder: BoxFolder, file: Path, annotation: ElementTree.Element
             raise label_error(file, "has a bndbox that lacks a number for xmin, ymin, xmax or ymax; correct it")
         if (entry.findtext("difficult") or "").strip() == "1":
             folder.note_files("objects that are marked as difficult count like the others", file)
-        labels.add(entry.findtext("name") or "", (edges[0], edges[1], edges[2], edges[3]))
+        rotation = entry.findtext("attributes/attribute[name='rotation']/value")
+        labels.add(entry.findtext("name") or "", (edges[0], edges[1], edges[2], edges[3]), rotation)
     return labels

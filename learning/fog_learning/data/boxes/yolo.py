@@ -13,8 +13,8 @@ from fog_learning.data.boxes.folder import BoxFolder, decode_text, read_bytes, r
 from fog_learning.data.boxes.photo_labels import (
     NO_PHOTO,
     TWICE_LABELLED,
-    Edges,
     PhotoLabels,
+    centred_edges,
     label_error,
     parse_numbers,
     polygon_edges,
@@ -68,7 +68,8 @@ def _read_file(folder: BoxFolder, file: Path, settings: YoloSettings | None) -> 
                 "does not hold a class number, the centre, the width and the height, with spaces between them and "
                 "decimal points; correct it, or export the labels again in the YOLO format",
             )
-        coordinates = numbers[1:5] if settings and settings.has_keypoints else numbers[1:]
+        has_keypoints = (settings and settings.has_keypoints) or _ends_in_keypoints(numbers)
+        coordinates = numbers[1:5] if has_keypoints else numbers[1:]
         if len(coordinates) % 2:
             folder.note_files("the last number of a line, such as a confidence, is ignored", file)
             coordinates.pop()
@@ -76,7 +77,8 @@ def _read_file(folder: BoxFolder, file: Path, settings: YoloSettings | None) -> 
             raise label_error(
                 location, "seems to hold pixels, but YOLO takes fractions; divide by the width and height of the photo"
             )
-        labels.add(_class_name(folder, location, int(numbers[0]), settings), _edges(coordinates))
+        edges = polygon_edges(coordinates) if len(coordinates) > 4 else centred_edges(*coordinates)
+        labels.add(_class_name(folder, location, int(numbers[0]), settings), edges)
     return labels
 
 
@@ -94,8 +96,7 @@ def _class_name(folder: BoxFolder, location: str, number: int, settings: YoloSet
     return name
 
 
-def _edges(coordinates: list[float]) -> Edges:
-    if len(coordinates) > 4:
-        return polygon_edges(coordinates)
-    x, y, width, height = coordinates
-    return x - width / 2, y - height / 2, x + width / 2, y + height / 2
+def _ends_in_keypoints(numbers: list[float]) -> bool:
+    """Whether the box is followed by points, each with a visibility of 0, 1 or 2. No polygon has a corner at 2."""
+    visibilities = set(numbers[7::3])
+    return len(numbers) % 3 == 2 and 2 in visibilities and visibilities <= {0, 1, 2}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -21,7 +22,8 @@ from fog_learning.data.boxes.photo_labels import PartList, label_error
 
 NAME_FILES: Final = ("classes.txt", "labels.txt", "_classes.txt", "predefined_classes.txt")
 MAX_YAML_BYTES: Final = 1 << 20
-MAX_PATHS_PER_PART: Final = 1000
+_NAMES_KEY: Final = re.compile(r"""\bnames["']? *:""")
+MAX_PATHS_PER_PART: Final = 200
 
 
 class YoloSettings(NamedTuple):
@@ -30,7 +32,7 @@ class YoloSettings(NamedTuple):
     has_keypoints: bool = False
     """Whether the numbers after a box are points on the object, rather than more corners of a polygon."""
     paths_by_key: dict[str, Any] | None = None
-    """What a YAML file says under keys such as `train`."""
+    """What a YAML file says under `path`, and under keys such as `train`."""
 
 
 def read_settings(folder: BoxFolder) -> list[YoloSettings]:
@@ -68,7 +70,7 @@ def nearest_settings(folder: BoxFolder, all_settings: list[YoloSettings], label_
 
 
 def _read_yaml(file: Path) -> YoloSettings | None:
-    if "names" not in read_start(file, MAX_YAML_BYTES):
+    if not _NAMES_KEY.search(read_start(file, MAX_YAML_BYTES)):
         return None
     try:
         # This loader keeps every value as text, so that a class may be called `no` or `007`.
@@ -80,27 +82,29 @@ def _read_yaml(file: Path) -> YoloSettings | None:
     pairs = list(names.items() if isinstance(names, dict) else ((str(key), name) for key, name in enumerate(names)))
     if not all(key.isdecimal() and len(key) < 10 and isinstance(name, str) for key, name in pairs):
         raise label_error(file, "has names that are neither a list nor a name for each class number; correct them")
-    paths = {key: value for key, value in content.items() if key.lower() in PART_BY_WORD and value}
+    paths = {key: value for key, value in content.items() if key.lower() in (*PART_BY_WORD, "path") and value}
     return YoloSettings(file, {int(key): name for key, name in pairs}, "kpt_shape" in content, paths)
 
 
 def yaml_part_lists(folder: BoxFolder, all_settings: list[YoloSettings]) -> list[PartList]:
     """Return the parts that the first YAML file of each folder names, as folders or as files that list photos."""
     first_by_folder = {entry.source.parent: entry for entry in reversed(all_settings) if entry.paths_by_key}
-    places = {parent for directory in {photo.parent for photo in folder.photos} for parent in (directory / "x").parents}
-    places = {place for place in places if place.is_relative_to(folder.root)} | set(folder.files(".txt"))
+    places = folder.photo_folders | set(folder.files(".txt"))
     lists = []
     for source, _, _, paths_by_key in first_by_folder.values():
-        for key, value in (paths_by_key or {}).items():
+        paths = dict(paths_by_key or {})
+        base = paths.pop("path", "")
+        for key, value in paths.items():
             for written in value[:MAX_PATHS_PER_PART] if isinstance(value, list) else [value]:
                 if not isinstance(written, str) or written in ("null", "~"):
                     continue
-                if (place := _find_place(source, written, places)) is None:
+                path = f"{base}/{written}" if isinstance(base, str) and path_names(written) else written
+                if (place := _find_place(source, path, places)) is None:
                     folder.note(f"what {folder.shown(source)} names under {key} is not in the folder")
                     continue
                 photos = [photo for photo in folder.photos if photo.parts[: len(place.parts)] == place.parts]
                 lists.append(PartList(PART_BY_WORD[key.lower()], place, photos or read_photo_list(folder, place)))
-    return lists
+    return [part_list for part_list in lists if part_list.photos]
 
 
 def _find_place(source: Path, written: str, places: set[Path]) -> Path | None:

@@ -11,11 +11,11 @@ For privacy, a node reports no count below `MIN_REPORTED_COUNT`. Rare words are 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import median_low
 from typing import Final, NamedTuple, get_args
 
-from fog_common.wire.api.data_stats import ColumnStats, DataFinding, DataStats, FindingKind, NodeStats
+from fog_common.wire.api.data_stats import ColumnStats, DataFinding, DataStats, FindingKind, NodeStats, ObjectStats
 from fog_common.wire.data.data_stats import MAX_CATEGORIES, MIN_REPORTED_COUNT, DatasetSummary
 from fog_common.wire.text import format_list, printable
 from fog_learning.data.stats.pooling import PooledColumn, SummariesByNode, is_comparable, pool_columns
@@ -80,6 +80,8 @@ def build_stats_report(
             node_findings += _class_findings(column, summaries, min_rows)
         else:
             node_findings += _rare_word_findings(column, summaries)
+    objects = _pooled_objects(summaries.values())
+    node_findings += _object_findings(objects, summaries)
     names = sorted({*answers, *(finding.node for finding in unanswered)})
     return DataStats(
         data=dataset_name,
@@ -88,6 +90,7 @@ def build_stats_report(
         columns=tuple(column.overall for column in columns),
         nodes=tuple(_node_stats(name, answers.get(name, DatasetSummary()), columns) for name in names),
         findings=_group_findings(node_findings, len(names)),
+        objects=objects,
     )
 
 
@@ -106,7 +109,30 @@ def _node_stats(name: str, summary: DatasetSummary, columns: Sequence[PooledColu
         farthest=farthest_column,
         columns=node_columns,
         notes=tuple(map(printable, summary.notes)),
+        objects=_pooled_objects([summary]),
     )
+
+
+def _pooled_objects(summaries: Iterable[DatasetSummary]) -> tuple[ObjectStats, ...]:
+    photos, boxes = Counter[str](), Counter[str]()
+    for summary in summaries:
+        for name, (photo_count, box_count) in (summary.objects or {}).items():
+            photos[name] += photo_count
+            boxes[name] += box_count
+    return tuple(ObjectStats(name=name, photos=photos[name], boxes=count) for name, count in boxes.most_common())
+
+
+def _object_findings(objects: Sequence[ObjectStats], summaries: SummariesByNode) -> Iterator[NodeFinding]:
+    for node, summary in summaries.items():
+        if summary.objects is None:
+            continue
+        if rare := [entry.name for entry in objects if entry.name not in summary.objects]:
+            classes = f"class {rare[0]} is" if len(rare) == 1 else f"classes {format_list(rare)} are"
+            yield NodeFinding(
+                "missing_class", node, "", f"{classes} missing, or in fewer than {MIN_REPORTED_COUNT} photos"
+            )
+        elif not objects:
+            yield NodeFinding("missing_class", node, "", f"no class is in {MIN_REPORTED_COUNT} photos or more")
 
 
 def _group_findings(node_findings: Sequence[NodeFinding], node_count: int) -> tuple[DataFinding, ...]:

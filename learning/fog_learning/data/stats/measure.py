@@ -74,8 +74,15 @@ def measure_dataset(
             moments = _moments(values)
             bin_runs = _histogram(values, *limits[name]) if name in limits else ()
             columns[name] = replace(summary, moments=moments, bin_runs=bin_runs)
+    objects = None if withhold_classes or source.objects is None else _reported_objects(source.objects)
     # The notes are the loader's remarks for the user on the files.
-    return DatasetSummary(source.rows, source.shape, source.label, columns, source.notes[:20])
+    return DatasetSummary(source.rows, source.shape, source.label, columns, source.notes[:20], objects=objects)
+
+
+def _reported_objects(objects: Mapping[str, tuple[int, int]]) -> dict[str, tuple[int, int]]:
+    """Return the classes that enough photos show. Many boxes do not suffice, since they may be of one photo."""
+    most_first = sorted(objects.items(), key=lambda item: item[1], reverse=True)[:MAX_ITEMS]
+    return {name[:MAX_NAME_CHARS]: counts for name, counts in most_first if counts[0] >= MIN_REPORTED_COUNT}
 
 
 def merge_small_bins(counts: Sequence[int], min_count: int) -> tuple[BinRun, ...]:

@@ -16,7 +16,8 @@ import numpy as np
 
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
-from fog_learning.data.contents import load_without_job, with_default_image_size
+from fog_learning.data.boxes.targets import label_classes, photos_by_class
+from fog_learning.data.contents import load_if_boxes, load_without_job, with_default_image_size
 from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.data.loading import innermost_folder, load_dataset
 from fog_learning.data.sounds.folders import holds_mostly_recordings, holds_recordings
@@ -24,10 +25,13 @@ from fog_learning.data.tables.column_roles import LABEL_COLUMNS
 from fog_learning.data.tables.files import TrainTestFiles, find_table_files
 from fog_learning.data.tables.reader import Column, open_table
 from fog_learning.data.train_test import list_visible
+from fog_learning.job.images import ImageSection
 from fog_learning.job.table_format import TableFormat
 
 MAX_NAME_CHARS: Final = 100
 """Column names and words are truncated to this length before they are reported."""
+THUMBNAIL_SIDE: Final = 16
+"""Photos with boxes are decoded at this size, which suffices for their brightness."""
 SILENT_POWER: Final = 1e-12
 """Silence counts as this power, which is -120 dB."""
 
@@ -43,6 +47,8 @@ class DatasetColumns:
     """The name of the label column, or an empty string if there is none."""
     shape: tuple[int, ...] = ()
     notes: tuple[str, ...] = ()
+    objects: dict[str, tuple[int, int]] | None = None
+    """For photos with boxes: the number of photos that show each class, and the number of its boxes."""
 
 
 def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat) -> DatasetColumns:
@@ -51,6 +57,9 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
     Raises:
         DataError: The files cannot be read.
     """
+    thumbnails = LoadOptions(read_mode="lazy", image=ImageSection(size=THUMBNAIL_SIDE))
+    if (photos := load_if_boxes(name, str(path), thumbnails)) is not None:
+        return _box_columns(photos)
     try:
         root = innermost_folder(path)
         # "ubyte" is part of the names of idx files, the format of MNIST.
@@ -131,6 +140,19 @@ def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
         columns[label] = Column("word", y, dataset.class_names or tuple(map(str, range(dataset.classes))))
     kept_names, notes = _limit_columns(list(columns), label)
     return DatasetColumns(len(y), {name: columns[name] for name in kept_names}, label, dataset.input_shape, notes)
+
+
+def _box_columns(dataset: Dataset) -> DatasetColumns:
+    y = np.concatenate([dataset.train_y, dataset.test_y])
+    blocks = chain(iter_row_blocks(dataset.train_x), iter_row_blocks(dataset.test_x))
+    columns = {
+        "boxes per photo": Column("number", np.array([len(boxes) for boxes in y], np.float64)),
+        "brightness": Column("number", np.concatenate([block.mean(axis=(1, 2, 3)) for block in blocks])),
+    }
+    photos = photos_by_class(y, dataset.classes).tolist()
+    boxes = np.bincount(label_classes(y), minlength=dataset.classes).tolist()
+    objects = {name: (photos[index], boxes[index]) for index, name in enumerate(dataset.class_names)}
+    return DatasetColumns(len(y), columns, "", objects=objects)
 
 
 def _channel_columns(dataset: Dataset) -> dict[str, Column]:

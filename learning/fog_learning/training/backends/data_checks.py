@@ -22,7 +22,7 @@ from fog_common.wire.data.inputs import MAX_COUNTED_CLASSES, ExampleSummary
 from fog_learning.core.registry import method_of
 from fog_learning.data import DataError, Dataset
 from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
-from fog_learning.data.boxes.targets import label_classes
+from fog_learning.data.boxes.targets import are_boxes, label_classes
 from fog_learning.data.splits.public import public_digest
 from fog_learning.data.tables.columns import UNSCALED_KINDS, vocabulary_size_problem
 from fog_learning.data.tables.label_warnings import likely_label_mistakes
@@ -311,7 +311,8 @@ def _class_counts(job: JobFile, rows: FileRows[Any], slots: set[int]) -> dict[in
 
 def class_set(dataset: Dataset, outputs: int) -> ClassSet:
     """Describe the data set's labels for the coordinator to compare across nodes."""
-    digest = hashlib.sha256("\n".join(dataset.class_names).encode()).hexdigest()[:16] if dataset.has_class_names else ""
+    has_names = dataset.has_class_names or are_boxes(dataset.train_y)  # photos without any box name no class
+    digest = hashlib.sha256("\n".join(dataset.class_names).encode()).hexdigest()[:16] if has_names else ""
     public_rows = UNSET if dataset.public_x is None else public_digest(dataset.public_x)
     names = dataset.class_names[:MAX_REPORTED_NAMES]
     return ClassSet(outputs, dataset.classes, digest, names, public_data_digest=public_rows)
