@@ -312,14 +312,14 @@ def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> 
     `op.tells` is the kind of statistic that the metrics disclose, and "rating" stands for evaluation results.
     """
     if "class_counts" in setup.withhold:
+        if packed_histograms_of(metrics):  # a detector's whole evaluation is by class
+            return {}
         metrics = {name: value for name, value in metrics.items() if not name.startswith(CLASS_SHARE_PREFIX)}
     if op is None or op.tells is None:
         return metrics
     if op.tells in setup.withhold:
         return {}
     if op.tells == "rating" and "class_counts" in setup.withhold:
-        if packed_histograms_of(metrics):  # a detector's whole evaluation is by class
-            return {}
         return {name: value for name, value in metrics.items() if not is_class_count(name.removeprefix(COUNT_PREFIX))}
     return metrics
 

@@ -62,6 +62,7 @@ def test_without_a_given_loss_the_primary_metrics_include_those_of_all_losses(mo
         *METRICS_BY_LOSS["cross_entropy"],
         *METRICS_BY_LOSS["mse"],
         *METRICS_BY_LOSS["reconstruction"],
+        *METRICS_BY_LOSS["boxes"],
         SURENESS,
         LOSS,
     )

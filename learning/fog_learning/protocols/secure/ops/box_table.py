@@ -19,7 +19,8 @@ from fog_learning.core.box_histograms import BOXES_PREFIX, MAX_BOX_CLASSES, Bin,
 
 CLASS_COUNT_BY_TABLE: Final = {f"{BOXES_PREFIX}{count}": count for count in range(1, MAX_BOX_CLASSES + 1)}
 _MAX_BINS_PER_CLASS, _MAX_BINS = 1024, 16_384
-_LOWEST_LOGIT, _HIGHEST_LOGIT = -5.0, 9.0
+_LOWEST_LOGIT, _HIGHEST_LOGIT = -5.0, 16.0
+"""From just below the lowest score that is evaluated, to about the highest float32 below 1."""
 _CELL: Final = np.dtype(">u4")
 
 
