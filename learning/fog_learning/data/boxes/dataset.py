@@ -107,7 +107,8 @@ def _targets(
 
 def _class_name(written: str, source: Path) -> str:
     name = normalise_label(unicodedata.normalize("NFC", written))
-    if not name or not name.isprintable() or len(name) > MAX_CLASS_NAME_CHARS:
+    is_readable = all(unicodedata.category(character) not in ("Cc", "Cs") for character in name)
+    if not name or not is_readable or len(name) > MAX_CLASS_NAME_CHARS:
         raise label_error(source, "has a box whose class name is empty, very long or not readable text; rename it")
     return name
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from math import cos, isfinite, radians, sin
+from math import cos, radians, sin
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -15,7 +15,7 @@ Edges = tuple[float, float, float, float]
 """The left, top, right and bottom edge."""
 NO_PHOTO: Final = "labels whose photo is not in the folder are left out"
 TWICE_LABELLED: Final = "photos that are labelled in several files keep the labels of the first; not read"
-MAX_COORDINATE: Final = 1e9
+MAX_COORDINATE: Final = 1e12
 MAX_BOXES_PER_PHOTO: Final = 10_000
 
 
@@ -58,10 +58,10 @@ class PartList(NamedTuple):
 def parse_numbers(values: Iterable[object]) -> list[float] | None:
     """Convert numbers and their texts. Return None if any is no number that a coordinate can be."""
     try:
-        numbers = [float(value) for value in values]  # type: ignore[arg-type]
+        numbers = list(map(float, values))  # type: ignore[arg-type]
     except (TypeError, ValueError, OverflowError):
         return None
-    return numbers if all(isfinite(number) and abs(number) < MAX_COORDINATE for number in numbers) else None
+    return numbers if sum(map(abs, numbers)) < MAX_COORDINATE else None  # NaN fails too
 
 
 def declared_size(width: object, height: object) -> tuple[float, float] | None:

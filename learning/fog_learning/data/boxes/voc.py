@@ -21,6 +21,7 @@ from fog_learning.data.boxes.photo_labels import (
 
 _ROOT_TAG: Final = re.compile(r"<(!DOCTYPE\s+)?annotation[\s>/\[]")
 _ENCODING: Final = re.compile(rb"""<\?xml[^>]*encoding=["']([\w-]+)""")
+_CVAT_ROTATION: Final = "attributes/attribute[name='rotation']/value"
 _EDGE_TAGS: Final = ("xmin", "ymin", "xmax", "ymax")
 
 
@@ -78,6 +79,6 @@ def _photo_labels(folder: BoxFolder, file: Path, annotation: ElementTree.Element
             raise label_error(file, "has a bndbox that lacks a number for xmin, ymin, xmax or ymax; correct it")
         if (entry.findtext("difficult") or "").strip() == "1":
             folder.note_files("objects that are marked as difficult count like the others", file)
-        rotation = entry.findtext("attributes/attribute[name='rotation']/value")
+        rotation = None if entry.find("attributes") is None else entry.findtext(_CVAT_ROTATION)
         labels.add(entry.findtext("name") or "", (edges[0], edges[1], edges[2], edges[3]), rotation)
     return labels

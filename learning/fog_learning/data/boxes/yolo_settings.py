@@ -75,8 +75,9 @@ def _read_yaml(file: Path) -> YoloSettings | None:
     try:
         # This loader keeps every value as text, so that a class may be called `no` or `007`.
         content = yaml.load(decode_text(read_bytes(file, MAX_YAML_BYTES)), yaml.BaseLoader)
-    except (yaml.YAMLError, RecursionError):
-        raise label_error(file, "is not valid YAML; correct it") from None
+    except (yaml.YAMLError, RecursionError) as error:
+        mark = getattr(error, "problem_mark", None)
+        raise label_error(f"{file}, line {mark.line + 1}," if mark else file, "is not valid YAML; correct it") from None
     if not isinstance(content, dict) or not isinstance(names := content.get("names"), list | dict):
         return None
     pairs = list(names.items() if isinstance(names, dict) else ((str(key), name) for key, name in enumerate(names)))

@@ -37,6 +37,7 @@ TRAIN, VAL, TEST = (draw_photos(count, seed, objects=(1, 3)) for seed, count in 
 BLANK = BoxPhoto("a.png", Image.new("RGB", (100, 50)), [])
 BALL = BLANK._replace(boxes=[("ball", 10, 10, 30, 40)])
 BALL_LINE = "0 0.2 0.5 0.2 0.6"
+QUARTER_TURN = "<attributes><attribute><name>rotation</name><value>90.0</value></attribute></attributes>"
 
 
 def load(folder: Path, **options: Any) -> Dataset:
@@ -301,6 +302,11 @@ def test_photos_of_one_name_in_two_folders_keep_their_own_labels(tmp_path: Path,
         ("c.json", ball_json().replace('100, "height": 50', 'null, "height": null'), ""),
         ("a.xml", voc_xml(BALL).replace(">100<", ">0<").replace(">10<", "> 10.0 <"), ""),
         ("a.xml", voc_xml(BALL).replace("a.png", "other.jpg"), ""),
+        (
+            "a.xml",
+            voc_xml(BLANK._replace(boxes=[("ball", 5, 15, 35, 35)])).replace("<bndbox>", QUARTER_TURN + "<bndbox>"),
+            "",
+        ),
         ("renamed.xml", voc_xml(BALL), ""),
         ("a.xml", voc_xml(BALL).replace("<difficult>0", "<difficult>1"), "difficult"),
         ("a.xml", voc_xml(BALL).replace("<bndbox>", "<part><name>eye</name><bndbox/></part><bndbox>"), ""),
