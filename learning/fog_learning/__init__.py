@@ -83,7 +83,7 @@ def load(
         return load_learner(Path(path), card, allow_models, project, datasets or {}, weights or {})
     weight_files = {name: str(file) for name, file in (weights or {}).items()}
     if (card := read_detector_card(Path(path), supplied)) is not None:
-        from fog_learning.serving.results.detector import load_detector
+        from fog_learning.serving.loaded_detector import load_detector
 
         if node:
             raise ConfigError(f"{path} is a detector, which is the same for all nodes; leave out `node`")

@@ -77,7 +77,7 @@ def write_copies(
 def font_notes(photos: Sequence[MarkedPhoto]) -> list[str]:
     """Return a note on the names that are drawn as numbers."""
     numbers = {mark.name: mark.class_number for photo in photos for mark in photo.marks}
-    replaced = [f"{name} as class {number}" for name, number in numbers.items() if _font_file(_label(name)) is None]
+    replaced = [f"{name} as #{number}" for name, number in numbers.items() if _font_file(_label(name)) is None]
     if not replaced:
         return []
     return [printable(f"no font here has all letters of some names, so the copies show {', '.join(replaced)}", 500)]
@@ -125,7 +125,7 @@ def _draw_marks(image: Image, marks: Sequence[Mark], boxes: Sequence[Sequence[fl
     for mark, (left, top, _, _) in pairs:
         name = _label(mark.name)
         font_file = _font_file(name)
-        text = f"{f'class {mark.class_number}' if font_file is None else name} {mark.score}"
+        text = f"{f'#{mark.class_number}' if font_file is None else name} {mark.score}"
         font = _font(font_file or "", font_pixels)
         _, _, text_width, text_height = canvas.textbbox((line_pixels, 0), text, font)
         width, height = text_width + line_pixels, text_height + line_pixels

@@ -106,7 +106,7 @@ def test_no_copy_replaces_an_input_or_another_copy(model, capsys):
 def test_a_name_that_no_font_can_write_is_drawn_as_its_number(model, capsys):
     write_spot_file(model, ("red", "\U00013000\U00010900\U0001e900"))
     notes = predict(capsys, model, "photos", "--draw", "marked")["notes"]
-    assert sum("the copies show \U00013000\U00010900\U0001e900 as class 1" in note for note in notes) == 1
+    assert sum("the copies show \U00013000\U00010900\U0001e900 as #1" in note for note in notes) == 1
 
 
 def test_the_box_of_a_defect_is_drawn_only_for_an_anomaly(tmp_path):

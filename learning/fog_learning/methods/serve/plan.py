@@ -59,7 +59,7 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     agree_by: AgreeBy = "auto"
     """How a rollout decides whether two versions agree on the first output for an example. `class` compares the argmax,
     and `value` compares the values within `rtol` and `atol`. `auto` uses `class` if the model has named classes, and
-    otherwise `value`.
+    otherwise `value`. Two detectors are compared by their boxes, unless it is `value`.
     """
     rtol: Annotated[float, Meta(ge=0, le=1e6)] = 0.05
     """The relative tolerance. Two values agree if `abs(new - old) <= atol + rtol * abs(old)`."""

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fog_learning.serving.inference.photo_answers import Box
-
-if TYPE_CHECKING:
-    from fog_learning.models.boxes import Detections
 
 SCORE_DIGITS: Final = 3
 
 
-def flat_detections(found: Detections, class_names: Sequence[str]) -> dict[str, Any]:
-    """Return the fields for one photo, whose boxes are in pixels. See `flat_boxes`."""
-    objects = zip(found.classes.tolist(), found.scores.tolist(), found.boxes.tolist(), strict=True)
+def flat_detections(found: tuple[Any, Any, Any], class_names: Sequence[str]) -> dict[str, Any]:
+    """Return the fields for the `Detections` of one photo, whose boxes are in pixels. See `flat_boxes`."""
+    boxes, scores, classes = found
+    objects = zip(classes.tolist(), scores.tolist(), boxes.tolist(), strict=True)
     return flat_boxes([Box(class_names[number], score, *edges) for number, score, edges in objects], class_names)
 
 

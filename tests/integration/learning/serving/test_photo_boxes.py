@@ -2,9 +2,12 @@
 
 import json
 import struct
+from functools import partial
 
 import numpy as np
+import onnx
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.worker.devices.formats import REPLY_HEADER, REQUEST_HEADER, BinaryFormat, JsonFormat
@@ -18,6 +21,8 @@ from fog_common.wire.serving.deployment import Release
 from fog_coordinator.serving.rollout_candidate import _breaking_changes
 from fog_learning.data.images.pixels import decode_photo
 from fog_learning.models.boxes import Detections
+from fog_learning.serving.export.declarations import write_boxes_declaration
+from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference import session as session_module
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.box_agreement import box_agreement
@@ -27,9 +32,11 @@ from fog_learning.serving.inference.messages import InferAnswer, InferRequest, I
 from fog_learning.serving.inference.op_table import ShadowRequest
 from fog_learning.serving.inference.photo_answers import Box, pack_boxes, unpack_boxes
 from fog_learning.serving.inference.split_settings import CutKeys
-from fog_learning.serving.results.detector import LoadedDetector
+from fog_learning.serving.loaded_detector import LoadedDetector
 from fog_learning.serving.runtime.model_ops import run_requests, shadow
+from fogctl.prediction.local_model import LocalModel
 from foglearn.prediction import input_arrays, predict
+from support import detectors
 from support.spot_detector import GREEN, PADDED, RED, encoded, spot_files, spot_model, spots
 
 FITS = {
@@ -128,6 +135,27 @@ def test_a_photo_that_the_client_decodes_is_sent_small_and_answered_with_boxes(m
     assert (prediction.classes, prediction.labels) == (("red", "green"), None)
 
 
+@pytest.mark.parametrize("image_format", ["PNG", "BMP"])
+def test_the_client_decodes_the_outputs_of_an_agent_that_knows_no_detectors(image_format, monkeypatch):
+    model, older = spot_model(), spot_model()
+    older.signature = older._session.signature = replace(model.signature, detector=UNSET)
+    monkeypatch.setattr(model, "infer", older.infer)
+    found, nothing = ask(model, [encoded(spots(2), image_format), EMPTY]).boxes
+    assert_frames_the_spots(found, 2)
+    assert nothing == []
+
+
+@pytest.mark.parametrize("graph", [detectors.torchvision, detectors.d_fine, partial(detectors.detr, mask=True)])
+def test_outputs_of_varying_length_and_further_inputs_serve_several_photos_in_a_request(graph):
+    proto = onnx.load_from_string(graph())
+    write_boxes_declaration(proto, {"classes": detectors.NAMES})
+    model = LocalModel("m", export_source(proto.SerializeToString()))
+    files = [detectors.photo((600, 300), red=(60, 30, 300, 150), blue=(400, 200, 500, 280)), detectors.photo()]
+    (red, blue), nothing = unpack_boxes(model.infer(photos(*files))[1].outputs)
+    assert (red.name, blue.name, nothing) == ("red", "blue", [])
+    assert red.edges == pytest.approx((60, 30, 300, 150), abs=8)
+
+
 def with_count(outputs, count):
     return (*outputs[:3], replace(outputs[3], data=struct.pack("<q", count)))
 
@@ -135,7 +163,7 @@ def with_count(outputs, count):
 @pytest.mark.parametrize(
     ("outputs", "problem"),
     [
-        ((InferTensor("output0", "FP32", (1, 6, 2), bytes(48)),), "has no boxes; upgrade its agent"),
+        ((InferTensor("output0", "FP32", (2, 6, 2), bytes(96)),), "has no boxes; upgrade its agent"),
         (pack_boxes([[], []]), "wrong shape"),
         (pack_boxes([[CAT._replace(name="red")] * 301]), "wrong shape"),
         (with_count(pack_boxes([[]]), 1), "counts boxes that it does not have"),
@@ -221,7 +249,7 @@ def test_each_box_agrees_with_one_other_at_most():
 
 def test_a_rollout_notices_that_photos_would_be_answered_differently():
     signature = spot_files().export.signature
-    bare = replace(signature, detector=None)
+    bare = replace(signature, detector=UNSET)
     renamed = spot_files(classes=("red", "blue")).export.signature
     assert list(_breaking_changes(bare, signature)) == ["it answers photos with boxes, not tensors"]
     assert list(_breaking_changes(signature, bare)) == ["it answers photos with tensors, not boxes"]

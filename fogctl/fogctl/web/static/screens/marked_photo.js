@@ -11,9 +11,15 @@ export function boxText([left, top, right, bottom]) {
   return `${percent(left)}–${percent(right)} % from the left, ${percent(top)}–${percent(bottom)} % from the top`;
 }
 
+/** Whether it is a WebP file with EXIF data. Browsers ignore its rotation, so the marks could be misplaced. */
+async function isWebpWithExif(file) {
+  const header = new Uint8Array(await file.slice(0, 21).arrayBuffer());
+  return String.fromCharCode(...header.slice(8, 16)) === "WEBPVP8X" && (header[20] & 8) !== 0;
+}
+
 /** Show the upright photo, and let `mark` draw on it with the context, the size shown, and the scale of the photo. */
 async function draw(canvas, file, mark) {
-  const photo = await createImageBitmap(file).catch(() => null);
+  const photo = (await isWebpWithExif(file)) ? null : await createImageBitmap(file).catch(() => null);
   canvas.hidden = !photo; // browsers read fewer formats than the nodes do
   if (!photo) return;
   const scale = WIDTH / Math.max(photo.width, photo.height);

@@ -132,7 +132,7 @@ def test_fogctl_names_the_place_of_each_anomaly(detector, tmp_path):
 
 def event_box(model, example):
     _, reply = model.infer(example.inputs)
-    (answer,) = _answers_of("id", [example], reply, model.signature)
+    (answer,) = _answers_of("id", [example], reply, model.signature, plan=None)
     return answer.fields["box"]
 
 
