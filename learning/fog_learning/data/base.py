@@ -16,7 +16,7 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn, Scale
 from fog_common.wire.data.media import ImageInput, SoundInput, TextInput
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data.boxes.targets import label_classes
+from fog_learning.data.box_targets import label_classes
 from fog_learning.data.errors import AmbiguousDataError as AmbiguousDataError  # noqa: PLC0414
 from fog_learning.data.errors import DataError as DataError  # noqa: PLC0414
 from fog_learning.data.errors import NoData as NoData  # noqa: PLC0414

@@ -22,9 +22,9 @@ from fog_common.disclosure import RUN_CHECK_HINT, problem_of
 from fog_common.wire.data.contents import DatasetContents
 from fog_learning.data import LoadOptions
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset
+from fog_learning.data.box_targets import are_boxes, label_classes
 from fog_learning.data.boxes.folder import PHOTO_FOLDERS, part_named
 from fog_learning.data.boxes.formats import holds_box_labels
-from fog_learning.data.boxes.targets import are_boxes, label_classes
 from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.images.folders import load_image_folders
 from fog_learning.data.images.rows import DEFAULT_SIZE, LARGE_IMAGE_PIXELS

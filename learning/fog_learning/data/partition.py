@@ -10,7 +10,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from fog_common.errors import ConfigError
-from fog_learning.data.boxes.targets import are_boxes, rarest_classes
+from fog_learning.data.box_targets import are_boxes, rarest_classes
 from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import Partition
 

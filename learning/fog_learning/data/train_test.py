@@ -21,7 +21,7 @@ import numpy as np
 from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data.arrays import check_fits_float32, split_rows_in_place
 from fog_learning.data.base import DataError, Dataset, LoadOptions, shuffled_rows_by_class, stratified_split
-from fog_learning.data.boxes.targets import are_boxes, rarest_classes
+from fog_learning.data.box_targets import are_boxes, rarest_classes
 from fog_learning.data.ids import splitmix64
 from fog_learning.data.labels import Labels, encode_labels
 from fog_learning.data.lazy import LazyRows

@@ -17,13 +17,13 @@ from msgspec.structs import replace as replace_keys
 
 from fog_common.wire.data.media import ImageInput
 from fog_learning.data.base import Dataset, LoadOptions
+from fog_learning.data.box_targets import box_targets
 from fog_learning.data.boxes.folder import BoxFolder
 from fog_learning.data.boxes.formats import open_folder, read_labels
 from fog_learning.data.boxes.geometry import fitted_boxes, mostly_stored_pixels, upright_boxes
 from fog_learning.data.boxes.parts import divide_photos
 from fog_learning.data.boxes.photo_labels import PhotoLabels, label_error
 from fog_learning.data.boxes.photos import PhotoReader
-from fog_learning.data.boxes.targets import box_targets
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.images.bit_depth import MEASURE_BITS
 from fog_learning.data.labels import merged_labels_note, normalise_label

@@ -16,7 +16,7 @@ import numpy as np
 
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
-from fog_learning.data.boxes.targets import label_classes, photos_by_class
+from fog_learning.data.box_targets import label_classes, photos_by_class
 from fog_learning.data.contents import load_if_boxes, load_without_job, with_default_image_size
 from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.data.loading import innermost_folder, load_dataset

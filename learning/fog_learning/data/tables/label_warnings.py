@@ -11,7 +11,7 @@ import unicodedata
 import numpy as np
 
 from fog_learning.data.base import Dataset
-from fog_learning.data.boxes.targets import label_classes
+from fog_learning.data.box_targets import label_classes
 from fog_learning.data.tables.column_roles import format_column_names
 
 

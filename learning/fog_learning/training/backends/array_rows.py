@@ -11,7 +11,7 @@ import numpy as np
 
 from fog_common.wire.data.inputs import Inputs, Scale
 from fog_learning.data import Dataset
-from fog_learning.data.boxes.targets import are_boxes, renumbered_labels
+from fog_learning.data.box_targets import are_boxes, renumbered_labels
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.merged_classes import needs_renumbering
 from fog_learning.training.backends.file_rows import FileRows

@@ -22,7 +22,7 @@ from fog_common.wire.data.inputs import MAX_COUNTED_CLASSES, ExampleSummary
 from fog_learning.core.registry import method_of
 from fog_learning.data import DataError, Dataset
 from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
-from fog_learning.data.boxes.targets import are_boxes, label_classes
+from fog_learning.data.box_targets import are_boxes, label_classes
 from fog_learning.data.splits.public import public_digest
 from fog_learning.data.tables.columns import UNSCALED_KINDS, vocabulary_size_problem
 from fog_learning.data.tables.label_warnings import likely_label_mistakes

@@ -14,7 +14,7 @@ import pytest
 from fog_common.wire.data.data_stats import DatasetSummary
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.data import LoadOptions, partition
-from fog_learning.data.boxes.targets import box_targets, label_classes, rarest_classes
+from fog_learning.data.box_targets import box_targets, label_classes, rarest_classes
 from fog_learning.data.contents import describe_dataset
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.merged_classes import box_classes_problem
