@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -13,6 +14,7 @@ import pytest
 
 from fog_common.wire.data.data_stats import DatasetSummary
 from fog_common.wire.data.inputs import Inputs
+from fog_coordinator.preflight import consistency
 from fog_learning.data import LoadOptions, partition
 from fog_learning.data.box_targets import box_targets, label_classes, rarest_classes
 from fog_learning.data.contents import describe_dataset
@@ -84,6 +86,23 @@ def test_a_node_without_boxes_takes_part_only_with_its_own_files(tmp_path: Path)
     rows.apply_inputs(Inputs((3, 16, 16), classes=CLASSES, shift=(0.0,), divide=(1.0,)))
     assert rows.dataset().class_names == CLASSES
     assert "has no box in its training part" in checked_rows(tmp_path, {0})[1].problems[0]
+
+
+def test_the_coordinator_accepts_a_node_without_boxes_but_no_other_spelling(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    photos = {"pi-1": PHOTOS, "pi-2": draw_photos(20, objects=(0, 0)), "pi-3": draw_photos(20, classes=("Cone",))}
+    workers = {
+        node: checked_rows(write_box_photos(tmp_path / node, "voc", photos[node]), {0}, local=True)[1]
+        for node in photos
+    }
+    monkeypatch.setattr(consistency, "workers_of", lambda *_: workers)
+    job: Any = SimpleNamespace(spec={"model": {"name": "detector"}, "data": {"name": "shapes", "local": True}})
+    nodes: Any = None
+    assert "called cone on pi-1, but Cone on pi-3" in str(consistency._classes_mismatch(job, nodes))
+    del workers["pi-3"]
+    assert consistency._classes_mismatch(job, nodes) is None
+    assert consistency.raw_inputs(job, consistency.example_sets(job, nodes)).classes == CLASSES
 
 
 def test_a_partition_by_labels_goes_by_the_rarest_class_of_a_photo():
