@@ -87,10 +87,8 @@ RMSE: Final = PrimaryMetric("rmse", "rmse (root mean squared error) on held-out 
 R2: Final = PrimaryMetric("r2", "r2 (share of the variance that is explained) on held-out data", most=1.0)
 ANOMALY_SCORE: Final = PrimaryMetric(MEAN_SCORE, "mean anomaly score on held-out data", better="less")
 ANOMALY_THRESHOLD: Final = PrimaryMetric(THRESHOLD, "score above which an example is an anomaly", better="less")
-MEAN_PRECISION: Final = PrimaryMetric(MAP50, "map50 (how well objects are found) on held-out data", most=1.0)
-STRICT_MEAN_PRECISION: Final = PrimaryMetric(
-    MAP50_95, "map50_95 (like map50, but boxes must fit more closely) on held-out data", most=1.0
-)
+MEAN_PRECISION: Final = PrimaryMetric(MAP50, "map50 (finding objects) on held-out data", most=1.0)
+STRICT_MEAN_PRECISION: Final = PrimaryMetric(MAP50_95, "map50_95 (with tight boxes) on held-out data", most=1.0)
 LOSS: Final = PrimaryMetric("loss", "training loss", better="less", metric="fog_job_loss")
 EVALUATION_METRICS: Final = PrimaryMetric("rating", "metrics of the job's loss on held-out data")
 """A placeholder in `Method.headline`, which `Method.headline_of` replaces with the job's evaluation metrics."""

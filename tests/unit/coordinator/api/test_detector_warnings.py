@@ -5,7 +5,10 @@ from types import SimpleNamespace
 import pytest
 from msgspec import UNSET
 
+from fog_common.errors import ConfigError
+from fog_common.wire.data.inputs import ExampleSummary
 from fog_coordinator.api.detection_metrics import detection_metrics, detector_warnings
+from fog_coordinator.preflight.consistency import raw_inputs
 from fogctl.show.classes import detection_metric_lines
 
 
@@ -55,3 +58,14 @@ def test_a_model_that_finds_too_little_gets_one_warning(job, text):
 
 def test_a_missed_class_with_few_objects_gets_no_warning():
     assert detector_warnings(job_with((50, 50, 45, 0.9), (2, 0, 0, 0))) == []
+
+
+def test_nodes_that_have_too_many_classes_together_are_refused():
+    job = SimpleNamespace(
+        spec={"model": {"name": "detector"}, "data": {"name": "parts", "local": True, "scale": "none"}}
+    )
+    summaries = {
+        node: ExampleSummary(shape=(3, 8, 8), classes=tuple(f"{node}{number}" for number in range(60))) for node in "ab"
+    }
+    with pytest.raises(ConfigError, match="at most 100 classes, and this job has 120"):
+        raw_inputs(job, {"": summaries})
