@@ -56,6 +56,8 @@ nav:
           - how-to/sums.md
           - how-to/data.md
           - how-to/images.md
+          - how-to/train-a-detector.md
+          - how-to/box-labels.md
           - how-to/pretrained.md
           - how-to/tables.md
           - how-to/columns.md
@@ -85,6 +87,7 @@ nav:
           - how-to/mqtt-requests.md
       - Cameras and sensors:
           - how-to/sensors.md
+          - how-to/detectors.md
           - how-to/cameras.md
           - how-to/record.md
           - how-to/events.md
@@ -154,6 +157,7 @@ nav:
           - results/placement-accuracy.md
           - results/time-series.md
           - results/sums.md
+          - results/detectors.md
           - results/anomalies.md
       - The papers:
           - results/fog-learning.md
