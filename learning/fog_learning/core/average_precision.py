@@ -27,10 +27,10 @@ def average_precision(histogram: ClassHistogram, level: int = 0) -> float:
     """Return the AP of a class that has objects, at one level of overlap. Hits are taken to be spread over their bin."""
     steps = []
     hits_before = boxes_before = 0
-    for _, boxes, hits in histogram.bins:
-        if hits[level]:
-            steps.append((hits_before, boxes_before, hits[level], boxes))
-            hits_before += hits[level]
+    for _, boxes, hits_by_level in histogram.bins:
+        if hits := hits_by_level[level]:
+            steps.append((hits_before, boxes_before, hits, boxes))
+            hits_before += hits
         boxes_before += boxes
     recalls = [(before + hits) / histogram.objects for before, _, hits, _ in steps]
     last_precisions = [_precision(*step, hit_number=step[2]) for step in steps]

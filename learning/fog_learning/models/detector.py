@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_learning.core.box_histograms import check_class_count
 from fog_learning.job.detector import DetectorParameters
 from fog_learning.job.pretrained import DETECTOR, pinned_or_refuse
 from fog_learning.models.layers import BoxHead, Shape
@@ -30,7 +29,6 @@ WEIGHT_PREFIX: Final = "head.boxes."
 
 def detector_spec(parameters: DetectorParameters, input_shape: Shape, classes: int) -> ModelSpec:
     """Describe the head, whose input is the base's features whatever `input_shape` the photos have."""
-    check_class_count(classes)
     base = pinned_or_refuse(parameters.source, parameters.base)
     return head_spec(base.feature_shape, classes)
 

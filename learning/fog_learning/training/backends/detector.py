@@ -16,6 +16,7 @@ from fog_common.errors import OpError
 from fog_common.runtime.machine import Metrics
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
+from fog_learning.core.box_histograms import check_class_count
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.detection.head import detect, initial_weights
 from fog_learning.detection.training import train_round
@@ -30,6 +31,10 @@ from fog_learning.training.throttling import pause_if_throttled
 class DetectorBackend(NumpyModelBackend):
     def initial_arrays(self) -> Arrays:
         return round_to_grid(Arrays(initial_weights(self.spec, self.job.seed)))
+
+    def _check_data(self, slots: set[int], evaluates_here: bool) -> list[str]:
+        check_class_count(self.spec.classes)
+        return super()._check_data(slots, evaluates_here)
 
     def _train(self, received: Arrays, slot: int, params: Mapping[str, Any]) -> OpResult:
         require_matching_tensors(received, self.initial_arrays())
