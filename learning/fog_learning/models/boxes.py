@@ -33,12 +33,7 @@ class Detections(NamedTuple):
 
 def overlaps(first: Array, second: Array) -> Array:
     """Return the intersection over union of each of the `first` boxes with each of the `second`."""
-    left, top, right, bottom = np.ascontiguousarray(second.T)
-    widths = np.minimum(first[:, 2:3], right) - np.maximum(first[:, 0:1], left)
-    heights = np.minimum(first[:, 3:4], bottom) - np.maximum(first[:, 1:2], top)
-    shared = np.maximum(widths, 0) * np.maximum(heights, 0)
-    union = _areas(first)[:, None] + _areas(second) - shared
-    return np.asarray(shared / np.maximum(union, _SMALLEST_AREA))
+    return _paired_overlaps(first.T[:, :, None], second.T[:, None, :])
 
 
 def best_detections(boxes: Array, class_scores: Array, min_score: float, max_overlap: float) -> Detections:
@@ -64,37 +59,52 @@ def suppress_overlaps(candidates: Detections, max_overlap: float) -> Detections:
     """Keep the first MAX_BOXES candidates that no kept box of their class overlaps. They come best first."""
     if max_overlap >= 1:
         return candidates.select(np.arange(min(len(candidates.scores), MAX_BOXES)))
+    edges = np.ascontiguousarray(candidates.boxes.T)
+    classes = candidates.classes.astype(np.int32)
 
-    def clashes(first: Array, second: Array) -> Array:
-        is_near = overlaps(candidates.boxes[first], candidates.boxes[second]) > max_overlap
-        return np.asarray(is_near & (candidates.classes[first, None] == candidates.classes[second]))
+    def clashes(first: Array, second: Array) -> tuple[Array, Array]:
+        """Return the pairs of positions in `first` and `second` whose boxes have one class and overlap too much."""
+        some, others = edges.take(first, axis=1), edges.take(second, axis=1)
+        # Few pairs touch at all, and comparisons find them sooner than the overlap of every pair would.
+        touches = classes[first, None] == classes[second]
+        for axis in (0, 1):
+            touches &= (some[axis, :, None] < others[axis + 2]) & (some[axis + 2, :, None] > others[axis])
+        rows, columns = np.divmod(np.flatnonzero(touches), len(second))
+        is_near = _paired_overlaps(some.take(rows, axis=1), others.take(columns, axis=1)) > max_overlap
+        return rows[is_near], columns[is_near]
 
     # A call of numpy for each box would take most of the time. So a block of candidates is compared at once with the
     # boxes that were kept before it, and what is left of the block with itself.
     kept = np.empty(0, np.int64)
-    for start in range(0, len(candidates.scores), _BLOCK_SIZE):
-        block = np.arange(start, min(start + _BLOCK_SIZE, len(candidates.scores)))
+    for start in range(0, len(classes), _BLOCK_SIZE):
+        block = np.arange(start, min(start + _BLOCK_SIZE, len(classes)))
         if len(kept):
-            block = block[~clashes(kept, block).any(0)]
+            block = np.delete(block, clashes(kept, block)[1])
         if len(block) > 1:
-            block = block[_unsuppressed(clashes(block, block))]
+            block = np.delete(block, _suppressed(*clashes(block, block)))
         kept = np.concatenate([kept, block])
         if len(kept) >= MAX_BOXES:
             break
     return candidates.select(kept[:MAX_BOXES])
 
 
-def _unsuppressed(clashes: Array) -> list[int]:
-    """Return the rows of a symmetric matrix that clash with no earlier row that is returned."""
-    kept = []
-    suppressed_bits = 0
-    for index, row in enumerate(np.packbits(clashes, axis=1, bitorder="little")):
-        if not suppressed_bits >> index & 1:
-            kept.append(index)
-            suppressed_bits |= int.from_bytes(row.tobytes(), "little")
-    return kept
+def _suppressed(rows: Array, columns: Array) -> list[int]:
+    """Return the positions that clash with an earlier one that is not suppressed itself. `rows` must be sorted."""
+    suppressed: set[int] = set()
+    is_ordered = rows < columns
+    for better, worse in zip(rows[is_ordered].tolist(), columns[is_ordered].tolist(), strict=True):
+        if better not in suppressed:
+            suppressed.add(worse)
+    return list(suppressed)
 
 
-def _areas(boxes: Array) -> Array:
-    sides = np.maximum(boxes[:, 2:] - boxes[:, :2], 0)
-    return np.asarray(sides[:, 0] * sides[:, 1])
+def _paired_overlaps(first: Array, second: Array) -> Array:
+    """Return the intersection over union of boxes whose four edges lie along the first axis."""
+    shared = _area(np.maximum(first[:2], second[:2]), np.minimum(first[2:], second[2:]))
+    union = _area(first[:2], first[2:]) + _area(second[:2], second[2:]) - shared
+    return np.asarray(shared / np.maximum(union, _SMALLEST_AREA))
+
+
+def _area(start: Array, end: Array) -> Array:
+    width, height = np.maximum(end - start, 0)
+    return np.asarray(width * height)

@@ -19,7 +19,6 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_common.wire.data.boxes import FORMS
 from fog_learning.training.captured import CAPTURED_DATASET_NAME, read_captured
 
 Arrays = dict[str, np.ndarray[Any, Any]]
@@ -281,10 +280,14 @@ def declarations_digest(learner: Learner) -> str:
     return hashlib.sha256(repr(declared).encode()).hexdigest()[:16] if any(declared) else ""
 
 
+BOX_FORMS = ("yolo", "yolov5", "rows", "lists", "detr")
+"""The values of `fog_common.wire.data.boxes.Form`, whose module a Learner's process must not need."""
+
+
 def boxes_declaration(value: Any) -> dict[str, Any] | None:
     """Return the keys of a Learner's attribute `boxes`, or None if it names no form, as when it holds the labels."""
     if isinstance(value, str):
-        return {"form": value} if value in FORMS else None
+        return {"form": value} if value in BOX_FORMS else None
     return dict(value) if isinstance(value, Mapping) and "form" in value else None
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal, get_args
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
@@ -20,7 +20,6 @@ FP32 (photos, n), `classes` is BYTES (photos, n) with the names, and `count` is 
 
 
 Form = Literal["yolo", "yolov5", "rows", "lists", "detr"]
-FORMS: Final[tuple[str, ...]] = get_args(Form)
 Coordinates = Literal["xyxy", "yxyx", "xywh", "cxcywh"]
 """The four numbers of a box: two corners with x or y first, or the top left corner or the centre and then the size."""
 Unit = Literal["pixels", "fractions"]
@@ -32,7 +31,7 @@ ClassNumber = Annotated[int, Meta(ge=0, le=1_000_000)]
 class Detector(Struct, frozen=True):
     """Says what the outputs of a detector's graph mean."""
 
-    form: str
+    form: ShortStr
     """How the outputs are laid out.
 
     - `yolo` is one output (photos, 4 + classes, candidates), with each candidate's box and then its class scores.

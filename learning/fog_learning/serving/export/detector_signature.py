@@ -359,7 +359,7 @@ def _complete_rows(keys: Keys, _: int, evidence: Evidence) -> tuple[Keys, int]:
 
 
 def _complete_lists(keys: Keys, _: int, evidence: Evidence) -> tuple[Keys, int]:
-    keys = {"coordinates": "xyxy", "max_overlap": 1} | keys
+    keys = {"coordinates": "xyxy", "max_overlap": 1, **keys}
     floats = [spec for spec in evidence.outputs if spec.datatype.startswith("FP")]
     boxes = _choose_output(keys, "boxes_output", [spec for spec in floats if spec.shape[1:][-1:] == (4,)], evidence)
     list_shape = boxes.shape[:-1]

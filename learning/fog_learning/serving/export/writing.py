@@ -21,9 +21,8 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_common.wire.data.boxes import FORMS
 from fog_learning.serving.export.converted import MISSING_PACKAGE_PREFIX, ConvertedModel
-from fog_learning.training.learner import Arrays, Learner, boxes_declaration, full_model
+from fog_learning.training.learner import BOX_FORMS, Arrays, Learner, boxes_declaration, full_model
 from fog_learning.training.process.child import as_arrays
 
 NO_MODULE_MESSAGE: Final = "the Learner has no method module(weights) that returns a model"
@@ -92,7 +91,7 @@ def write(
                 f"`{key}` is not used: it is a {type(value).__name__}; declare the input with a dict"
             )
     if not boxes_keys and (isinstance(boxes, str) or (isinstance(boxes, Mapping) and "min_score" in boxes)):
-        converted.notes.append(f"`boxes` is not used: it names none of the forms {', '.join(FORMS)}")
+        converted.notes.append(f"`boxes` is not used: it names none of the forms {', '.join(BOX_FORMS)}")
     Path(file).write_bytes(converted.proto.SerializeToString())
     string_arrays: dict[str, Any] = {}
     for title, test_case in converted.test_cases.items():

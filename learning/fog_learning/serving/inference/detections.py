@@ -64,14 +64,14 @@ def decode_detections(signature: Signature, outputs: Mapping[str, Array]) -> lis
 def _read_yolo(detector: Detector, output: Array, _: Mapping[str, Array]) -> Iterator[Detections]:
     has_objectness = detector.form == "yolov5"
     for candidates in output if detector.transposed else output.transpose(0, 2, 1):
-        if has_objectness:
-            table = candidates[_activated(candidates[:, 4], detector.activation) >= detector.min_score]
-            objectness = _activated(table[:, 4:5], detector.activation)
-            class_scores = objectness * _activated(_named_columns(detector, table[:, 5:]), detector.activation)
-        else:
-            table = candidates
-            class_scores = _activated(_named_columns(detector, table[:, 4:]), detector.activation)
+        table = candidates
+        if has_objectness:  # it bounds the score, and copying the rows that are left pays only if they are few
+            may_count = _activated(table[:, 4], detector.activation) >= detector.min_score
+            table = table[may_count] if may_count.mean() < 0.5 else table
+        class_scores = _named_columns(detector, _activated(table[:, 4 + has_objectness :], detector.activation))
         scores = class_scores.max(1)
+        if has_objectness:
+            scores *= _activated(table[:, 4], detector.activation)
         order = best_first(scores, detector.min_score)
         yield Detections(table[order, :4], scores[order], class_scores[order].argmax(1))
 
@@ -80,7 +80,8 @@ def _read_detr(detector: Detector, output: Array, outputs: Mapping[str, Array]) 
     for boxes, raw_scores in zip(output, _as_floats(outputs[detector.scores_output]), strict=True):
         class_scores = _named_columns(detector, _activated(raw_scores, detector.activation))
         if detector.activation == "sigmoid":  # as in these models' own code, a box may have several classes
-            order, classes = np.divmod(best_first(class_scores.ravel(), detector.min_score), len(detector.classes))
+            best_pairs = best_first(class_scores.ravel(), detector.min_score)[: len(boxes)]
+            order, classes = np.divmod(best_pairs, len(detector.classes))
         else:
             order = best_first(class_scores.max(1), detector.min_score)
             classes = class_scores[order].argmax(1)
@@ -88,7 +89,7 @@ def _read_detr(detector: Detector, output: Array, outputs: Mapping[str, Array]) 
 
 
 def _read_rows(detector: Detector, output: Array, _: Mapping[str, Array]) -> Iterator[Detections]:
-    columns = [part for part in detector.row for _ in range(4 if part == "box" else 1)]
+    columns: list[str] = [part for part in detector.row for _ in range(4 if part == "box" else 1)]
     box, score, number = map(columns.index, ("box", "score", "class"))
     for table in output if output.ndim == 3 else output[None]:
         yield _named_candidates(detector, table[:, box : box + 4], table[:, score], table[:, number])
@@ -119,11 +120,10 @@ def _named_candidates(detector: Detector, boxes: Array, scores: Array, numbers: 
     """Return the best candidates among those whose class number has a name."""
     named_numbers = np.array(detector.class_numbers or range(len(detector.classes)))
     scores = _activated(scores, detector.activation)
-    positions = np.flatnonzero(scores >= detector.min_score)
-    classes = np.searchsorted(named_numbers, numbers[positions]).clip(max=len(named_numbers) - 1)
-    has_name = named_numbers[classes] == numbers[positions]
-    order = best_first(np.where(has_name, scores[positions], np.nan), detector.min_score)
-    return Detections(boxes[positions[order]], scores[positions[order]], classes[order])
+    whole_numbers = numbers.astype(np.int64)
+    has_name = (whole_numbers == numbers) & np.isin(whole_numbers, named_numbers)
+    order = best_first(np.where(has_name, scores, np.float32("nan")), detector.min_score)
+    return Detections(boxes[order], scores[order], np.searchsorted(named_numbers, whole_numbers[order]))
 
 
 def _named_columns(detector: Detector, class_scores: Array) -> Array:
