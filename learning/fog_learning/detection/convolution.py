@@ -38,5 +38,8 @@ def _windows(x: Array, side: int, dilation: int) -> Array:
     margin = dilation * (side // 2)
     padded = np.zeros((photos, rows + 2 * margin, columns + 2 * margin, channels), x.dtype)
     padded[:, margin:-margin, margin:-margin] = x
-    windows = np.lib.stride_tricks.sliding_window_view(padded, (2 * margin + 1, 2 * margin + 1), axis=(1, 2))
-    return windows[..., ::dilation, ::dilation].transpose(0, 1, 2, 4, 5, 3).reshape(-1, side * side * channels)
+    photo, row, column, channel = padded.strides
+    strides = (photo, row, column, dilation * row, dilation * column, channel)
+    # This view costs a fraction of the time of `sliding_window_view`.
+    windows = np.ndarray((photos, rows, columns, side, side, channels), x.dtype, padded, strides=strides)
+    return windows.reshape(-1, side * side * channels)

@@ -11,14 +11,17 @@ from fog_learning.detection.head import cell_centres, sigmoid
 from fog_learning.models.boxes import Array
 from fog_learning.models.detector import MAX_LOG_DISTANCE
 
-SPREAD: Final = 0.12
+SPREAD: Final = 0.13
 """The standard deviation of the bell around an object's centre, as a share of the object's width and height."""
 MIN_SPREAD_CELLS: Final = 0.4
+MIN_DISTANCE: Final = -0.75
+"""The distance to an edge is negative for a cell outside the box, and must stay above -1."""
 MIN_HEAT: Final = 0.05
 """Cells where the bell is lower are background."""
-BOX_WEIGHT: Final = 2.0
-MASS_POWER = 0.5
-RARE = 0.5
+BOX_WEIGHT: Final = 3.0
+MAX_CLASS_WEIGHT: Final = 5.0
+FULL_WEIGHT_MASS: Final = 4.0
+"""The scores of an object with more heat than this count less for each cell, so that it does not drown small ones."""
 
 
 class Targets(NamedTuple):
@@ -50,7 +53,7 @@ def assign_cells(objects: Array, rows: int, columns: int) -> Targets:
     cells = np.flatnonzero(heat > MIN_HEAT)
     owners, heat = owners.ravel()[cells], heat.ravel()[cells]
     distances = np.hstack([centres[cells] - boxes[owners, :2], boxes[owners, 2:] - centres[cells]])
-    log_distances = np.log1p(np.maximum(distances, -0.75))
+    log_distances = np.log1p(np.maximum(distances, MIN_DISTANCE))
     mass = np.bincount(owners, heat)[owners].astype(np.float32)
     return Targets(cells, objects[owners, 4].astype(np.int64), heat, log_distances, mass)
 
@@ -66,7 +69,7 @@ def class_weights(labels: Sequence[Array], classes: int) -> Array:
     counts = np.zeros(classes)
     for objects in labels:
         counts += np.bincount(objects[:, 4].astype(np.int64), minlength=classes)
-    weights = np.where(counts > 0, (counts.max() / np.maximum(counts, 1)) ** RARE, 1)
+    weights = np.where(counts > 0, np.sqrt(counts.max() / np.maximum(counts, 1)).clip(None, MAX_CLASS_WEIGHT), 1)
     return np.asarray(weights, np.float32)
 
 
@@ -79,18 +82,18 @@ def photo_loss(outputs: Array, objects: Array, weights: Array) -> tuple[float, A
     wanted = np.zeros_like(flat[:, 4:])
     wanted[targets.cells, targets.classes] = targets.heat
     score_weights = np.tile(weights, (len(flat), 1))
-    score_weights[targets.cells] *= (np.minimum(4 / targets.mass, 1) ** MASS_POWER)[:, None]
-    score_losses, score_gradient = _score_loss(flat[:, 4:], wanted)
+    score_weights[targets.cells] *= np.sqrt(np.minimum(FULL_WEIGHT_MASS / targets.mass, 1))[:, None]
+    score_losses, score_gradient = score_loss(flat[:, 4:], wanted)
     gradient[:, 4:] = score_weights * score_gradient
     box_weights = BOX_WEIGHT * weights[targets.classes] * targets.heat / targets.mass
-    box_losses, box_gradient = _box_loss(flat[targets.cells, :4], targets.log_distances)
+    box_losses, box_gradient = box_loss(flat[targets.cells, :4], targets.log_distances)
     gradient[targets.cells, :4] = box_weights[:, None] * box_gradient
     loss = (score_weights * score_losses).sum() + box_weights @ box_losses
     return float(loss), gradient.reshape(outputs.shape)
 
 
-def _score_loss(logits: Array, wanted: Array) -> tuple[Array, Array]:
-    """The quality focal loss: the cross-entropy times the squared error, so that plain background counts little."""
+def score_loss(logits: Array, wanted: Array) -> tuple[Array, Array]:
+    """Return the cross-entropy times the squared error, in which plain background counts little, and its gradient."""
     scores = sigmoid(logits.clip(-12, None))
     errors = scores - wanted
     entropy = np.maximum(logits, 0) - logits * wanted - np.log(np.maximum(scores, 1 - scores))
@@ -98,8 +101,11 @@ def _score_loss(logits: Array, wanted: Array) -> tuple[Array, Array]:
     return squares * entropy, errors * (squares + 2 * entropy * scores * (1 - scores))
 
 
-def _box_loss(log_distances: Array, wanted: Array) -> tuple[Array, Array]:
-    """Minus the logarithm of the intersection over union. Both boxes are a cell wider all round, so they overlap."""
+def box_loss(log_distances: Array, wanted: Array) -> tuple[Array, Array]:
+    """Return minus the logarithm of each intersection over union, and its gradient.
+
+    Both boxes are taken a cell wider all round, so they always overlap.
+    """
     given, true = np.exp(log_distances.clip(-MAX_LOG_DISTANCE, MAX_LOG_DISTANCE)), np.exp(wanted)
     given_sides, true_sides, shared_sides = (d[:, :2] + d[:, 2:] for d in (given, true, np.minimum(given, true)))
     shared = shared_sides.prod(1, keepdims=True)

@@ -15,7 +15,7 @@ from fog_learning.job.pretrained import DETECTOR, PinnedBase
 DEFAULT_SOURCE: Final = "microsoft/resnet-50"
 DEFAULT_SIZE: Final = (320, 320)
 """The height and width to which photos are stretched, unless the job sets `data.image.size`."""
-TRAIN_DEFAULTS: Final = {"rounds": 20, "batch_size": 4, "lr": 0.003, "local_epochs": 1.0}
+TRAIN_DEFAULTS: Final = {"rounds": 15, "batch_size": 2, "lr": 0.005, "local_epochs": 1.0}
 """The keys of the section `train` that a detector reads, and what they are if the job leaves them out."""
 
 

@@ -19,6 +19,7 @@ from fog_common.errors import ConfigError
 from fog_learning.models.custom_checks import prepare_custom_module
 from fog_learning.models.initial_weights import fill_initial_weights
 from fog_learning.models.layers import (
+    BoxHead,
     Conv,
     Flatten,
     GroupNorm,
@@ -157,6 +158,8 @@ def _build_layer(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
             return _SpectralFeatures()
         case NearestCentre():
             return _NearestCentre(layer.centres, shape[0], dtype)
+        case BoxHead():
+            raise ConfigError("the model detector is trained with numpy, and has no torch module")
         case _:
             assert_never(layer)
 

@@ -22,7 +22,7 @@ FEATURE_SCALE: Final = 24.0
 """The base multiplies features of unit variance by this and rounds them, so that each is stored in one byte."""
 MAX_LOG_DISTANCE: Final = 6.0
 """Bounds the output for the distance from a cell to an edge of its box, far beyond the size of any grid."""
-DETECTOR_MAX_OVERLAP: Final = 0.5
+DETECTOR_MAX_OVERLAP: Final = 0.4
 """Of two boxes of one class whose intersection over union is larger, only the better one is kept."""
 WEIGHT_PREFIX: Final = "head.boxes."
 
@@ -34,7 +34,7 @@ def detector_spec(parameters: DetectorParameters, input_shape: Shape, classes: i
 
 
 def head_spec(feature_shape: Shape, classes: int) -> ModelSpec:
-    layer = BoxHead("boxes", classes, FINE_FEATURES, patch_channels=64, cell_channels=32, dilations=(1, 2, 4))
+    layer = BoxHead("boxes", classes, FINE_FEATURES, patch_channels=48, cell_channels=32, dilations=(1, 3, 6))
     return ModelSpec(DETECTOR, feature_shape, classes, (Block("head", (layer,)),))
 
 

@@ -6,22 +6,21 @@ This runs on the machine that submits the job, and imports torch and transformer
 from __future__ import annotations
 
 from inspect import signature
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
-import numpy as np
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import ConfigError
-from fog_learning.data.random_streams import stream
 from fog_learning.job.pretrained import MAX_PATCHES_PER_SIDE, PATCHES_OUTPUT
 from fog_learning.models.detector import COARSE_FEATURES, FEATURE_SCALE, FINE_FEATURES
 from fog_learning.models.pretrained.base_file import BaseDescription, GraphDescription
 from fog_learning.models.pretrained.frozen_graph import pack_frozen_base
 from fog_learning.models.pretrained.network import Backbone
 from fog_learning.serving.export.base_graph import PATCH_STRIDE, checked_graph, random_images, token_map, write_graph
+from fog_learning.serving.export.projection import drawn_pictures, principal_projection
 
 UNROUNDED: Final = "base/unrounded"
 CUTTABLE_MODELS: Final = ("resnet", "regnet")
@@ -82,12 +81,12 @@ class _Maps(nn.Module):  # type: ignore[misc]
 class _Features(nn.Module):  # type: ignore[misc]
     """Projects both maps to fewer features, and stacks the cells of each patch behind its coarse features."""
 
-    def __init__(self, maps: _Maps, examples: Tensor) -> None:
+    def __init__(self, maps: _Maps, shape: tuple[int, ...]) -> None:
         super().__init__()
         self.maps = maps
-        late, early = maps(examples)
-        self.coarse = _projection(late, min(COARSE_FEATURES, late.shape[1]))
-        self.fine = _projection(early, FINE_FEATURES)
+        late, early = zip(*(maps(picture[None]) for picture in drawn_pictures(shape)), strict=True)
+        self.coarse = principal_projection(torch.cat(late), min(COARSE_FEATURES, late[0].shape[1]))
+        self.fine = principal_projection(torch.cat(early), FINE_FEATURES)
 
     def forward(self, pixels: Tensor) -> tuple[Tensor]:
         late, early = self.maps(pixels)
@@ -106,11 +105,11 @@ def export_detector_base(
     """
     if description.preprocessing is None:
         raise ConfigError(f"it takes text, and a detector needs a model for photos; {OTHER_SOURCE}")
-    examples = random_images(shape)
     maps = _Maps(backbone, shape[1:]).eval().requires_grad_(False)
+    examples = random_images(shape)
     try:
         maps.cut_unused_stages(examples[:1])
-        network = _Features(maps, examples).eval().requires_grad_(False)
+        network = _Features(maps, shape).eval().requires_grad_(False)
     except (ValueError, RuntimeError, IndexError) as error:
         remedy = f"set data.image.size to {list(description.preprocessing.image.size)}"
         raise ConfigError(f"it does not take photos of shape {shape}; {remedy} ({str(error)[:200]})") from None
@@ -125,16 +124,6 @@ def export_detector_base(
     patches = (expected.shape[1], *maps.grid)
     graph_description = GraphDescription(shape, precision, flops, patches, for_detector=True)
     return pack_frozen_base(replace(description, graph=graph_description), graph)
-
-
-def _projection(features: Tensor, count: int) -> Any:
-    """Return a fixed 1x1 convolution to `count` features, which roughly keeps distances."""
-    width = features.shape[1]
-    signs = stream("projection", width, count).randint(0, 2, (count, width, 1, 1)) * 2 - 1
-    convolution = nn.Conv2d(width, count, 1)
-    convolution.weight.data = torch.from_numpy(signs.astype(np.float32))
-    convolution.bias.data.zero_()
-    return convolution
 
 
 def _scaled(features: Tensor) -> Tensor:

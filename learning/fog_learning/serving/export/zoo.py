@@ -18,6 +18,7 @@ import numpy as np
 from fog_common.compat.backports import assert_never
 from fog_learning.core.arrays import Array
 from fog_learning.models.layers import (
+    BoxHead,
     Conv,
     Flatten,
     GroupNorm,
@@ -129,5 +130,7 @@ def _write_layer(
             return write_spectral(writer, value, shape, name)
         case NearestCentre():
             return write_nearest_centre(writer, value, shape, name, weights[f"{name}.weight"])
+        case BoxHead():
+            raise AssertionError("`write_detector_head` writes this layer")
         case _:
             assert_never(layer)

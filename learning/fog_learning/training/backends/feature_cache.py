@@ -12,7 +12,9 @@ from typing import Final
 
 log = logging.getLogger(__name__)
 MAX_CACHE_BYTES: Final = 1_000_000_000
-"""This holds the patches of about 5,000 photos, or the pooled features of several hundred thousand."""
+"""This holds the patches of about 5,000 photos, a detector's features of about 3,200, or the pooled features of several
+hundred thousand.
+"""
 MAX_DISK_SHARE: Final = 0.25
 """The most that the cache takes of the space that the disk would have free without it."""
 
