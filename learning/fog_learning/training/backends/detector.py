@@ -6,7 +6,6 @@ The node's rows are the features that the frozen base gives for its photos, and 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import ceil
 from typing import Any
 
 import numpy as np
@@ -19,7 +18,7 @@ from fog_learning.core.backend import OpResult
 from fog_learning.core.box_histograms import check_class_count
 from fog_learning.core.evaluation_sums import EXAMPLES
 from fog_learning.detection.head import detect, initial_weights
-from fog_learning.detection.training import train_round
+from fog_learning.detection.training import step_count, train_round
 from fog_learning.strategies.fedavg import round_to_grid
 from fog_learning.strategies.update_checks import is_finite, require_matching_tensors
 from fog_learning.training.backends.array_rows import ArrayExamples
@@ -57,7 +56,7 @@ class DetectorBackend(NumpyModelBackend):
             )
         if not all(map(is_finite, weights.values())):
             raise OpError(public(f"training diverged; lower train.lr ({train.lr:g})"))
-        steps = ceil(epochs * len(rows) / train.batch_size)
+        steps = step_count(len(rows), epochs, train.batch_size)
         # On a fixed grid, the server's sum does not depend on the order of the updates.
         update = round_to_grid(Arrays(weights))
         return {"weights": update}, {EXAMPLES: float(len(rows)), "loss": loss, "steps": float(steps)}
