@@ -360,6 +360,7 @@ REVIEWED = {
     *("TABLE_SUFFIXES_HINT", "needed_by", "advice", "REMEDY"),
     *("title", "problem.public", "kind.plural", "MASK_HINT", "MIN_VERSION_FOR_NEW_DATA_RULES"),
     *("self._job.data.name", "feature_count", "MIN_EXAMPLES", "MSE_HINT", "effect"),
+    *("predicate", "MAX_BOXES_PER_PHOTO"),
     # Names of classes. Only a job with a model from sums has this warning, and it cannot have DP.
     "_what_is_left_out(small_classes, class_names)",
 }
@@ -371,6 +372,8 @@ def public_texts(tree: ast.AST) -> list[ast.expr]:
     places = {
         "public": 0,
         "Wrong": 2,
+        "label_error": 1,
+        "_annotation_error": 2,
         **dict.fromkeys(("Problem", "DataError", "NoData", "AmbiguousDataError", "Empty"), 1),
     }
     found = []

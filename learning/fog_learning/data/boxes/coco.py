@@ -71,7 +71,8 @@ def _read_file(folder: BoxFolder, file: Path) -> dict[Path, PhotoLabels]:
             raise label_error(file, "has an image without a file_name; export it again as COCO JSON")
         labels_by_id[key] = None
         if (photo := folder.find_photo(written, file, part_named(file.stem))) is None:
-            folder.note_files(NO_PHOTO, file / "".join(path_names(written)[-1:])[:100])
+            address = written.partition("?")[0]  # the query of a signed link is a credential
+            folder.note_files(NO_PHOTO, file / "".join(path_names(address)[-1:])[:100])
             continue
         if photo in labels:
             folder.note_files("photos that are listed twice get the boxes of both entries", photo)

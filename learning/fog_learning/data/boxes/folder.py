@@ -40,10 +40,15 @@ _UPLOAD_PREFIX: Final = re.compile(r"^[0-9a-f]{8}(-|__)")
 
 
 class BoxFolder:
-    """The files below `root`, and the notes for the user that arise while they are read."""
+    """The files below `root`, and the notes for the user that arise while they are read.
 
-    def __init__(self, root: Path) -> None:
-        self.root = Path(os.path.abspath(root))
+    `path` is that folder, or a YAML file in it that says which of its photos are the data set.
+    """
+
+    def __init__(self, path: Path) -> None:
+        path = Path(os.path.abspath(path))
+        self.named_yaml = None if path.is_dir() else path
+        self.root = path.parent if self.named_yaml else path
         self.photos: list[Path] = []
         self._others: list[Path] = []
         for file in walk_files(self.root):

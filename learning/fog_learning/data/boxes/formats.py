@@ -33,7 +33,7 @@ class FolderLabels(NamedTuple):
 def open_folder(path: Path) -> BoxFolder:
     """List a data set's folder. Users of YOLO are used to naming its `data.yaml` instead."""
     if path.is_dir() or path.suffix.lower() in (".yaml", ".yml"):
-        return BoxFolder(path if path.is_dir() else path.parent)
+        return BoxFolder(path)
     advice = f"a detector needs the folder that holds the photos and their label files; {DOCS_HINT}"
     raise DataError(f"{path} is a file; {advice}", f"it is a file; {advice}")
 
@@ -70,7 +70,9 @@ def read_labels(folder: BoxFolder) -> FolderLabels:
     has_yolo = any(map(is_yolo, texts[:_FILES_TRIED])) if has_others else bool(texts)
     has_voc = bool(voc) or any(map(is_voc, xml_files[:_FILES_TRIED]))
     settings = read_settings(folder) if has_yolo or not has_others else []
-    yolo = read_yolo(folder, texts, settings, coco.keys() | voc.keys()) if has_yolo else {}
+    yaml_lists = yaml_part_lists(folder, settings)
+    foreign = _photos_of_other_data_sets(folder, yaml_lists)
+    yolo = read_yolo(folder, texts, settings, coco.keys() | voc.keys() | foreign) if has_yolo else {}
     labels = coco | voc | yolo
     if not labels and (coco_files or has_voc or any(map(is_yolo, texts[:_FILES_TRIED]))):
         advice = "put the photos into the folder, under the names that they had when they were labelled"
@@ -83,18 +85,30 @@ def read_labels(folder: BoxFolder) -> FolderLabels:
     formats = [name for name, found in (("COCO JSON", coco), ("Pascal VOC", has_voc), ("YOLO", has_yolo)) if found]
     if len(formats) > 1:
         folder.note(f"the labels are in {' and '.join(formats)}, and each photo takes the first of these that it has")
-    lists = coco_lists or yaml_part_lists(folder, settings)
-    listed_parts = {part_list.part for part_list in lists}
-    lists += [part_list for part_list in read_part_lists(folder) if part_list.part not in listed_parts]
+    lists = yaml_lists if foreign else _with_list_files(folder, coco_lists or yaml_lists)
     if coco and not (voc or yolo):
         folder.note_files("left out, as in no COCO file", *(photo for photo in folder.photos if photo not in coco))
     else:
-        labels |= _photos_without_file(folder, labels, lists)
-    return FolderLabels(labels, lists)
+        labels |= _photos_without_file(folder, labels, lists, foreign)
+    folder.note_files("left out, as the YAML file does not name them", *sorted(foreign))
+    return FolderLabels({photo: entry for photo, entry in labels.items() if photo not in foreign}, lists)
+
+
+def _photos_of_other_data_sets(folder: BoxFolder, yaml_lists: list[PartList]) -> set[Path]:
+    """Return the photos that are in no part of the YAML file that the user has named in place of a folder."""
+    if folder.named_yaml is None or not any(part_list.part == "train" for part_list in yaml_lists):
+        return set()
+    return set(folder.photos).difference(*(part_list.photos for part_list in yaml_lists))
+
+
+def _with_list_files(folder: BoxFolder, lists: list[PartList]) -> list[PartList]:
+    """Add files such as `test.txt` for the parts that these lists lack."""
+    parts = {part_list.part for part_list in lists}
+    return [*lists, *(part_list for part_list in read_part_lists(folder) if part_list.part not in parts)]
 
 
 def _photos_without_file(
-    folder: BoxFolder, labels: dict[Path, PhotoLabels], lists: list[PartList]
+    folder: BoxFolder, labels: dict[Path, PhotoLabels], lists: list[PartList], foreign: set[Path]
 ) -> dict[Path, PhotoLabels]:
     """Return the photos that have no label file because they show no objects. They lie among those that have one."""
     labelled_folders = {photo.parent for photo in labels}
@@ -102,7 +116,7 @@ def _photos_without_file(
     listed = {photo for part_list in lists for photo in part_list.photos}
     empty = {}
     for photo in folder.photos:
-        if photo in labels:
+        if photo in labels or photo in foreign:
             continue
         if photo.with_suffix("") in labelled_names:
             folder.note_files("left out, as the label file belongs to another photo of that name", photo)
@@ -110,10 +124,11 @@ def _photos_without_file(
             empty[photo] = PhotoLabels(photo, False)
         else:
             folder.note_files("left out, as no photo in their folder has a label file", photo)
-    if len(empty) > MANY_UNLABELLED * (len(labels) + len(empty)):
-        folder.note_files(
-            "photos without a label file count as showing no objects; remove those that are not labelled yet", *empty
-        )
+    are_many = len(empty) > MANY_UNLABELLED * (len(labels) + len(empty))
+    folder.note_files(
+        "photos without a label file count as showing no objects; remove those that are not labelled yet",
+        *(photo for photo in empty if are_many or photo.parent not in labelled_folders),
+    )
     return empty
 
 
@@ -139,5 +154,7 @@ def _no_labels_error(folder: BoxFolder) -> DataError:
         advice += "; to tell folders of classes apart, choose a classifier such as `model: {name: ridge}`"
     else:
         advice += "; if the photos show no objects, add an empty text file of the same name as one of them"
-    problem = f"holds photos but no label files; {advice}; {DOCS_HINT}"
-    return DataError(f"{folder.root} {problem}", f"it {problem}")
+    advice += f"; {DOCS_HINT}"
+    return DataError(
+        f"{folder.root} holds photos but no label files; {advice}", f"it holds photos but no label files; {advice}"
+    )

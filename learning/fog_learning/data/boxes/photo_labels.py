@@ -79,6 +79,6 @@ def polygon_edges(points: Sequence[float]) -> Edges:
     return min(points[::2]), min(points[1::2]), max(points[::2]), max(points[1::2])
 
 
-def label_error(location: object, problem: str) -> DataError:
-    """Return the error for a label file. `problem` follows the file's name, and must quote nothing from it."""
-    return DataError(f"{location} {problem}", f"a label file {problem}")
+def label_error(location: object, predicate: str) -> DataError:
+    """Return the error for a label file. `predicate` follows the file's name, and must quote nothing from it."""
+    return DataError(f"{location} {predicate}", f"a label file {predicate}")

@@ -22,7 +22,7 @@ from fog_learning.data.boxes.photo_labels import PartList, label_error
 
 NAME_FILES: Final = ("classes.txt", "labels.txt", "_classes.txt", "predefined_classes.txt")
 MAX_YAML_BYTES: Final = 1 << 20
-_NAMES_KEY: Final = re.compile(r"""\bnames["']? *:""")
+_NAMES_KEY: Final = re.compile(r"""\b(names|nc)["']? *:""")
 MAX_PATHS_PER_PART: Final = 200
 
 
@@ -38,7 +38,7 @@ class YoloSettings(NamedTuple):
 def read_settings(folder: BoxFolder) -> list[YoloSettings]:
     """Return what each file with class names says. YAML files come first, and `data.yaml` first among them."""
     yaml_files = sorted(folder.files(".yaml", ".yml"), key=lambda file: file.stem not in ("data", "dataset"))
-    settings = [entry for file in yaml_files if (entry := _read_yaml(file))]
+    settings = [entry for file in yaml_files if folder.named_yaml in (None, file) and (entry := _read_yaml(file))]
     name_files = [file for name in NAME_FILES for file in folder.files(".txt") if file.name.lower() == name]
     for file in (*folder.files(".names", ".labels"), *name_files):
         settings.append(YoloSettings(file, dict(enumerate(decode_text(read_bytes(file)).strip().splitlines()))))
@@ -78,7 +78,10 @@ def _read_yaml(file: Path) -> YoloSettings | None:
     except (yaml.YAMLError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         raise label_error(f"{file}, line {mark.line + 1}," if mark else file, "is not valid YAML; correct it") from None
-    if not isinstance(content, dict) or not isinstance(names := content.get("names"), list | dict):
+    if not isinstance(content, dict):
+        return None
+    names = content.get("names", [] if "nc" in content else None)  # `nc` alone is the number of nameless classes
+    if not isinstance(names, list | dict):
         return None
     pairs = list(names.items() if isinstance(names, dict) else ((str(key), name) for key, name in enumerate(names)))
     if not all(key.isdecimal() and len(key) < 10 and isinstance(name, str) for key, name in pairs):

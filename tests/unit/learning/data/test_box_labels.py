@@ -248,6 +248,39 @@ def test_data_yaml_may_be_named_instead_of_its_folder(tmp_path: Path):
     assert_boxes(load(tmp_path / "data.yaml"), TRAIN, TEST)
 
 
+def test_a_named_yaml_file_alone_says_what_the_data_set_is(tmp_path: Path):
+    for part, photos in (("train", TRAIN), ("val", TEST)):
+        save(tmp_path / "shapes/images" / part, photos, ".txt", tmp_path / "shapes/labels" / part)
+    save(tmp_path / "other/test", VAL, ".xml")
+    save(tmp_path / "third", [BLANK])
+    write_text(tmp_path / "third/a.txt", "7 0.5 0.5 0.2 0.2")
+    write_text(tmp_path / "data.yaml", "train: shapes/images/val\nval: shapes/images/train\nnames: [a, b, c]")
+    write_text(tmp_path / "s.yaml", "path: shapes\ntrain: images/train\nval: images/val\nnames: [ball, brick, cone]")
+    dataset = load(tmp_path / "s.yaml")
+    assert_boxes(dataset, TRAIN, TEST)
+    assert noted(dataset, "the YAML file does not name them", f"{len(VAL) + 1} files")
+
+
+def test_a_yaml_file_without_names_still_gives_the_parts(tmp_path: Path):
+    for day, photos in (("monday", TRAIN), ("friday", TEST)):
+        save(tmp_path / day, photos, ".txt")
+    write_text(tmp_path / "data.yaml", "train: monday\nval: friday\nnc: 3")
+    dataset = load(tmp_path)
+    assert (len(dataset.train_y), len(dataset.test_y)) == (len(TRAIN), len(TEST))
+
+
+def test_even_a_small_folder_without_label_files_gets_a_note(tmp_path: Path):
+    save(tmp_path / "images", draw_photos(10), ".txt", tmp_path / "labels")
+    save(tmp_path / "images/new", [BLANK])
+    assert noted(load(tmp_path), "not labelled yet", "images/new/a.png")
+
+
+def test_a_note_does_not_quote_the_query_of_a_link(tmp_path: Path):
+    listed = [BALL, BALL._replace(name="https://example.org/b.png?signature=secret")]
+    dataset = load(one_photo(tmp_path, "c.json", json.dumps(coco_json(listed, ["ball"]))))
+    assert noted(dataset, "not in the folder", "b.png") and not noted(dataset, "secret")
+
+
 @pytest.mark.parametrize(
     "written",
     [
