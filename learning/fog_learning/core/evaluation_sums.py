@@ -104,6 +104,17 @@ def weighted_mean(pairs: Iterable[tuple[float, float | None]]) -> float:
 
 def _is_valid_partial_result(partial_result: Metrics) -> bool:
     """Whether another node's partial result is well formed. A hostile node may send anything."""
+    return _checked_box_histograms(partial_result) is not None
+
+
+def _checked_box_histograms(partial_result: Metrics) -> list[ClassHistogram] | None:
+    """Return None for a malformed result, and otherwise a detector's histograms or []. Unpacking them takes time."""
+    if not _has_valid_numbers(partial_result):
+        return None
+    return (_box_histograms(partial_result) or None) if packed_histograms_of(partial_result) else []
+
+
+def _has_valid_numbers(partial_result: Metrics) -> bool:
     if is_noisy(partial_result):
         return is_valid_noisy_result(partial_result)
     if not is_number_in_range(partial_result.get("accuracy", 0.0), 0.0, 1.0):
@@ -111,8 +122,6 @@ def _is_valid_partial_result(partial_result: Metrics) -> bool:
     if not is_number_in_range(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES):
         return False
     if not is_histogram_consistent(partial_result, partial_result[EXAMPLES]):
-        return False
-    if packed_histograms_of(partial_result) and not _box_histograms(partial_result):
         return False
     errors, targets, variances = (
         {name.removeprefix(prefix) for name in partial_result if name.startswith(prefix)}
@@ -205,17 +214,15 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
 
     Results whose set of names differs from the most common one are left out. Baselines do not count for that.
     """
-    valid_results = [result for result in partial_results if _is_valid_partial_result(result)]
-    if not valid_results:
+    checked = [(result, boxes) for result in partial_results if (boxes := _checked_box_histograms(result)) is not None]
+    if not checked:
         return {}
-    forms = list(map(_form, valid_results))
-    most_common_form, _ = Counter(forms).most_common(1)[0]
-    valid_results = [result for result, form in zip(valid_results, forms, strict=True) if form == most_common_form]
+    most_common_form, _ = Counter(_form(*pair) for pair in checked).most_common(1)[0]
+    checked = [pair for pair in checked if _form(*pair) == most_common_form]
     # Results with an implausible value, such as NaN, are used only if there are no others.
-    plausible_results = [
-        result for result in valid_results if all(map(is_number_in_range, without_baselines(result).values()))
-    ]
-    valid_results = plausible_results or valid_results
+    plausible = [pair for pair in checked if all(map(is_number_in_range, without_baselines(pair[0]).values()))]
+    checked = plausible or checked
+    valid_results = [result for result, _ in checked]
     total_examples = math.fsum(result[EXAMPLES] for result in valid_results)
     total = {
         name: _mean_by_examples(valid_results, [result[name] for result in valid_results], total_examples)
@@ -228,7 +235,7 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
         squared_deviations = [(result[mean_name] - total[mean_name]) ** 2 for result in valid_results]
         total[name] += _mean_by_examples(valid_results, squared_deviations, total_examples)
     baselines = pool_baselines(valid_results, [result[EXAMPLES] for result in valid_results])
-    if box_histograms := add_histograms(map(_box_histograms, valid_results)):
+    if box_histograms := add_histograms(boxes for _, boxes in checked):
         total |= pack_histograms(box_histograms)
     return {**total, **sum_histograms(valid_results), **baselines, EXAMPLES: total_examples}
 
@@ -237,9 +244,9 @@ def _means_and_examples(partial_result: Metrics) -> Metrics:
     return without_baselines(without_histogram(without_box_histograms(partial_result)))
 
 
-def _form(partial_result: Metrics) -> tuple[frozenset[str], tuple[int, ...]]:
+def _form(partial_result: Metrics, box_histograms: list[ClassHistogram]) -> tuple[frozenset[str], tuple[int, ...]]:
     """Return what results must share to be pooled: their names, and a detector's classes and levels of overlap."""
-    levels_by_class = tuple(histogram.levels for histogram in _box_histograms(partial_result))
+    levels_by_class = tuple(histogram.levels for histogram in box_histograms)
     return frozenset(_means_and_examples(partial_result)), levels_by_class
 
 
@@ -350,9 +357,9 @@ def primary_metric_value(partial_result: Metrics) -> float | None:
 
     The result is None if the evaluation is invalid or noisy.
     """
-    if not _is_valid_partial_result(partial_result):
+    if (box_histograms := _checked_box_histograms(partial_result)) is None:
         return None
-    if box_histograms := _box_histograms(partial_result):
+    if box_histograms:
         return mean_average_precision(box_histograms)
     errors = [value for name, value in partial_result.items() if name.startswith(ERROR_PREFIX)]
     if errors:
