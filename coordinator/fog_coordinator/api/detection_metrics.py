@@ -41,6 +41,8 @@ def detection_metrics(job: Job) -> DetectionMetrics | UnsetType:
         )
         if not are_counts_valid or hits > min(objects, boxes) or not is_number_in_range(ap50, 0, 1):
             return UNSET
+        if names and label not in names and not objects:
+            continue  # `model.classes` is larger than the number of classes in the data
         classes.append(
             ObjectClassInfo(
                 label=label,

@@ -19,6 +19,7 @@ from fog_common.errors import ConfigError
 from fog_learning.core.method import Section
 from fog_learning.core.registry import METHODS, method_of, plan_of
 from fog_learning.features.feature import DEFAULT_JOB, Feature
+from fog_learning.job.detector import is_detector
 from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
 from fog_learning.job.objectives import OBJECTIVES, Prices
 from fog_learning.job.registry_model import registered_model
@@ -63,7 +64,7 @@ def check_sections(job: JobFile) -> None:
         settings = getattr(job, section)
         if "name" not in settings and not (section == "model" and settings.keys() & {"import", "module", "registry"}):
             raise ConfigError(f"{section}: key 'name' is missing; `fogctl {section}s` lists what there is")
-    if job.model.get("classes") == 1 and not job.regression:
+    if job.model.get("classes") == 1 and not job.regression and not is_detector(job.model):
         raise ConfigError("model.classes: expected at least 2, got 1; a regression needs `loss: mse`")
     if (
         job.placement is not None

@@ -37,6 +37,10 @@ def folder(tmp_path_factory):
     write_box_photos(folder / "shapes", "yolo", train=TRAIN, test=TEST)
     crowded = TEST[0]._replace(boxes=[(f"part {number}", 0, 0, 20, 20) for number in range(98)])
     write_box_photos(folder / "many", "yolo", train=TRAIN, test=[crowded])
+    for name, classes in (("balls", CLASSES[:1]), ("numbered", CLASSES[::2])):
+        write_box_photos(folder / name, "yolo", train=draw_photos(8, classes=classes), names=CLASSES)
+    for file in (folder / "numbered").glob("*.yaml"):
+        file.unlink()
     return folder
 
 
@@ -44,15 +48,15 @@ def folder(tmp_path_factory):
 def simulate(folder, monkeypatch):
     monkeypatch.setenv("FOGLEARN_DATA", str(folder))
 
-    def simulate(sections, data="shapes", nodes=6, faults=""):
+    def simulate(sections, data="shapes", nodes=6, faults="", **model):
         job = {
             "name": "j",
             "method": {"name": "fedavg"},
-            "model": {"name": "detector", "source": str(folder / "base")},
+            "model": {"name": "detector", "source": str(folder / "base"), **model},
             "data": {"name": data, "image": {"size": [32, 64]}},
-            "train": {"rounds": 2},
         }
-        spec = checked_spec(job | sections, None, None, is_single_site=True)
+        train = {"rounds": 2, "local_epochs": 0.1} | sections.get("train", {})  # nothing here needs a good model
+        spec = checked_spec(job | sections | {"train": train}, None, None, is_single_site=True)
         options = {"links": "lan", "topology": "", "faults": faults, "level": "message"}
         setting = config.convert({"spec": spec, "nodes": nodes, **options}, SimSetting)
         world, status, _ = run_simulation(setting, lambda *_: None)
@@ -65,7 +69,9 @@ def objects_by_name(status):
     return {info.name: info.objects for info in status.detection_metrics.classes}
 
 
-@pytest.mark.parametrize("sections", [{}, {"evaluation": {"by": "data_node"}}], ids=["root", "data node"])
+@pytest.mark.parametrize(
+    "sections", [{}, pytest.param({"evaluation": {"by": "data_node"}}, marks=pytest.mark.slow)], ids=["root", "node"]
+)
 def test_a_central_evaluation_counts_the_objects_of_the_test_part(simulate, sections):
     _, status = simulate(sections)
     labelled = [box[0] for photo in TEST for box in photo.boxes]
@@ -91,6 +97,7 @@ def test_every_protocol_pools_the_same_held_out_objects(simulate):
         assert all(0 <= entry.numbers["map50"] <= 1 for entry in status.history)
 
 
+@pytest.mark.slow
 def test_a_root_that_restarts_ends_with_the_same_metrics(simulate, tmp_path):
     sections = FEDERATED | {"train": {"rounds": 4}}
     _, undisturbed = simulate(sections, nodes=3)
@@ -113,6 +120,17 @@ def test_nodes_that_withhold_class_counts_send_no_histograms(simulate, monkeypat
 def test_too_many_classes_are_refused_at_the_start(simulate):
     with pytest.raises(FogError, match="at most 100 classes, and this job has 101"):
         simulate({}, data="many", nodes=2)
+
+
+@pytest.mark.parametrize(
+    ("data", "classes", "rated", "served"),
+    [("balls", 1, ["ball"], ("ball",)), ("numbered", 3, ["0", "2"], ("0", "2", "3"))],
+)
+def test_model_classes_may_be_one_or_more_than_have_a_box(simulate, data, classes, rated, served):
+    world, status = simulate({}, data, nodes=2, classes=classes)
+    assert list(objects_by_name(status)) == rated
+    result = Result(world.coordinator.ask(FetchResult("j", "")), world.coordinator.files.contents.__getitem__)
+    assert result.load().classes == served
 
 
 def test_status_result_and_model_show_the_metrics_and_the_warning(simulate, monkeypatch, capsys, tmp_path):

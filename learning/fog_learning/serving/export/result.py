@@ -11,6 +11,7 @@ have a side head, a small classifier for early exit. A `value` is the name of a 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import count, islice
 from math import prod
 from typing import Final
 
@@ -230,7 +231,8 @@ def _build_detector(writer: GraphWriter, card: ModelCard, inputs: Inputs, arrays
 def _output_names(card: ModelCard, inputs: Inputs, spec: ModelSpec) -> tuple[str, ...]:
     """Return the name of each class that the model has an output for. `model.classes` may exceed those of the data."""
     classes = class_names(msgspec.structs.replace(card, outputs=spec.classes), inputs)
-    return classes and (*classes, *map(str, range(len(classes), spec.classes)))
+    unused_numbers = (name for name in map(str, count(len(classes))) if name not in classes)
+    return classes and (*classes, *islice(unused_numbers, max(0, spec.classes - len(classes))))
 
 
 def _write_model_input(writer: GraphWriter, card: ModelCard, inputs: Inputs, spec: ModelSpec) -> str:

@@ -253,7 +253,7 @@ def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, out
     end-to-end encryption. The last may name the largest label, since the node announces its data sets' class counts
     anyway. If the job chooses the label column, however, its maximum is a value from the data, and must stay hidden.
     """
-    hint = "" if dataset.has_class_names else measurement_hint(max_label + 1)
+    hint = "" if dataset.has_class_names or job.finds_objects else measurement_hint(max_label + 1)
     text = (
         f"data set {dataset.name} has labels up to {max_label}, the model has {outputs} outputs; set model.classes: "
         f"{max_label + 1} or more{hint}"
