@@ -4,6 +4,7 @@ module does.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import shutil
@@ -21,6 +22,7 @@ from fogctl.jobfile import read_job_spec
 from foglearn.projects import ship_projects
 from support import exported_learners
 from support.commands import CommandRunner
+from support.detectors import photo
 
 pytestmark = pytest.mark.slow
 
@@ -80,3 +82,17 @@ def test_a_served_learner_answers_as_its_module(tmp_path: Path):
         np.testing.assert_allclose(answers[name], expected[name].ravel(), atol=1e-5)
     classes = [("even", "odd")[number] for number in expected["logits"].argmax(1)]
     assert answers["class"] == [each["answer"] for each in inferred["answers"]] == classes
+
+
+def test_a_learner_that_declares_boxes_is_served_with_them(tmp_path: Path):
+    (project := tmp_path / "project").mkdir()
+    shutil.copy(exported_learners.__file__, project / "reviews_code.py")
+    (project / "job.yaml").write_text(JOB.replace(":tokens", ":colour_detector"))
+    (file := tmp_path / "green.png").write_bytes(photo((400, 100), green=(0, 0, 400, 100)))
+    with Fleet(tmp_path / "fleet", 1) as nodes, nodes.client(60.0) as client:
+        nodes.wait_for_nodes(client, 1, 300.0)
+        fleet = foglearn.Fleet(client, contextlib.ExitStack())
+        fleet.submit(project / "job.yaml").wait(timeout=300.0)
+        fleet.serve("reviews", timeout=300.0)
+        ((box,),) = fleet.infer("reviews", [file]).boxes
+    assert (box.name, box.edges) == ("green", pytest.approx((100, 25, 300, 75)))

@@ -133,11 +133,12 @@ def yolov5(**options) -> bytes:
     return yolo({"names": ULTRALYTICS["names"], "stride": "32"}, transposed=True, objectness=True, **options)
 
 
-def end_to_end(metadata=ULTRALYTICS | {"end2end": "True"}) -> bytes:
-    """YOLOv10 and YOLO26."""
+def end_to_end(metadata=ULTRALYTICS | {"end2end": "True"}, extra=0) -> bytes:
+    """YOLOv10 and YOLO26. `extra` columns follow the class."""
     graph = Graph()
     corners, scores = graph.find_patches(graph.input("images", [1, 3, *SIZE]))
-    graph.output("output0", graph.Concat(corners, scores, graph.numbers(scores), axis=2), [1, 3, 6])
+    rows = graph.Concat(corners, scores, graph.numbers(scores), axis=2)
+    graph.output("output0", graph.Pad(rows, [0, 0, 0, 0, 0, extra]), [1, 3, 6 + extra])
     return graph.file(metadata)
 
 

@@ -130,3 +130,31 @@ def tokens(context):
     )
     learner.classes = ["even", "odd"]
     return learner
+
+
+def colour_detector(context):
+    """Learns to give one box in the middle of a photo, whose class is the photo's colour."""
+    import torch
+
+    class Net(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(3, 3)
+
+        def forward(self, pixels):
+            scores = self.layer(pixels.mean((2, 3))).softmax(1)
+            box = torch.tensor([12.0, 8, 12, 8]).expand(pixels.shape[0], 4)
+            return torch.cat([box, scores], 1)[..., None]
+
+    net = Net()
+    photos = torch.eye(3)[..., None, None].repeat(1, 1, 16, 24)
+    return foglearn.TorchLearner(
+        context,
+        net,
+        train_loader=torch.utils.data.DataLoader([*zip(photos, range(3), strict=True)] * 10, batch_size=3),
+        loss=lambda output, labels: torch.nn.functional.nll_loss(output[:, 4:, 0].log(), labels),
+        optimizer=torch.optim.SGD(net.parameters(), 1.0),
+        classes=["red", "green", "blue"],
+        image={"scale": [0, 1], "fit": "stretch"},
+        boxes="yolo",
+    )

@@ -234,7 +234,7 @@ def _parse_classes(text: str) -> list[str] | dict[str, list[str]] | None:
     """Parse 'A,B' into a list of class names, and 'OUTPUT=A,B' into that list under the name of the model's output."""
     if not text:
         return None
-    if "," not in text and text.endswith((".txt", ".names")):
+    if "," not in text and text.lower().endswith((".txt", ".names")):
         return _read_class_names(Path(text).expanduser())
     has_output_name = "=" in text.partition(",")[0]
     if has_output_name:

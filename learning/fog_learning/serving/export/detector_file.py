@@ -66,9 +66,10 @@ def _write_image_keys(proto: ModelProto, keys: Any) -> None:
 
 
 def add_config(proto: ModelProto, config: TransformersConfig) -> bool:
-    """Copy the facts from transformers' files into the metadata if the model is a detector, and return whether it is."""
+    """Copy the facts from transformers' files into the metadata if they can be this model's, and return whether so."""
     metadata = model_metadata(proto)
-    if not (BOXES_KEY in metadata or looks_like_detector(proto)):
+    has_logits = any(info.name.endswith("logits") for info in proto.graph.output)
+    if not (boxes_keys(metadata).get("form") == "detr" or (has_logits and looks_like_detector(proto))):
         return False
     helper.set_model_props(proto, metadata | {CONFIG_KEY: msgspec.json.encode(config).decode()})
     return True

@@ -19,6 +19,7 @@ from fog_learning.serving.export.transformers_config import TransformersConfig
 
 Keys = dict[str, Any]
 LETTERBOX: Final[Keys] = {"scale": [0, 1], "fit": "pad", "pad_value": 114}
+YOLOX: Final[Keys] = LETTERBOX | {"scale": [0, 255], "bgr": True, "pad_at_end": True}
 STRETCHED: Final[Keys] = {"scale": [0, 1], "fit": "stretch"}
 IMAGENET: Final[Keys] = STRETCHED | {"mean": [0.485, 0.456, 0.406], "std": [0.229, 0.224, 0.225]}
 DETR_MIN_SCORE: Final = 0.5
@@ -64,6 +65,7 @@ def photo_input(inputs: Sequence[TensorSpec]) -> TensorSpec | None:
         for spec in inputs
         if (len(spec.shape) == 4 and not {1, 3, -1}.isdisjoint(spec.shape[1::2]))
         or (len(spec.shape) == 3 and spec.shape[0] == 3)
+        or (spec.shape == (-1, -1, -1) and len(inputs) == 1)
     ]
     return photos[0] if len(photos) == 1 else None
 
@@ -74,7 +76,7 @@ def may_be_detector(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec],
     if photos is None or not outputs:
         return False
     if is_ultralytics(metadata):
-        return metadata.get("task", "detect") in _TASKS_WITH_BOXES and len(outputs[0].shape) in (2, 3)
+        return metadata.get("task", "detect") in _TASKS_WITH_BOXES and len(outputs[0].shape) == 3
     roles = output_roles(outputs)
     shapes = {spec.name: spec.shape for spec in outputs}
     if "boxes_output" in roles and {"scores_output", "classes_output"} & roles.keys():
@@ -121,8 +123,7 @@ def recognise(evidence: Evidence) -> Maker | None:
     if len(output.shape) == 2 and output.shape[1] == 7:
         if output.name.endswith("flat_predictions"):  # YOLO-NAS
             return Maker({"form": "rows", "row": ["photo", "box", "score", "class"]}, LETTERBOX)
-        is_yolov7 = evidence.suppresses or is_ultralytics(evidence.metadata)
-        return Maker({"form": "rows"}, LETTERBOX) if is_yolov7 else None
+        return Maker({"form": "rows"}, LETTERBOX) if evidence.suppresses else None  # YOLOv7
     if len(output.shape) != 3:
         return None
     return _ultralytics_maker(evidence) if is_ultralytics(evidence.metadata) else _bare_yolo_maker(evidence)
@@ -150,20 +151,18 @@ def _ultralytics_maker(evidence: Evidence) -> Maker | None:
     note = {"segment": "its masks are not used", "pose": "its keypoints are not used"}.get(task, "")
     arguments = parse_literal(metadata.get("args", ""))
     says_final = metadata.get("end2end") == "True" or (isinstance(arguments, dict) and arguments.get("nms") is True)
-    says_detr = "rtdetr" in metadata.get("description", "").lower().replace("-", "")
-    has_fractions = says_detr or bool(table.size and ((table[:, :4] > 0) & (table[:, :4] <= 1)).all())
+    # RT-DETR gives fractions. Only newer files name their head, and the `description` may quote any path.
+    has_fractions = metadata.get("head") == "RTDETRDecoder" or 0 < np.abs(table[:, :4]).max(initial=0) <= 1
     box_and_scores = 4 + class_count + extra_columns
     if table.shape[1] == 6 + extra_columns:
         # A raw head of one or two classes has six columns too, but the last is a probability and no class number.
-        is_raw_size = len(table) in _grid_sizes(evidence.size) or len(table) == box_and_scores
-        has_class_numbers = not is_raw_size and bool((table[:, 5] % 1 == 0).all())
-        could_be_raw = table.shape[1] in (box_and_scores, box_and_scores + 1)
-        is_raw_yolov5 = "task" not in metadata and could_be_raw
-        if says_final or evidence.suppresses or (has_class_numbers and not is_raw_yolov5):
+        is_yolov5 = "task" not in metadata
+        is_raw = class_count <= 2 and (is_yolov5 or len(table) in (*_grid_sizes(evidence.size), box_and_scores))
+        has_class_numbers = not is_raw and bool((table[:, 5] % 1 == 0).all())
+        if says_final or evidence.suppresses or has_class_numbers:
             if has_fractions and not evidence.suppresses:
-                keys = {"form": "rows", "coordinates": "cxcywh", "unit": "fractions"}
-                return Maker(keys, STRETCHED)
-            return Maker({"form": "rows"}, STRETCHED if says_detr else LETTERBOX, note)
+                return Maker({"form": "rows", "coordinates": "cxcywh", "unit": "fractions"}, STRETCHED)
+            return Maker({"form": "rows"}, LETTERBOX, note)
     # The limits on the overlap are the defaults of the makers' own tools.
     if len(table) == box_and_scores:
         return Maker({"form": "yolo", "transposed": False, "max_overlap": 0.7}, LETTERBOX, note)
@@ -199,16 +198,20 @@ def _bare_yolo_maker(evidence: Evidence) -> Maker | None:
     if not (has_probabilities and has_pixels):
         return None
     # With the candidates last, a further column is no objectness, but the angle of a rotated box.
-    has_objectness = transposed and table.shape[1] != 4 + evidence.class_count
-    return Maker({"form": "yolov5" if has_objectness else "yolo", "transposed": transposed}, LETTERBOX)
+    has_anchors = len(table) not in _grid_sizes(evidence.size, anchor_counts=(1,))
+    if not transposed or (table.shape[1] == 4 + evidence.class_count and not has_anchors):
+        return Maker({"form": "yolo", "transposed": transposed}, LETTERBOX)
+    # YOLOv6 has no anchors either, but its objectness is always 1.
+    is_yolox = not has_anchors and evidence.outputs[0].name == "output" and (table[:, 4] < 1).any()
+    return Maker({"form": "yolov5", "transposed": True, "max_overlap": 0.45}, YOLOX if is_yolox else LETTERBOX)
 
 
-def _grid_sizes(size: Sequence[int]) -> set[int]:
-    """Return the numbers of candidates that the usual heads give, with one or three for each cell."""
+def _grid_sizes(size: Sequence[int], anchor_counts: Sequence[int] = (1, 3)) -> set[int]:
+    """Return the numbers of candidates that the usual heads give, which have one for each anchor of each cell."""
     if len(size) != 2 or min(size) < 1:
         return set()
     cells = [sum(ceil(size[0] / stride) * ceil(size[1] / stride) for stride in strides) for strides in _STRIDE_SETS]
-    return {count * anchors for count in cells for anchors in (1, 3)}
+    return {count * anchors for count in cells for anchors in anchor_counts}
 
 
 def _lists_maker(evidence: Evidence, roles: dict[str, str]) -> Maker:
@@ -222,14 +225,15 @@ def _lists_maker(evidence: Evidence, roles: dict[str, str]) -> Maker:
         return Maker(keys | {"min_score": DETR_MIN_SCORE}, STRETCHED)
     if "count_output" in roles:  # YOLO-NAS, and YOLO with the outputs of TensorRT's suppression
         return Maker(keys, LETTERBOX)
-    if any(spec.shape[1:] == (4,) for spec in evidence.outputs):  # torchvision, whose class 0 is the background
-        return Maker(keys | {"first_class": 1}, STRETCHED)
+    has_photo_axis = any(spec.shape[2:] in ((4,), (5,)) for spec in evidence.outputs)
+    if not has_photo_axis and roles.get("classes_output", "labels").endswith("labels"):  # torchvision
+        return Maker(keys | {"first_class": 1}, STRETCHED)  # its class 0 is the background
     return Maker(keys, {})
 
 
 def _detr_maker(evidence: Evidence, roles: dict[str, str]) -> Maker:
-    keys: Keys = {"form": "detr", "unit": "fractions", "min_score": DETR_MIN_SCORE, "max_overlap": 1}
-    keys |= {role: roles[role] for role in ("boxes_output", "scores_output") if role in roles}
+    named: Keys = {"form": "detr"} | {role: roles[role] for role in ("boxes_output", "scores_output") if role in roles}
+    keys = named | {"coordinates": "cxcywh", "unit": "fractions", "min_score": DETR_MIN_SCORE, "max_overlap": 1}
     scores = evidence.values.get(roles.get("scores_output", ""), np.empty(0))
     if (config := evidence.config) is not None:
         return Maker(keys | ({"activation": config.activation} if config.activation else {}), config.image)
@@ -237,9 +241,7 @@ def _detr_maker(evidence: Evidence, roles: dict[str, str]) -> Maker:
         return Maker(keys | {"activation": "sigmoid"}, IMAGENET)
     if not roles.get("scores_output", "logits").endswith("logits"):
         # These are the probabilities of a head before suppression, and nothing shows how its boxes are written.
-        return Maker(
-            keys | {"activation": "none", "unit": None, "coordinates": None, "min_score": None, "max_overlap": None}, {}
-        )
+        return Maker(named | {"activation": "none"}, {})
     if evidence.class_count and scores.shape[-1:] == (evidence.class_count + 1,):
         return Maker(keys | {"activation": "softmax"}, IMAGENET)
     if scores.shape[-1:] == (evidence.class_count,):

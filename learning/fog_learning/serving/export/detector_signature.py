@@ -86,7 +86,8 @@ def boxes_keys(metadata: Mapping[str, str]) -> Keys:
     keys = parse_json(metadata.get(BOXES_KEY, "{}"))
     if not isinstance(keys, dict):
         raise ConfigError(f'boxes: expected a form ({FORMS_TEXT}), or a dict such as {{"min_score": 0.4}}')
-    return _without_none(msgspec.structs.asdict(convert(keys, BoxesKeys, key="boxes")))
+    checked_keys = msgspec.structs.asdict(convert(keys, BoxesKeys, key="boxes"))
+    return {key: value for key, value in checked_keys.items() if value is not None}
 
 
 def sized_photo_input(inputs: Sequence[TensorSpec], metadata: Mapping[str, str]) -> TensorSpec:
@@ -126,7 +127,7 @@ def describe_detector(session: ProbeSession, signature: Signature, suppresses: b
     names = _class_names(declared, metadata)
     evidence = _gather_evidence(session, signature, photos, further_inputs, len(names), suppresses)
     maker = _find_maker(declared.get("form"), evidence)
-    keys = _without_none(maker.boxes) | declared | further_inputs
+    keys = maker.boxes | declared | further_inputs
     detector, notes = _build_detector(keys, names, evidence)
     if signature.batches and evidence.values[detector.boxes_output].ndim == 2:
         raise NotADetector(
@@ -146,10 +147,6 @@ def describe_detector(session: ProbeSession, signature: Signature, suppresses: b
 def _class_text(detector: Detector) -> str:
     shown = ", ".join(printable(name, 30) for name in detector.classes[:5])
     return shown + (f" and {len(detector.classes) - 5} more" if len(detector.classes) > 5 else "")
-
-
-def _without_none(keys: Keys) -> Keys:
-    return {key: value for key, value in keys.items() if value is not None}
 
 
 def _photo_input(inputs: Sequence[TensorSpec]) -> TensorSpec:
@@ -255,8 +252,11 @@ def _gather_evidence(
 
 def _find_maker(form: str | None, evidence: Evidence) -> Maker:
     maker = recognise(evidence)
-    if form is not None:
-        return maker if maker is not None and maker.boxes["form"] == form else form_defaults(form, evidence)
+    if maker is not None and form is not None and form != maker.boxes["form"]:
+        doubt = f"it looks like the form {maker.boxes['form']}; if its boxes are wrong, push it with that form"
+        return form_defaults(form, evidence)._replace(note=doubt)
+    if maker is None and form is not None:
+        return form_defaults(form, evidence)
     if maker is None:
         error_type = ConfigError if is_ultralytics(evidence.metadata) else NotADetector
         raise error_type(
@@ -286,15 +286,10 @@ def _build_detector(keys: Keys, names: list[str], evidence: Evidence) -> tuple[D
             "classes is missing: the file has no class names; "
             "give them in the model's order, as in --classes cat,dog or --classes names.txt"
         )
-    declared_first = boxes_keys(evidence.metadata).get("first_class")
     first_number = keys.pop("first_class", 0)
-    if declared_first is None and names[0].lower() in _PLACEHOLDER_NAMES:
-        first_number = 0
-    if declared_first is None and keys["form"] == "lists":
-        notes.append(
-            f"assumed: the model's class {first_number} is {printable(names[0], 30)!r}; "
-            f"if its numbers start at {1 - first_number}, push with --boxes first_class={1 - first_number}"
-        )
+    if "first_class" not in boxes_keys(evidence.metadata):
+        first_number = 0 if names[0].lower() in _PLACEHOLDER_NAMES else first_number
+        notes += _check_numbering(keys["form"], names, first_number, score_columns)
     if score_columns and first_number + len(names) > score_columns:
         raise ConfigError(f"classes: there are {len(names)} names, but scores for {score_columns - first_number}")
     has_gaps = "classes" not in keys and keys["form"] in ("lists", "detr")
@@ -303,6 +298,26 @@ def _build_detector(keys: Keys, names: list[str], evidence: Evidence) -> tuple[D
     fields = keys | {"classes": tuple(classes.values()), "class_numbers": numbers, "suppresses": evidence.suppresses}
     detector = msgspec.convert(fields, Detector)
     return detector, notes + _value_notes(detector, evidence)
+
+
+def _check_numbering(form: str, names: list[str], first_number: int, score_columns: int) -> list[str]:
+    """Return notes on the assumed number of the first class. Raises ConfigError if it is too doubtful."""
+    first_name = printable(names[0], 30)
+    if form == "detr" and len(names) < score_columns and names[0].lower() not in _PLACEHOLDER_NAMES:
+        # The releases of RF-DETR differ in whether the spare column is the first or the last.
+        raise ConfigError(
+            f"boxes.first_class is missing: there are {len(names)} names, but scores for {score_columns}; "
+            f"give the model's number for {first_name!r}, as in --boxes first_class=0 or first_class=1"
+        )
+    if first_number == 1 and len(names) == 80 and names[10:12] == ["fire hydrant", "stop sign"]:
+        raise ConfigError(
+            "classes: these are COCO's 80 names, but the pretrained models of torchvision and TensorFlow number them "
+            "from 1 to 90; write N/A for each number that is not used, or give --boxes first_class=1 if it has no gaps"
+        )
+    if form != "lists":
+        return []
+    remedy = f"if its numbers start at {1 - first_number}, push with --boxes first_class={1 - first_number}"
+    return [f"assumed: the model's class {first_number} is {first_name!r}; {remedy}"]
 
 
 def _named_classes(names: list[str], first_number: int, placeholders: Sequence[str]) -> dict[int, str]:
@@ -384,9 +399,9 @@ def _complete_detr(keys: Keys, class_count: int, evidence: Evidence) -> tuple[Ke
     scores = _choose_output(keys, "scores_output", others, evidence)
     if boxes not in tables or boxes.shape[2] != 4 or scores not in others:
         raise _misfit(keys, "(photos, candidates, 4) and (photos, candidates, classes)", [boxes, scores])
-    if "unit" not in keys:
+    if missing := [key for key in ("unit", "coordinates") if key not in keys]:
         raise ConfigError(
-            f"boxes.unit is missing: the file does not tell how {boxes.name!r} is written; "
+            f"boxes.{missing[0]} is missing: the file does not tell how {boxes.name!r} is written; "
             "give that, as in --boxes unit=pixels --boxes coordinates=xyxy"
         )
     if "activation" not in keys and (class_count or BOXES_KEY in evidence.metadata):
@@ -437,7 +452,7 @@ def _value_notes(detector: Detector, evidence: Evidence) -> list[str]:
         boxes, scores = table[:, :4], table[:, 4 : 4 + len(detector.classes)]
     elif detector.form == "rows":
         columns = [part for part in detector.row for _ in range(4 if part == "box" else 1)]
-        boxes, scores = output[..., np.equal(columns, "box")], output[..., columns.index("score")]
+        boxes, scores = output[..., columns.index("box") :][..., :4], output[..., columns.index("score")]
     largest = np.max(boxes, where=np.isfinite(boxes), initial=0)
     notes = []
     if detector.activation == "none" and ((scores > 1.01) & np.isfinite(scores)).any():

@@ -126,7 +126,8 @@ def _check_worst_case(content: bytes, signature: Signature) -> None:
 def _check_suppression(content: bytes, signature: Signature) -> None:
     """Check that a detector with its own NMS runs if it finds nothing, and within the limits if it finds everything."""
     try:
-        _run_once(with_no_box(content), signature)
+        if emptied := with_no_box(content):
+            _run_once(emptied, signature)
     except ConfigError as error:
         raise ConfigError(f"a detector must also run if it finds nothing: {error}") from None
     try:

@@ -162,9 +162,13 @@ def check_pushed_file(content: bytes) -> ExportFiles:
     """
     try:
         return _check_file(content)
-    except ConfigError:
+    except ConfigError as error:
         model = parse_model(content)
-        if BOXES_KEY in model_metadata(model) or not looks_like_detector(model):
+        if BOXES_KEY in model_metadata(model):
+            raise
+        if not looks_like_detector(model):
+            if has_suppression(model) and "--boxes" not in str(error):
+                raise ConfigError(f"{error}. If it is a detector, push it with --boxes FORM") from None
             raise
         # A declared detector may have its own NMS, and its free axes get the size of its photos.
         write_boxes_declaration(model, {})

@@ -3,7 +3,8 @@
 The cost of such a graph depends on how many boxes it finds, so it cannot keep the rule of `screening.py` that a trial
 with any values shows the cost. It keeps a weaker one: a photo's values may select among what the graph has computed,
 and the number of the selected may decide sizes and loops, but no value may itself become a size or a loop's bound.
-Trials with every box and with none cover both ends, and a node limits the memory and the time of each run.
+Trials with every box and with none cover both ends. They may miss a branch, so a node also limits the memory of each
+run, and ends one whose requests have expired.
 """
 
 from __future__ import annotations
@@ -110,13 +111,15 @@ def with_every_box(content: bytes) -> bytes:
     return bytes(model.SerializeToString())
 
 
-def with_no_box(content: bytes) -> bytes:
-    """Return the model changed so that no box reaches the score threshold of its NMS, where that has one."""
+def with_no_box(content: bytes) -> bytes | None:
+    """Return the model changed so that no box reaches the score threshold of its NMS, or None if that has none."""
     model = _inlined(content)
+    has_threshold = False
     for graph, position, node in _nodes_last_first(model.graph):
         if node.op_type == _NMS and any(node.input[4:]):
             node.input[4] = _insert_constant(graph, position, f"{node.output[0]}.threshold", np.inf)
-    return bytes(model.SerializeToString())
+            has_threshold = True
+    return bytes(model.SerializeToString()) if has_threshold else None
 
 
 def _inlined(content: bytes) -> ModelProto:

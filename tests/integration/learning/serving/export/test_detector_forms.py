@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import json
+import threading
 from functools import partial
 from pathlib import Path
 from typing import get_args
@@ -27,7 +29,10 @@ from fog_learning.serving.inference.checks import has_varying_cost
 from fog_learning.serving.inference.detections import decode_detections
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes
 from fog_learning.serving.inference.photo_answers import unpack_boxes
+from fog_learning.serving.inference.session import BadRun
+from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.training.learner import BOX_FORMS
+from fog_learning.validation.job_reader import job_from
 from fogctl.commands.registry import parse_declaration
 from fogctl.prediction.local_model import LocalModel
 from foglearn.declaration import Declaration
@@ -35,6 +40,7 @@ from support import detectors
 from support.detectors import NAMES, SCORES, SIZE, ULTRALYTICS, Graph, photo, planted, yolo
 from support.exported_learners import Given
 from support.operated import OperatedFleet
+from support.serving import serving_job
 from support.terminal import Terminal
 
 PATCHES = {"red": (24, 40, 96, 120), "blue": (120, 128, 168, 240)}
@@ -42,6 +48,7 @@ PHOTO = photo((192, 256), **PATCHES)
 """It is upright, unlike the models' input, so that padding and stretching differ."""
 NAMED = {"classes": NAMES}
 PLAIN = {"scale": (0, 1), "fit": "stretch"}
+POSE = ULTRALYTICS | {"task": "pose", "kpt_shape": "[2, 3]"}
 RGB_ROWS = {"boxes": "rows", **NAMED}
 
 
@@ -73,9 +80,11 @@ RECOGNISED = {
     "half": (partial(yolo, type=onnx.TensorProto.FLOAT16), {}),
     "transposed": (partial(yolo, transposed=True), {}),
     "segment": (partial(yolo, ULTRALYTICS | {"task": "segment"}, extra=4), {}),
-    "pose": (partial(yolo, ULTRALYTICS | {"task": "pose", "kpt_shape": "[2, 3]"}, extra=6), {}),
+    "pose": (partial(yolo, POSE, extra=6), {}),
     "yolov5": (detectors.yolov5, {}),
     "end to end": (detectors.end_to_end, {}),
+    "end to end pose": (partial(detectors.end_to_end, POSE | {"end2end": "True"}, extra=6), {}),
+    "a path names rt-detr": (partial(detectors.end_to_end, ULTRALYTICS | {"description": "on /vs-rtdetr/a.yaml"}), {}),
     "yolov10": (partial(detectors.end_to_end, ULTRALYTICS), {}),
     "nms=True": (detectors.ultralytics_nms, {}),
     "ultralytics rt-detr": (detectors.ultralytics_rt_detr, {}),
@@ -88,7 +97,7 @@ RECOGNISED = {
     "d-fine": (detectors.d_fine, NAMED),
     "detr": (detectors.detr, NAMED),
     "detr with a mask": (partial(detectors.detr, mask=True), NAMED),
-    "rf-detr": (detectors.rf_detr, NAMED),
+    "rf-detr": (detectors.rf_detr, {"boxes": {"first_class": 0}, **NAMED}),
 }
 TOLD = {
     "yolo": (partial(yolo, {}), {"boxes": "yolo", **NAMED}),
@@ -143,9 +152,9 @@ def test_a_push_that_declares_only_an_image_keeps_its_tensors_and_gets_a_hint():
     assert "push it with --boxes yolo" in notes_of(model)
 
 
-def grid_head(columns: int) -> np.ndarray:
-    """Return a head (1, columns, 126) with a candidate for each cell of the usual grids, and one object."""
-    head = np.zeros((1, columns, 126))
+def grid_head(columns: int, anchors: int = 1) -> np.ndarray:
+    """Return a head (1, columns, candidates) with candidates for the 126 cells of the usual grids, and one object."""
+    head = np.zeros((1, columns, 126 * anchors))
     head[0, :5, 0] = 60, 30, 10, 10, 0.9
     return head
 
@@ -157,9 +166,39 @@ def test_a_head_without_metadata_is_known_by_its_grids(head, form):
     assert pushed(planted({"y": head}), **NAMED).signature.detector.form == form
 
 
+@pytest.mark.parametrize(("anchors", "fit"), [(1, ((0, 255), True, True)), (3, ((0, 1), False, UNSET))])
+def test_yolox_gets_other_pixels_than_yolov7(anchors, fit):
+    image = pushed(planted({"output": grid_head(8, anchors).mT}), **NAMED).signature.declared_image
+    assert (image.scale, image.bgr, image.pad_at_end) == fit
+
+
+def test_a_form_that_contradicts_the_file_gets_a_note():
+    content = detectors.end_to_end(ULTRALYTICS | {"names": "{0: 'a', 1: 'b'}"})
+    assert "it looks like the form rows" in notes_of(pushed(content, boxes="yolo"))
+
+
+def test_rt_detr_may_give_rows_of_fractions():
+    model = pushed(planted({"output0": [[[0.5, 0.5, 0.5, 0.25, 0.5, 2], [0, 0, 0, 0, 0, 0]]]}, ULTRALYTICS))
+    assert find(model, photo((4000, 40))) == [[("blue", 0.5, 1000, 15, 3000, 25)]]
+
+
+@pytest.mark.parametrize(
+    "outputs",
+    [
+        {"dets": [[[1.0, 1, 9, 9, 0.9]] * 4], "labels": [[1] * 4]},
+        {"pred_boxes": [[1.0, 1, 9, 9]], "pred_classes": [1], "scores": [0.9]},
+    ],
+    ids=["mmdeploy with four boxes", "detectron2"],
+)
+def test_other_lists_than_torchvisions_count_from_0(outputs):
+    model = pushed(planted(outputs), boxes="lists", image=PLAIN, **NAMED)
+    assert {box.name for box in find(model, PHOTO)[0]} == {"green"}
+
+
 @pytest.mark.parametrize(
     ("outputs", "metadata"),
     [
+        ({"output0": np.full((1, 7), 0.1)}, {"stride": "32", "names": str(dict(enumerate("abcdefg")))}),
         ({"output0": np.full((1, 3), 0.3)}, ULTRALYTICS | {"task": "classify"}),
         ({"output0": grid_head(8)}, ULTRALYTICS | {"task": "obb"}),
         ({"output0": grid_head(8)}, {"classes": json.dumps(NAMES)}),
@@ -168,7 +207,16 @@ def test_a_head_without_metadata_is_known_by_its_grids(head, form):
         ({"boxes": np.ones((1, 4)), "labels": [1], "scores": [0.5]}, {"classes": json.dumps(NAMES)}),
         ({"logits": np.ones((1, 3)), "boxes": np.ones((1, 4))}, {"classes": json.dumps(NAMES)}),
     ],
-    ids=["classifier", "obb", "bare obb", "tokens", "seven classes", "one box", "classes and a box"],
+    ids=[
+        "yolov5's classifier",
+        "classifier",
+        "obb",
+        "bare obb",
+        "tokens",
+        "seven classes",
+        "one box",
+        "classes and a box",
+    ],
 )
 @pytest.mark.parametrize("batch", [1, "batch"])
 def test_other_models_are_not_taken_for_detectors(outputs, metadata, batch):
@@ -196,6 +244,8 @@ def test_six_columns_are_told_apart(names, metadata, table, form):
     ("content", "declared", "hint"),
     [
         (detectors.detr(), {}, "--classes cat,dog"),
+        (detectors.rf_detr(), NAMED, "--boxes first_class=0 or first_class=1"),
+        (planted({"output": grid_head(8, anchors=3).mT}), {"classes": ["none", *NAMES]}, "there are 4 names"),
         (detectors.detr(softmax=False), NAMED, "--image scale=0,1"),
         (yolo({"names": ULTRALYTICS["names"], "stride": "32"}, size=("height", "width")), {}, "--image size=640,640"),
         (yolo(), {"classes": ["a", "b"]}, "there are 2 names, but the model has 3"),
@@ -223,6 +273,8 @@ def test_a_push_that_lacks_a_fact_serves_tensors_and_asks_for_it(content, declar
         (yolo(ULTRALYTICS | {"task": "obb"}, extra=1), {"boxes": "yolo"}, "no upright boxes"),
         (detectors.detr(), {"boxes": "detr"}, "activation=softmax"),
         (detectors.yolov7_nms(), {}, "--classes cat,dog"),
+        (detectors.torchvision(), {"classes": [*"abcdefghij", "fire hydrant", "stop sign", *"x" * 68]}, "1 to 90"),
+        (detectors.detr(names=("scores", "boxes")), {"boxes": {"unit": "pixels"}}, "coordinates is missing"),
         (detectors.end_to_end(), {"boxes": {"row": ["box", "score"]}}, "once each"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -297,8 +349,8 @@ def test_the_files_of_transformers_tell_the_rest(tmp_path, model_type, content, 
     model = pushed(content, tmp_path / folder / "model.onnx")
     assert_finds_patches(model)
     assert bool(model.signature.declared_image.mean) == (model_type == "detr")
-    classifier = planted({"logits": np.ones((1, 3))})
-    assert Declaration().apply_to(tmp_path / "other.onnx", classifier) is classifier
+    for other in (planted({"logits": np.ones((1, 3))}), detectors.yolov7_nms()):
+        assert Declaration().apply_to(tmp_path / "other.onnx", other) is other
 
 
 def test_a_number_without_a_name_is_no_class():
@@ -324,6 +376,132 @@ def test_a_graph_with_nms_is_refused_if_a_value_becomes_a_size():
 
     with pytest.raises(ConfigError, match="decide how much the model's operator Tile"):
         pushed(rows_after_nms(repeat), **RGB_ROWS)
+
+
+def scanned(graph, rows, step):
+    """Return what `step` makes of each row, in a Scan that also keeps the sum of the rows before it."""
+    body = Graph("body")
+    total, row = body.input("total", [6]), body.input("row", [6])
+    body.output("next_total", body.Add(total, row), [6])
+    body.output("result", step(body, total, row), [6])
+    inputs = [graph.constant(np.zeros(6)), graph.Pad(rows, [0, 0, 1, 0])]  # onnxruntime cannot scan no rows
+    graph.nodes.append(onnx.helper.make_node("Scan", inputs, ["sum", "results"], body=body.proto(), num_scan_inputs=1))
+    return "results"
+
+
+def test_a_graph_with_nms_may_scan_its_boxes():
+    assert_finds_patches(pushed(rows_after_nms(partial(scanned, step=lambda body, total, row: row)), **RGB_ROWS))
+
+
+@pytest.mark.parametrize("source", ["row", "total", "results", "sum"])
+def test_no_value_becomes_a_size_by_way_of_a_scan(source):
+    def repeated(graph, row):
+        count = graph.Cast(graph.Add(graph.ReduceSum(source, keepdims=0), [1.0]), to=7)
+        return graph.Slice(graph.Tile(row, count), [0], [6])
+
+    def change(graph, rows):
+        if source in ("row", "total"):
+            return scanned(graph, rows, lambda body, total, row: repeated(body, row))
+        return graph.Add(scanned(graph, rows, lambda body, total, row: row), repeated(graph, np.zeros(6)))
+
+    with pytest.raises(ConfigError, match="operator Tile"):
+        pushed(rows_after_nms(change), **RGB_ROWS)
+
+
+def costly_with_one_box(cost):
+    """Return a node's session of a graph that computes `cost` only if it finds one box, as no trial of a push does."""
+
+    def change(graph, rows):
+        costly, plain = Graph("costly"), Graph("plain")
+        costly.output("costly_rows", costly.Add(rows, cost(costly, rows)), [None, 6])
+        plain.output("plain_rows", rows, [None, 6])
+        return graph.If(graph.Equal(graph.Size(rows), 6), then_branch=costly.proto(), else_branch=plain.proto())
+
+    files = export_source(Declaration(**RGB_ROWS).apply_to(Path("/nowhere/m.onnx"), rows_after_nms(change)))
+    return OnnxBackend(job_from(serving_job()), {}, 1).open(files.full_model_bytes, files.export, 1 << 26)
+
+
+ONE_BOX = {"images": np.ones((1, 3, *SIZE), np.float32) * np.float32([1, 0, 0])[:, None, None]}
+
+
+def test_a_node_ends_a_branch_that_needs_too_much_memory():
+    def cost(graph, rows):
+        return graph.ReduceSum(graph.Tile(rows, [10_000_000, 1]), keepdims=0)
+
+    session = costly_with_one_box(cost)
+    with pytest.raises(BadRun, match="more memory than"):
+        session.run(["y"], ONE_BOX, None)
+
+
+def test_a_node_can_interrupt_a_branch_that_does_not_end():
+    def cost(graph, rows):
+        body = Graph("body")
+        body.input("iteration", [], onnx.TensorProto.INT64)
+        body.output("still_goes_on", body.input("goes_on", [], onnx.TensorProto.BOOL), [], onnx.TensorProto.BOOL)
+        body.output("next_value", body.Neg(body.input("value", [None, 6])), [None, 6])
+        return graph.Loop(2**62, True, rows, body=body.proto())
+
+    session = costly_with_one_box(cost)
+    options = session.options()
+    threading.Timer(0.05, setattr, (options, "terminate", True)).start()
+    with pytest.raises(BadRun):
+        session.run(["y"], ONE_BOX, options)
+    assert options.terminate
+
+
+class Suppression(torch.autograd.Function):
+    """Exports as torchvision's `nms` does, with neither a limit nor a threshold."""
+
+    @staticmethod
+    def forward(context, boxes, scores):
+        return scores.argsort(descending=True)
+
+    @staticmethod
+    def symbolic(graph, boxes, scores):
+        def constant(*values):
+            return graph.op("Constant", value_t=torch.tensor(values))
+
+        boxes = graph.op("Unsqueeze", graph.op("Cast", boxes, to_i=onnx.TensorProto.FLOAT), constant(0))
+        scores = graph.op("Unsqueeze", scores, constant(0, 1))
+        selected = graph.op("NonMaxSuppression", boxes, scores, constant(2**63 - 1), constant(0.5))
+        return graph.op("Squeeze", graph.op("Gather", selected, constant(2), axis_i=1), constant(1))
+
+
+class ColouredCells(torch.nn.Module):
+    """Finds the cells of 8 x 8 pixels that have a pure colour, by a mask, topk and NMS, with classes from 1."""
+
+    def forward(self, photos):
+        cells = torch.nn.functional.avg_pool2d(photos[0][None], 8)[0]
+        purity = cells - cells.mean(0)
+        channels, rows, columns = torch.where(purity > 0.5)
+        count = torch.cat([torch.tensor([50]), torch._shape_as_tensor(rows)]).min()
+        scores, best = purity[purity > 0.5].topk(count)
+        boxes = torch.stack([columns, rows, columns + 1, rows + 1], 1)[best].float() * 8
+        labels = channels[best] + 1
+        kept = Suppression.apply(boxes + labels[:, None] * 1000, scores)[:10]
+        return boxes[kept], labels[kept], scores[kept]
+
+
+def traced(**options) -> bytes:
+    file = io.BytesIO()
+    example = [torch.from_numpy(ONE_BOX["images"][0])]
+    torch.onnx.export(ColouredCells(), (example,), file, dynamo=False, opset_version=17, input_names=["x"], **options)
+    return file.getvalue()
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("free_axes", [[], [1, 2], [0, 1, 2]])
+def test_torchs_own_export_of_a_mask_topk_and_nms(free_axes):
+    content = traced(output_names=["boxes", "labels", "scores"], dynamic_axes={"x": free_axes})
+    model = pushed(content, image={"size": SIZE}, **NAMED)
+    (found,), nothing = find(model, photo((96, 6400), blue=(16, 800, 24, 1600)), photo())
+    assert (found.name, found.edges, nothing) == ("blue", pytest.approx((16, 800, 24, 1600), abs=0.01), [])
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_an_export_without_names_is_told_of_the_flag():
+    with pytest.raises(ConfigError, match="--boxes FORM"):
+        pushed(traced())
 
 
 def test_a_graph_with_nms_is_refused_if_it_needs_a_box():
@@ -375,8 +553,8 @@ def test_a_learners_attribute_boxes_may_hold_something_else(boxes):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_the_flags_take_a_file_of_names_and_tensors_that_are_named_by_numbers(tmp_path, encoding):
-    (tmp_path / "names.txt").write_bytes("Tür\r\n\r\ntraffic light \r\n\r\n".encode(encoding))
-    declaration = parse_declaration(None, None, str(tmp_path / "names.txt"), ["lists", "boxes_output=007"])
+    (tmp_path / "names.TXT").write_bytes("Tür\r\n\r\ntraffic light \r\n\r\n".encode(encoding))
+    declaration = parse_declaration(None, None, str(tmp_path / "names.TXT"), ["lists", "boxes_output=007"])
     assert declaration.classes == ["Tür", "", "traffic light"]
     assert declaration.boxes == {"form": "lists", "boxes_output": "007"}
 
