@@ -109,3 +109,15 @@ def client(fleet: Fleet) -> Iterator[Client]:
     with fleet.client() as connected:
         fleet.wait_for_nodes(connected, 4)
         yield connected
+
+
+class ServeOnlyFleet(Fleet):
+    """A fleet whose agents run in the interpreter `python`, which `serve_only_python` makes."""
+
+    def _uses_spawner(self):
+        return False
+
+    def spawn(self, name, command, **options):
+        if "fog_agent.app" in command:
+            command = [str(self.python), *command[1:]]
+        super().spawn(name, command, **options)

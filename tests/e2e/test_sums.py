@@ -10,7 +10,7 @@ from bench.cluster.engines import wait_until
 from PIL import Image
 
 import foglearn
-from e2e.conftest import Fleet
+from e2e.conftest import ServeOnlyFleet
 from foglearn.demo.retraining_loop import capture_options, post_json
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
@@ -20,16 +20,6 @@ from support.serve_only import serve_only_python
 TIMEOUT_S = 300.0
 FEDAVG = {"method": {"name": "fedavg"}}
 PARTS = FEDAVG | {"model": {"name": "ridge"}, "data": {"name": "parts"}}
-
-
-class ServeOnlyFleet(Fleet):
-    def _uses_spawner(self):
-        return False
-
-    def spawn(self, name, command, **options):
-        if "fog_agent.app" in command:
-            command = [str(self.python), *command[1:]]
-        super().spawn(name, command, **options)
 
 
 def vibration(rng, period, length):
