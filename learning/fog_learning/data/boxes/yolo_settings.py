@@ -39,6 +39,8 @@ def read_settings(folder: BoxFolder) -> list[YoloSettings]:
     """Return what each file with class names says. YAML files come first, and `data.yaml` first among them."""
     yaml_files = sorted(folder.files(".yaml", ".yml"), key=lambda file: file.stem not in ("data", "dataset"))
     settings = [entry for file in yaml_files if folder.named_yaml in (None, file) and (entry := _read_yaml(file))]
+    if folder.named_yaml and not settings:
+        raise label_error(folder.named_yaml, "lacks the key `names`; add the class names, or name the folder instead")
     name_files = [file for name in NAME_FILES for file in folder.files(".txt") if file.name.lower() == name]
     for file in (*folder.files(".names", ".labels"), *name_files):
         settings.append(YoloSettings(file, dict(enumerate(decode_text(read_bytes(file)).strip().splitlines()))))

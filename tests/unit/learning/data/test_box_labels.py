@@ -259,6 +259,9 @@ def test_a_named_yaml_file_alone_says_what_the_data_set_is(tmp_path: Path):
     dataset = load(tmp_path / "s.yaml")
     assert_boxes(dataset, TRAIN, TEST)
     assert noted(dataset, "the YAML file does not name them", f"{len(VAL) + 1} files")
+    write_text(tmp_path / "s.yaml", "")
+    with pytest.raises(DataError, match="lacks the key `names`"):
+        load(tmp_path / "s.yaml")
 
 
 def test_a_yaml_file_without_names_still_gives_the_parts(tmp_path: Path):
