@@ -34,9 +34,9 @@ class _Maps(nn.Module):  # type: ignore[misc]
     def __init__(self, backbone: Backbone, size: tuple[int, ...]) -> None:
         super().__init__()
         self.backbone = backbone
-        patch_size = getattr(backbone.model.config, "patch_size", None)
-        has_stages = not isinstance(patch_size, int) or hasattr(backbone.model.config, "depths")
-        self._stride: int = PATCH_STRIDE if has_stages else patch_size
+        patch_size = getattr(backbone.model.config, "patch_size", 0)
+        has_stages = not (patch_size and isinstance(patch_size, int)) or hasattr(backbone.model.config, "depths")
+        self._stride = PATCH_STRIDE if has_stages else int(patch_size)
         rows, columns = (max(1, round(side / self._stride)) for side in size)
         self.grid = (rows, columns)
         if max(self.grid) > MAX_PATCHES_PER_SIDE:
