@@ -69,9 +69,9 @@ def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -
         return []
 
 
-def plan(client: Client, spec: dict[str, Any]) -> DryRun:
+def plan(client: Client, spec: dict[str, Any], log: Log = lambda text: None) -> DryRun:
     """Ask the coordinator where a validated job would run now, without submitting it."""
-    return client.ask(PlanJob(_with_pretrained_base(client, spec)))
+    return client.ask(PlanJob(_with_pretrained_base(client, spec, log=log)))
 
 
 def start_serving(

@@ -25,6 +25,7 @@ from fog_common.wire.api.requests import ListJobs, ReadModel
 from fog_common.wire.api.states import ENDED_STATES
 from fog_common.wire.serving.deployment import Precision
 from fog_learning.job.learner import LearnerSection
+from fog_learning.job.pretrained import is_numpy_model
 from fog_learning.job.sections import job_spec
 from fogctl.commands.jobs import AtMostOption
 from fogctl.commands.key import KeyOption
@@ -126,6 +127,8 @@ def export(
         supported_precisions = [name for name in PRECISIONS if not (has_learner and name == "int8")]
         if precision:
             to_export = [name for name in supported_precisions if name in precision]
+        elif is_numpy_model(version.card.model):  # it has no lower precision
+            to_export = ["float32"]
         else:
             to_export = [name for name in supported_precisions if name not in already_exported]
         learner_override = None

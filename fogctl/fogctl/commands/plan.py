@@ -52,7 +52,7 @@ def plan(
     session.allow_plugin_methods()
     spec = read_job_spec(file, name=name, overrides=sets)
     with session.client() as client:
-        reply = submission.plan(client, spec)
+        reply = submission.plan(client, spec, session.out.note)
     lines = _plan_lines(reply, takes_steps=not is_from_sums(spec.get("model") or {}))
     session.out.result(reply, [*lines, *(f"  {line}" for line in planned_movement_lines(spec, reply))])
 

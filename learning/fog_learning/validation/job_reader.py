@@ -89,6 +89,8 @@ def missing_shape_reason(job: JobFile) -> str | None:
         and not job.states_model_shape
         and "registry" not in job.model
     ):
+        if job.finds_objects:
+            return f"each node has its own {job.data.name}; set model.classes to the number of classes on all nodes"
         if "input_shape" in job.model or is_pretrained(job.model) or (job.data.image and job.data.image.size):
             keys = "model.classes"
         elif job.regression or job.finds_anomalies or "classes" in job.model:

@@ -9,7 +9,7 @@ from msgspec import UNSET
 
 from fog_common import config
 from fog_common.errors import FogError
-from fog_common.wire.api.requests import FetchResult
+from fog_common.wire.api.requests import FetchResult, ReadModel
 from fog_sim import worker
 from fogctl.session import Session
 from foglearn.result import Result
@@ -152,3 +152,18 @@ def test_status_result_and_model_show_the_metrics_and_the_warning(simulate, monk
     )
     assert (last.detection_metrics, first.detection_metrics) == (status.detection_metrics, None)
     assert best.metrics["map50"] == max(entry.numbers["map50"] for entry in status.history)
+
+
+def test_too_few_classes_are_counted_as_classes(simulate):
+    with pytest.raises(FogError, match=r"shapes needs 3 classes, but the model has 2; set model\.classes to the"):
+        simulate({}, nodes=2, classes=2)
+
+
+def test_an_export_without_a_precision_gives_the_only_one(simulate, monkeypatch, capsys):
+    world, _ = simulate({}, nodes=2)
+    monkeypatch.setattr(Session, "client", lambda self, watching=False: nullcontext(world.coordinator))
+    asked = []
+    monkeypatch.setattr("fogctl.commands.exporting.poll", lambda client, request, is_done: asked.append(request))
+    assert run(capsys, "model", "export", "j")[0] == 0
+    assert asked == [ReadModel("j:1", "float32")]
+    assert "served in float32 only" in run(capsys, "model", "export", "j", "--precision", "int8")[2]

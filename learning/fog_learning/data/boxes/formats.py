@@ -150,6 +150,8 @@ def _no_labels_error(folder: BoxFolder) -> DataError:
         "a detector needs boxes around the objects: draw them in a labelling tool, and export them as COCO JSON, "
         "YOLO text files or Pascal VOC"
     )
+    if folder.root.name.lower() in PHOTO_FOLDERS:
+        advice = f"if it is part of an export, name the folder above it, which has the labels too; otherwise {advice}"
     if len({photo.parent for photo in folder.photos}) > 1:
         advice += "; to tell folders of classes apart, choose a classifier such as `model: {name: ridge}`"
     else:

@@ -253,7 +253,11 @@ def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, out
     end-to-end encryption. The last may name the largest label, since the node announces its data sets' class counts
     anyway. If the job chooses the label column, however, its maximum is a value from the data, and must stay hidden.
     """
-    hint = "" if dataset.has_class_names or job.finds_objects else measurement_hint(max_label + 1)
+    if job.finds_objects:
+        advice = f"but the model has {outputs}; set model.classes to the number of classes on all nodes"
+        text = f"data set {dataset.name} needs {max_label + 1} classes, {advice}"
+        return Problem(text, f"data set {dataset.name} needs more classes, {advice}", text)
+    hint = "" if dataset.has_class_names else measurement_hint(max_label + 1)
     text = (
         f"data set {dataset.name} has labels up to {max_label}, the model has {outputs} outputs; set model.classes: "
         f"{max_label + 1} or more{hint}"
