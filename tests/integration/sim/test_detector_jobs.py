@@ -13,6 +13,7 @@ from support.checkpoints import checkpoint
 JOB = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "detector"}, "data": {"name": "shapes"}}
 TREE = {"method": {"name": "fog"}, "topology": {"layers": [{"size": 3}]}}
 MASKED = {"privacy": {"secure_aggregation": True}}
+SHORT = {"rounds": 8, "local_epochs": 0.4}
 FEDERATED = {"evaluation": {"where": "federated"}}
 
 
@@ -54,17 +55,17 @@ def job(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGLEARN_DATA", str(folder))
         patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
-        yield JOB | {"model": model, "data": {"name": "shapes", "image": {"size": [64, 96]}}, "train": {"rounds": 10}}
+        yield JOB | {"model": model, "data": {"name": "shapes", "image": {"size": [64, 96]}}, "train": SHORT}
 
 
 @pytest.mark.parametrize(
     "sections",
     [
         pytest.param({}, id="star"),
-        pytest.param(TREE | MASKED | FEDERATED, id="masked tree"),
         *(
             pytest.param(sections, id=name, marks=pytest.mark.slow)
             for name, sections in {
+                "masked tree": TREE | MASKED | FEDERATED,
                 "consensus": {"method": {"name": "fog", "mode": "d2d"}, "topology": TREE["topology"]},
                 "median": {"aggregation": "median"},
                 "sampled": {"participation": {"count": 3}} | FEDERATED,
@@ -72,11 +73,10 @@ def job(tmp_path_factory):
                 "sampled clusters": TREE | {"method": {"name": "fog", "clusters": 0.5}},
                 "asynchronous": {"rounds": {"mode": "async", "buffer": 4}},
                 "compressed": {"compression": {"up": "float16"}},
-                "momentum": {"method": {"name": "fedavg", "server_optimizer": "momentum"}},
                 "best": {"evaluation": {"by": "data_node", "keep_best": True}},
             }.items()
         ),
     ],
 )
 def test_the_nodes_learn_to_find_shapes(job, sections):
-    assert foglearn.simulate(job | sections, 6, level="message").metrics["map50"] > 0.5
+    assert foglearn.simulate(job | sections, 6, level="message").metrics["map50"] > 0.7

@@ -67,7 +67,7 @@ class DetectorBackend(NumpyModelBackend):
             return {EXAMPLES: 0.0}
         spec = self.spec
         found = (
-            detections
+            detections._replace(boxes=detections.boxes.clip(0, 1))  # as they are when served
             for index in rows.batch_indices()
             for detections in detect(spec, received, np.asarray(rows.x[index]), EVALUATION_MIN_SCORE)
         )
