@@ -5,7 +5,8 @@
 The job should reach an mAP50 of 0.75 on BCCD's test list in 5 CPU minutes. The time is that of all processes from the
 start of the fleet to the result: the broker, the coordinator, the agents, their workers, and the base's export.
 Nothing is cached but the download. The references are `faster-coco-eval` on the boxes of the loaded result, and those
-boxes for the served ones. It reads bccd in $FOGLEARN_DATA.
+boxes for the served ones. The first two lines are those of `decoding.py` for the result. It reads bccd in
+$FOGLEARN_DATA.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import psutil
 from huggingface_hub import constants as hub
 
 import foglearn
+from bench.boxes import decoding
 from bench.boxes.made_up_detections import reference_map
 from bench.boxes.precision import CLASSES, MAX_DIFFERENCE, bccd_labels
 from bench.pretrained import POLL_S, peak_memory_mb
@@ -87,7 +89,9 @@ def measure(spec: dict[str, Any], bccd: Path, folder: Path) -> dict[str, float]:
         usage.sample()
         status, history, detector = job.wait().status(), job.history(), job.result().load()
         api.serve(job.name, timeout=300.0)
+        (onnx_file,) = api.models.pull(job.name, folder, onnx=True)
         served = [api.infer(job.name, [photo]).boxes[0] for photo in photos]
+    decoding.measure("the trained detector", onnx_file.read_bytes(), photos[0], repeats=15)
     unequal_photos = len(photos) - sum(map(are_same, served, detector(photos)))
     detector.min_score = EVALUATION_MIN_SCORE
     reference = reference_map(list(map(as_detections, detector(photos))), bccd_labels(bccd), len(CLASSES))
@@ -118,6 +122,7 @@ def main() -> int:
         figures["map50"] >= MIN_MAP50
         and figures["cpu_s"] <= MAX_CPU_S
         and abs(figures["map50"] - figures["reference_map50"]) <= MAX_DIFFERENCE
+        and abs(figures["map50_95"] - figures["reference_map50_95"]) <= MAX_DIFFERENCE
         and not figures["photos_served_otherwise"]
     )
     return 0 if holds else 1
