@@ -192,7 +192,11 @@ def test_a_base_in_the_registry_brings_its_precision(home):
     ("made_for", "spec", "message"),
     [
         ("pretrained", job("base-tiny:1"), "a base for the model pretrained, and ridge needs it in another form"),
-        ("ridge", job("base-tiny:1", "pretrained"), "a base for ridge or kmeans, and pretrained needs it in another"),
+        (
+            "ridge",
+            job("base-tiny:1", "pretrained"),
+            "a base for ridge, kmeans or detector, and pretrained needs it in another",
+        ),
         ("ridge", job("base-tiny:1", precision="int8"), "model.precision: base-tiny:1 has float32 weights"),
         ("ridge", job("base-tiny:1", data={"image": {"size": 64}}), r"data.image.size: .* for \[32, 32\] pixels"),
     ],

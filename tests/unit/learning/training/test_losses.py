@@ -23,11 +23,11 @@ SPEC = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}
 
 
 def test_every_loss_that_a_job_may_name_exists_and_no_other():
-    assert set(get_args(get_type_hints(JobFile)["loss"])) == set(LOSSES)
+    assert set(get_args(get_type_hints(JobFile)["loss"])) == {*LOSSES, "boxes"}  # a detector has its own loop
 
 
 def test_every_loss_has_its_metrics():
-    assert METRICS_BY_LOSS.keys() == LOSSES.keys()
+    assert set(METRICS_BY_LOSS) == set(get_args(get_type_hints(JobFile)["loss"]))
 
 
 @pytest.mark.parametrize("name", LOSSES)

@@ -8,8 +8,9 @@ from fog_learning.core.backend import BACKENDS, open_backend
 from fog_learning.job.sections import JobFile
 
 JOB = JobFile("j", {"name": "fedavg"}, {"name": "mlp"})
-TRAINING = [name for name in BACKENDS if name not in ("onnx", "standin_sessions", "exports", "learner", "sums")]
-"""The others take a model of the registry, a Learner or a model from sums, and have tests of their own."""
+OTHERS = ("onnx", "standin_sessions", "exports", "learner", "sums", "detector")
+"""These take a model of the registry, a Learner or a model that numpy trains, and have tests of their own."""
+TRAINING = [name for name in BACKENDS if name not in OTHERS]
 
 
 @pytest.mark.parametrize("name", TRAINING)
