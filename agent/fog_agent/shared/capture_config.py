@@ -26,6 +26,10 @@ class CapturePolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """The size of each model's store in MB. When it is full, the oldest examples are erased, unlabelled ones first."""
     max_days: Annotated[float, Meta(gt=0, le=36_500)] = 30.0
     """The age at which an example is erased, with or without a label."""
+    labellers: tuple[Id, ...] = ()
+    """The operators who may see the captured examples on the fleet's page and label them there (`fogctl label`), and
+    who may see the values of this node's latest events. No role implies this right, and nobody has it by default.
+    """
 
 
 def store_file(state_dir: Path, model: str) -> Path:

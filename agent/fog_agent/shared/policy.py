@@ -410,6 +410,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         parts += [f"a budget of ε {budget.epsilon:g} for {name}" for name, budget in self.privacy_budgets.items()]
         if self.capture.models:
             parts.append(f"captures requests to {_format_names(self.capture.models)}")
+        if self.capture.labellers:
+            parts.append(f"shows examples to {_format_names(self.capture.labellers)}")
         if self.record.sources:
             parts.append(f"records {_format_names(self.record.sources)} up to {self.record.max_mb:g} MB")
         if self.training != TrainingPolicy():
