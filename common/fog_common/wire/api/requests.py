@@ -27,6 +27,7 @@ from fog_common.wire.api.access_control import (
     RevocationList,
     Right,
 )
+from fog_common.wire.api.attention import AttentionList
 from fog_common.wire.api.data_stats import RelayedStats
 from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.enrolment import EnrolmentTokenList
@@ -422,6 +423,12 @@ class ListNodes(ApiRequest[NodeList], frozen=True):
 
 class ReadTop(ApiRequest[FleetOverview], frozen=True):
     command, reply_type = "top", FleetOverview  # for the live overview `fogctl top`
+
+
+class ReadAttention(ApiRequest[AttentionList], frozen=True):
+    """List what needs a person's attention, such as drift, a dead camera or a version that waits, with the next steps."""
+
+    command, reply_type = "attention", AttentionList
 
 
 class ReadNode(ApiRequest[NodeDetails], frozen=True):
