@@ -6,10 +6,7 @@ import json
 import re
 import shlex
 import subprocess
-import sys
 import zipfile
-from contextlib import contextmanager
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -21,12 +18,13 @@ from fogctl.show.output import format_bytes, format_number
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.job_polling import poll_brief_status
 from support.broker import require_program
-from support.browser import CHROMIUM, BrowserUser, chromium
+from support.browser import BrowserUser
 from support.cli import JOB, data_of
+from support.page import FOGCTL, MARKUP, PHONE, browser, check_screen, signed_in, started
 from support.spot_detector import GREEN, RED, encoded, spots, write_spot_file
 
-FOGCTL = str(Path(sys.executable).with_name("fogctl"))
-MARKUP = "<img src=x onerror=alert(1)>"
+__all__ = ["browser"]
+
 slow = pytest.mark.slow
 
 
@@ -35,27 +33,6 @@ def job(name, rounds=3, lr=0.1):
         f"name: {name}\nmethod: {{name: fedavg}}\nmodel: {{name: mlp, hidden: [8]}}\ndata: {{name: parts}}\n"
         f"train: {{rounds: {rounds}, lr: {lr}}}\n"
     )
-
-
-@contextmanager
-def started(*words):
-    """The data of a command that prints it and keeps running."""
-    with subprocess.Popen(
-        [FOGCTL, *map(str, words), "--json"], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    ) as process:
-        try:
-            yield data_of(process.stdout.readline())
-        finally:
-            process.terminate()
-        more, notes = process.communicate()
-    assert (process.returncode, more) == (0, "") and "Traceback" not in notes, notes
-
-
-@pytest.fixture(scope="module")
-def browser():
-    require_program("chromium", CHROMIUM)
-    with chromium() as browser:
-        yield browser
 
 
 @pytest.fixture(scope="module")
@@ -81,11 +58,8 @@ def fogctl(fleet):
 
 @pytest.fixture
 def visitor(browser, fleet):
-    with started("ui", "--write", "--port", 0, *fleet.config) as server:
-        visitor = BrowserUser(browser, server["ui_link"])
-        yield visitor
-        visitor.context.close()
-    assert visitor.errors == []
+    with started("ui", "--write", "--port", 0, *fleet.config) as server, signed_in(browser, server["ui_link"]) as tab:
+        yield tab
 
 
 @pytest.fixture(scope="module")
@@ -320,13 +294,8 @@ def test_a_job_is_submitted_by_keyboard_alone_and_polling_keeps_the_focus(visito
 @slow
 def test_every_screen_fits_a_phone(visitor, trained):
     page = visitor.page
-    page.set_viewport_size({"width": 390, "height": 800})
     page.emulate_media(color_scheme="dark")
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
-    beyond = (
-        "all => all.filter(each => !each.closest('.scroll') && each.getBoundingClientRect().right > "
-        "390).map(each => each.outerHTML)"
-    )
     for path in (
         "",
         "jobs",
@@ -339,7 +308,8 @@ def test_every_screen_fits_a_phone(visitor, trained):
         "nodes/agent-1",
     ):
         visitor.open(path)
-        assert page.locator("body *").evaluate_all(beyond) == [], path
+        check_screen(visitor, path.replace("/", "-") or "fleet")
+    page.set_viewport_size(PHONE)
     visitor.button("Label").click()
     expect(page.get_by_role("dialog")).to_be_in_viewport(ratio=1)
 

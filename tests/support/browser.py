@@ -2,6 +2,7 @@
 
 import shutil
 from contextlib import contextmanager
+from urllib.parse import unquote
 
 from playwright.sync_api import expect, sync_playwright
 
@@ -55,7 +56,7 @@ class BrowserUser:
     def open(self, path):
         """Go to a part of the page, such as `jobs` or `jobs/NAME`, and wait until it has loaded."""
         self.page.goto(f"{self.origin}#/{path}")
-        expect(self.page).to_have_title(f"{path.partition('/')[2] or path.capitalize() or 'Fleet'} · foglearn")
+        expect(self.page).to_have_title(f"{unquote(path.partition('/')[2]) or path.capitalize() or 'Fleet'} · foglearn")
         expect(self.page.locator(".loading")).to_have_count(0)
 
     def card(self, name):

@@ -11,6 +11,7 @@ export const tone = (state) => Object.keys(TONES).find((name) => TONES[name].inc
 export const badge = (state) => html`<span class="badge ${tone(state)}">${state.replaceAll("_", " ")}</span>`;
 export const chips = (texts) => texts.map((text) => html`<span class="chip">${text}</span>`);
 export const jobLink = (job) => html`<a href="#/jobs/${encodeURIComponent(job)}">${job}</a>`;
+export const modelLink = (name, text = name) => html`<a href="#/models/${encodeURIComponent(name)}">${text}</a>`;
 export const nodeLink = (node) => html`<a href="#/nodes/${encodeURIComponent(node)}">${node}</a>`;
 export const joined = (parts) => parts.flatMap((part, at) => (at ? [", ", part] : [part]));
 export const meter = (ratio, text) => html`<span class="meter"><progress aria-hidden="true" value=${ratio || 0} />${text}</span>`;
@@ -58,17 +59,20 @@ export function useFilter(hint) {
   return [field, (...texts) => words.every((word) => texts.flat().join(" ").toLowerCase().includes(word))];
 }
 
-/** columns: [heading, row => cell, class], or something false. id: row => what identifies it between polls. */
+/**
+ * columns: [heading, row => cell, class], or something false. id: row => what identifies it between polls.
+ * On a phone, each row of more than three columns becomes a block of labelled cells, headed by the first.
+ */
 export function Table({ columns, rows, id, none = "Nothing yet.", first = 50 }) {
   const [limit, setLimit] = useState(first);
   if (!rows.length) return empty(none);
   const shown = columns.filter(Boolean);
   return html`
-    <div class="scroll" tabindex="0">
+    <div class="scroll rows ${shown.length > 3 ? "stacks" : ""}" tabindex="0">
       <table>
         <thead><tr>${shown.map(([name, , kind]) => html`<th class=${kind}>${name}</th>`)}</tr></thead>
         <tbody>
-          ${rows.slice(0, limit).map((row) => html`<tr key=${id?.(row)}>${shown.map(([, cell, kind]) => html`<td class=${kind}>${cell(row)}</td>`)}</tr>`)}
+          ${rows.slice(0, limit).map((row) => html`<tr key=${id?.(row)}>${shown.map(([name, cell, kind]) => html`<td class=${kind} data-label=${name}>${cell(row)}</td>`)}</tr>`)}
         </tbody>
       </table>
     </div>
