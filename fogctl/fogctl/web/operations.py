@@ -15,7 +15,7 @@ from typing import Any, Final, get_type_hints
 from msgspec import Struct
 
 from fog_common.wire.api import requests
-from fogctl.web import workflows
+from fogctl.web import training, workflows
 from fogctl.web.workflows import NoArguments, OperationContext
 
 API_PREFIX: Final = "/api/v1/"
@@ -115,6 +115,9 @@ OPERATIONS: Final = {
     },
     "jobfile.check": _workflow_operation(workflows.check_job),
     "jobfile.submit": _workflow_operation(workflows.submit_job, writes=True),
+    # Choosing makes the nodes read their tables, as `ReadDataStats` does.
+    "train.choose": _workflow_operation(training.choose, writes=True),
+    "train.submit": _workflow_operation(training.submit, writes=True),
     "serve": _workflow_operation(workflows.serve, writes=True),
     "rollout": _workflow_operation(workflows.roll_out, writes=True),
     "infer": _workflow_operation(workflows.infer, max_upload_bytes=MAX_SAMPLES_BYTES),
