@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import ShadowCounts, Signature, TensorSpec
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.inference.messages import InferRequest, InferTensor
-from fog_learning.serving.inference.session import feed_of
+from fog_learning.serving.inference.session import Feed, ModelSession, feed_of
 from support.entry import SIGNATURE, ManualWorker, request
 from support.exported import small_export
 
@@ -126,13 +127,17 @@ def test_classes_agree_by_their_names_and_values_within_the_tolerance():
     assert shadowed(times(9.0), "", "", agree_by="class").agreed == 2
 
 
-def test_shadow_timing_tells_an_equal_tiny_model_from_a_slower_one():
-    same = shadowed(times(1.0), count=200)
-    assert 1 / 1.2 <= same.standby_p95_s / same.active_p95_s <= 1.2
-    slow = shadowed(
-        model("h0 = Sin(x) " + " ".join(f"h{n + 1} = Sin(h{n})" for n in range(100)) + " y = Sin(h100)"), count=20
-    )
-    assert slow.standby_p95_s > 1.2 * slow.active_p95_s
+@pytest.mark.parametrize("slowdown", [1, 3])
+def test_shadow_timing_compares_the_undisturbed_runs(slowdown: int, monkeypatch: pytest.MonkeyPatch):
+    delays_s = cycle([5e-4, 0.0, 0.0, 2e-4, 0.0])  # what cold caches and other threads add to single runs
+
+    def seconds(session: ModelSession, feed: Feed) -> float:
+        is_standby = session.signature.classes == tuple("xyz")
+        return 1e-4 * (slowdown if is_standby else 1) + next(delays_s)
+
+    monkeypatch.setattr(ModelSession, "seconds", seconds)
+    counts = shadowed(times(1.0), "abc", "xyz", count=20)
+    assert counts.standby_p95_s / counts.active_p95_s == pytest.approx(slowdown)
 
 
 def test_a_request_whose_scores_overflow_fails_without_affecting_its_batch():
