@@ -1,115 +1,99 @@
 """The entry point of fogctl, the operator's command line for training and serving models on edge machines.
 
-It registers the commands and turns their outcomes into exit codes. A command with `connects=False` gets no options for
-connecting to the coordinator. Heavy modules are imported only when a command runs.
+It holds the table of commands. Only the command that runs is imported, and `--version` and `--help` need no parser.
+parser.py builds the parser from the table.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from functools import cache
-from typing import Annotated
-
-import typer
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 from fog_common.cli import standard_streams
-from fog_common.cli.help_text import ProgramGroup
-from fog_common.compat.version import version
-from fogctl.commands import (
-    audit,
-    broker,
-    data,
-    demo,
-    devices,
-    docs,
-    doctor,
-    drift,
-    enroll,
-    examples,
-    history,
-    infer,
-    jobs,
-    logs,
-    loop,
-    methods,
-    model_zoo,
-    new,
-    nodes,
-    paper,
-    plan,
-    predict,
-    registry,
-    replay,
-    rollout,
-    serving,
-    sim,
-    sweep,
-    top,
-    topology,
-    ui,
-    validate,
+
+DESCRIPTION: Final = "Train and serve models on edge machines over MQTT."
+EXIT_CODES: Final = (
+    "Exit codes: 0 ok, 1 failed, 2 bad input, 3 broker or coordinator not reachable, 4 refused, 5 timed out."
 )
-from fogctl.session import command
-from fogctl.show.output import Output
-
-app = typer.Typer(
-    name="fogctl",
-    cls=ProgramGroup,
-    help="Train and serve models on edge machines over MQTT: submit jobs, watch them, and manage the nodes.",
-    epilog="Exit codes: 0 ok, 1 failed, 2 bad input, 3 broker or coordinator not reachable, 4 refused, 5 timed out.",
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
-command(app, "submit")(jobs.submit)
-command(app, "enroll")(enroll.enroll)
-command(app, "new", connects=False)(new.new)
-command(app, "examples", connects=False)(examples.examples)
-command(app, "docs", connects=False)(docs.docs)
-command(app, "validate", connects=False)(validate.validate)
-command(app, "predict", connects=False)(predict.predict)
-command(app, "replay", connects=False)(replay.replay)
-command(app, "infer")(infer.infer)
-command(app, serving.COMMAND_NAME)(serving.serve)
-command(app, "rollout", epilog=rollout.EPILOG)(rollout.rollout)
-command(app, "drift", epilog=drift.EPILOG)(drift.drift)
-command(app, "plan", epilog=plan.EPILOG)(plan.plan)
-command(app, "topology")(topology.topology)
-command(app, "top")(top.top)
-command(app, "ui")(ui.ui)
-command(app, "audit")(audit.audit)
-command(app, "doctor")(doctor.doctor)
-command(app, "demo", connects=False)(demo.demo)
-command(app, "sim", connects=False)(sim.sim)
-command(app, "sweep")(sweep.sweep)
-for _function in (history.history, history.compare, history.nodes, history.contributions, logs.logs):
-    command(jobs.app)(_function)
-app.add_typer(jobs.app, name="job")
-app.add_typer(nodes.app, name="node")
-app.add_typer(data.app, name="data")
-app.add_typer(devices.app, name="device")
-app.add_typer(methods.app, name="methods")
-app.add_typer(registry.app, name="model")
-app.add_typer(model_zoo.app, name="models")
-app.add_typer(loop.app, name="loop")
-app.add_typer(broker.app, name="broker")
-app.add_typer(paper.app, name="paper")
 
 
-def _print_version(requested: bool) -> None:
-    if requested:
-        typer.echo(f"fogctl {version()}")
-        raise typer.Exit
+class Command(NamedTuple):
+    """A verb of fogctl."""
+
+    name: str
+    target: str
+    """`module:name` in fogctl.commands: a function, or a typer.Typer with subcommands. A function's help ends with the
+    module's `EPILOG`, if there is one."""
+    summary: str
+    """Its line in `fogctl --help`, of at most 66 characters."""
+    connects: bool = True
+    """Whether a function gets the options for connecting to the coordinator."""
+    more_subcommands: tuple[str, ...] = ()
+    """Functions of other modules that belong to the group."""
 
 
-@app.callback()
-def _options(
-    _: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
-    ] = False,
-) -> None:
-    """Options before the command."""
+_JOB_RECORDS: Final = ("history:history", "history:compare", "history:nodes", "history:contributions", "logs:logs")
+SECTIONS: Final = {
+    "First steps": (
+        Command("demo", "demo:demo", "Try foglearn with a small fleet on this machine.", connects=False),
+        Command("serve", "serving:serve", "Run a trained model on the nodes."),
+        Command("ui", "ui:ui", "Show the fleet in a browser."),
+        Command("docs", "docs:docs", "Search and read the manual.", connects=False),
+    ),
+    "Use and improve a model": (
+        Command("predict", "predict:predict", "Run a model on files, a video or a camera, here.", connects=False),
+        Command("infer", "infer:infer", "Send files to a served model, and show its answers."),
+        Command("model", "registry:app", "List, tag, export and delete trained models."),
+        Command("loop", "loop:app", "Retrain a served model on examples that people label."),
+        Command("rollout", "rollout:rollout", "Replace a served version step by step, or roll back."),
+        Command("drift", "drift:drift", "Show where the inputs of a served model have changed."),
+    ),
+    "Run the fleet": (
+        Command("node", "nodes:app", "Inspect and manage the nodes."),
+        Command("data", "data:app", "List, record and inspect the data sets on the nodes."),
+        Command("job", "jobs:app", "Watch and manage jobs, and fetch their results.", more_subcommands=_JOB_RECORDS),
+        Command("top", "top:top", "Show nodes, jobs and traffic live."),
+        Command("doctor", "doctor:doctor", "Check this machine, the broker and the fleet, and suggest fixes."),
+        Command("broker", "broker:app", "Set up an MQTT broker for a local network."),
+        Command("enroll", "enroll:enroll", "Add nodes: print a command to run on each machine."),
+        Command("device", "devices:app", "Manage devices that ask served models by MQTT."),
+        Command("audit", "audit:audit", "Show who changed what, and what was refused."),
+    ),
+    "Write your own jobs": (
+        Command("examples", "examples:examples", "Write the example jobs and dashboards to a folder.", connects=False),
+        Command("new", "new:new", "Create a project for your own training code.", connects=False),
+        Command("models", "model_zoo:app", "List and describe the built-in model architectures."),
+        Command("methods", "methods:app", "List and describe the learning methods."),
+        Command("validate", "validate:validate", "Check a job file.", connects=False),
+        Command("plan", "plan:plan", "Show where a job's tasks would run, without submitting it."),
+        Command("submit", "jobs:submit", "Submit a job file to the coordinator."),
+        Command("topology", "topology:topology", "Show the tree of a job or of the fleet."),
+    ),
+    "Experiment": (
+        Command("sim", "sim:sim", "Simulate a job on modelled machines and links.", connects=False),
+        Command("sweep", "sweep:sweep", "Run a job for every combination of some values."),
+        Command("replay", "replay:replay", "Run new episodes with a multi-agent job's policies.", connects=False),
+        Command("paper", "paper:app", "Reproduce the experiments of the papers."),
+    ),
+}
+"""The commands under their headings in `fogctl --help`."""
+COMMANDS: Final = {command.name: command for section in SECTIONS.values() for command in section}
+_OPTIONS: Final = """Options:
+  --install-completion  Let the Tab key complete commands and names.
+  --show-completion     Print the script that does so.
+  --version             Show the version and exit.
+  -h, --help            Show this help. Each command has its own."""
+
+
+def overview() -> str:
+    """Return the text of `fogctl --help`."""
+    width = max(len(command.name) for section in SECTIONS.values() for command in section)
+    blocks = ["Usage: fogctl COMMAND [ARGS]...", DESCRIPTION]
+    for heading, section in SECTIONS.items():
+        lines = [f"  {command.name:{width}}  {command.summary}" for command in section]
+        blocks.append("\n".join([f"{heading}:", *lines]))
+    return "\n\n".join([*blocks, _OPTIONS, EXIT_CODES.replace(" 4 ", "\n4 ")])
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -118,41 +102,35 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sys.exit(run(sys.argv[1:] if arguments is None else list(arguments)))
 
 
-@cache
-def _build_parser() -> Callable[..., object]:
-    """Build the parsers of all commands once. Calling `app` would rebuild them for every command."""
-    return typer.main.get_command(app)
-
-
 def run(arguments: list[str]) -> int:
     """Run one command and return its exit code.
 
     A usage error, such as a missing argument or an unknown option, counts as bad input and returns 2.
     """
-    if arguments and arguments[0] in ("methods", "models"):  # `fogctl models` stands for `fogctl models list`
-        lacks_subcommand = len(arguments) == 1 or arguments[1].startswith("-")
-        asks_for_help = len(arguments) > 1 and arguments[1] in ("-h", "--help")
-        if lacks_subcommand and not asks_for_help:
-            arguments.insert(1, "list")
+    if arguments == ["--version"]:
+        from fog_common.compat.version import version
+
+        return _print(f"fogctl {version()}")
+    if arguments in (["--help"], ["-h"]):
+        return _print(overview())
+    from fogctl.parser import parse_and_run
+
+    return parse_and_run(arguments)
+
+
+def _print(text: str) -> int:
     try:
-        exit_code = _build_parser()(arguments, prog_name="fogctl", standalone_mode=False)
-    except typer.Abort:
-        return 130  # interrupted, as by Ctrl-C
-    except typer.Exit as exit_signal:
-        return exit_signal.exit_code
-    except Exception as error:
-        format_message = getattr(error, "format_message", None)  # a usage error of typer's parser
-        if format_message is None:
-            raise
-        message = format_message() or "no command given"
-        context = getattr(error, "ctx", None)
-        command_path = context.command_path if context is not None else "fogctl"
-        separator = " " if message.endswith("?") else "; "
-        out = Output(json="--json" in arguments)
-        out.error(UsageError(f"{message.rstrip('.')}{separator}see `{command_path} --help`"), 2)
-        return 2
-    return exit_code if isinstance(exit_code, int) else 0
+        sys.stdout.write(f"{text}\n")
+        sys.stdout.flush()
+    except BrokenPipeError:  # the reader has closed the pipe, as in `fogctl --help | head`
+        standard_streams.redirect_to_devnull(1)
+    return 0
 
 
-class UsageError(Exception):
-    """The command line itself is wrong."""
+def __getattr__(name: str) -> Any:
+    """Provide `app`, the typer application with all commands, without importing typer for those who do not ask."""
+    if name != "app":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from fogctl.parser import app
+
+    return app

@@ -134,7 +134,7 @@ class KeyCollector:
         for command in commands:
             words = shlex.split(command)
             self._printed = None
-            has_subcommand = words[0] in {group.name for group in app.app.registered_groups}
+            has_subcommand = app.COMMANDS[words[0]].target.endswith(":app")
             command_words = words[:2] if has_subcommand else words[:1]
             data = self.run_for_data(lambda words=words: app.run([*words, "--json"]), command)
             struct = type(self._printed) if isinstance(self._printed, Struct) else struct_type
