@@ -21,6 +21,7 @@ from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.class_metrics import ClassMetrics, DetectionMetrics
 from fog_common.wire.api.contributions import ContributionReport
 from fog_common.wire.api.plans import PlanReport, RowMoveRefusal, StepBytes
+from fog_common.wire.api.reports import ModelReport
 from fog_common.wire.api.row_movement import RowMovementReport
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.slots import (
@@ -379,6 +380,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     notes: tuple[str, ...] | UnsetType = UNSET
     """The nodes' notes on how they have read their data, each with the nodes' names. Later ones are added at the end.
     """
+    report: ModelReport | UnsetType = UNSET
+    """How good the model is, for an ended job that has one."""
 
 
 class JobSubmitted(Struct, frozen=True, kw_only=True):
@@ -535,3 +538,5 @@ class JobResult(Struct, frozen=True, kw_only=True):
     """The personalised models are partial, and these weights supply the tensors that they lack."""
     baseline: Baseline | UnsetType = UNSET
     """How the model of this round compares with trivial predictions, if they could be measured."""
+    report: ModelReport | UnsetType = UNSET
+    """Only for an earlier round. The report on the last model is in `status`."""

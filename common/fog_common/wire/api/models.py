@@ -16,6 +16,7 @@ from fog_common.errors import ConfigError
 from fog_common.ids import Id
 from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.api.reports import ModelReport
 from fog_common.wire.files.modules import ShippedModule, pinned_module
 from fog_common.wire.serving.deployment import Export, Precision, StoredFile
 from fog_common.wire.types import Texts
@@ -134,6 +135,8 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     """
     baseline: Baseline | UnsetType = UNSET
     """How the job's model compared with trivial predictions."""
+    report: ModelReport | UnsetType = UNSET
+    """The report of its job, as it is stored. Replies have it in `ModelDetails.report` instead."""
 
     @property
     def exporting_learner(self) -> dict[str, Any] | UnsetType:
@@ -188,6 +191,8 @@ class ModelDetails(Struct, frozen=True, kw_only=True):
     """Exports that the coordinator is writing or checking."""
     missing: tuple[str, ...] = ()
     """Digests of its files that the coordinator lacks, or has found damaged."""
+    report: ModelReport | UnsetType = UNSET
+    """How good the model is. It is absent for a module and for plain pretrained weights, which give no answers."""
 
 
 class ModelRow(Struct, frozen=True, kw_only=True):
