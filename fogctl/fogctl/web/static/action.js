@@ -2,16 +2,19 @@
 import { hasRole, refresh, session } from "./api.js";
 import { commandLine } from "./format.js";
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
-import { notice, select } from "./widgets.js";
+import { notice, select, working } from "./widgets.js";
 
 /** Why this page may not do what needs that role; "" if it may. */
-function refusal(needs) {
+export function refusal(needs) {
   if (needs === "read") return "";
   if (!session.write) return "This page is read-only. Run the command yourself, or start the page with --write.";
   return hasRole(needs) ? "" : `This needs the role ${needs}, and ${session.user} has ${session.role}.`;
 }
 
-/** fields: key -> {label, value, options or lines or attributes of an input}. `command` and `run` get their values. */
+/**
+ * fields: key -> {label, value, options or lines or attributes of an input}. `command`, `run` and `check` get their values.
+ * `check` says what is wrong with them, if anything. `wait` is shown while `run` works. Without `run`, the dialog only gives the command.
+ */
 export function Action({ needs = "submit", ...props }) {
   const [opened, setOpened] = useState(null); // a poll must not change what an open dialog does
   if (session.simulated && needs !== "read") return null;
@@ -20,17 +23,28 @@ export function Action({ needs = "submit", ...props }) {
     ${opened && html`<${Dialog} ...${opened} refused=${refusal(needs)} onClose=${() => setOpened(null)} />`}`;
 }
 
-function Dialog({ name, subject, about, fields = {}, command, run, refused, onClose }) {
+function Dialog({ name, subject, about, fields = {}, command, run, check, wait, refused, onClose, children }) {
   const dialog = useRef();
   const [values, setValues] = useState(
     Object.fromEntries(Object.entries(fields).map(([key, field]) => [key, field.value ?? field.options?.[0] ?? ""])),
   );
-  const [{ busy, error }, setState] = useState({});
+  const [{ busy, error, copied }, setState] = useState({});
   useLayoutEffect(() => dialog.current.showModal(), []);
+  const heading = [name, subject].filter(Boolean).join(" ");
+  const line = commandLine(command(values));
+  const problem = check?.(values);
+  const verb = run ? name : copied === line ? "Copied" : "Copy";
+
+  const copy = () =>
+    navigator.clipboard.writeText(line).then(
+      () => setState({ copied: line }),
+      () => setState({ error: "The browser does not allow copying. Select the line, and copy it yourself." }),
+    );
 
   async function confirm(event) {
     event.preventDefault();
-    if (busy) return;
+    if (busy || problem) return;
+    if (!run) return copy();
     setState({ busy: true });
     try {
       await run(values);
@@ -57,16 +71,16 @@ function Dialog({ name, subject, about, fields = {}, command, run, refused, onCl
   }
 
   return html`
-    <dialog ref=${dialog} aria-label="${name} ${subject}" onClose=${onClose}>
+    <dialog ref=${dialog} aria-label=${heading} onClose=${onClose}>
       <form onSubmit=${confirm}>
-        <h2>${name} ${subject}</h2>
+        <h2>${heading}</h2>
         <p class="muted">${about}</p>
         ${Object.entries(fields).map(field)}
-        <pre class="command">${commandLine(command(values))}</pre>
-        ${notice(refused)}${notice(error, "bad")}
+        ${problem ? notice(problem) : html`<pre class="command">${line}</pre>`}
+        ${children}${busy && wait && working(wait)}${notice(refused)}${notice(error, "bad")}
         <div class="row end">
           <button type="button" onClick=${() => dialog.current.close()}>Close</button>
-          <button class="primary" disabled=${Boolean(refused)}>${busy ? "Working…" : name}</button>
+          <button class="primary" disabled=${Boolean(refused || problem)}>${busy ? "Working…" : verb}</button>
         </div>
       </form>
     </dialog>`;

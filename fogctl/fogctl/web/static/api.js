@@ -3,6 +3,7 @@ import { useEffect, useLayoutEffect, useState } from "./preact.js";
 
 const POLL_MS = 2000;
 const STALE_MS = 6000;
+const PATIENCE_MS = 240000; // browsers abandon a request after five minutes
 const ROLES = ["read", "submit", "admin"];
 
 /** The server's `about`, the operator's role, and `onSignedOut`. */
@@ -11,8 +12,8 @@ export const hasRole = (role) => ROLES.indexOf(session.role || "admin") >= ROLES
 
 async function request(name, query, options) {
   const headers = { Authorization: `Bearer ${sessionStorage.token ?? ""}` };
-  const response = await fetch(`api/v1/${name}?${new URLSearchParams(query)}`, { headers, ...options }).catch(() => {
-    throw Object.assign(new Error("`fogctl ui` does not answer; is it still running?"), { status: 503 });
+  const response = await fetch(`api/v1/${name}?${new URLSearchParams(query)}`, { headers, ...options }).catch((cause) => {
+    throw Object.assign(new Error("`fogctl ui` does not answer; is it still running?", { cause }), { status: 503 });
   });
   if (response.ok) return response;
   const { error } = await response.json();
@@ -27,6 +28,17 @@ const data = async (response) => (await response.json()).data;
 export const get = (name, query) => request(name, query, { signal: AbortSignal.timeout(30000) }).then(data);
 export const post = (name, body) => request(name, {}, { method: "POST", body: JSON.stringify(body) }).then(data);
 export const upload = (name, query, file) => request(name, query, { method: "POST", body: file }).then(data);
+
+/** Post a request that may take many minutes. It is repeated until it is answered, so `body.token` must make it idempotent. */
+export async function postPatiently(name, body) {
+  for (;;) {
+    try {
+      return await request(name, {}, { method: "POST", body: JSON.stringify(body), signal: AbortSignal.timeout(PATIENCE_MS) }).then(data);
+    } catch (error) {
+      if (error.cause?.name !== "TimeoutError") throw error;
+    }
+  }
+}
 
 export async function download(name, query, fileName) {
   const href = URL.createObjectURL(await (await request(name, query)).blob());

@@ -25,6 +25,19 @@ export const empty = (text) => html`<p class="empty">${sentence(text)}</p>`;
 export const pending = (poll) =>
   poll.error ? notice(poll.error.message, "bad") : html`<div class="loading" role="status" aria-label="Loading"><i /><i /><i /></div>`;
 
+/** Shows that something slow is under way, and for how long. */
+export const working = (text) => html`<${Working} text=${text} />`;
+
+function Working({ text }) {
+  const [seconds, setSeconds] = useState(0);
+  useLayoutEffect(() => {
+    const began = Date.now();
+    const timer = setInterval(() => setSeconds(Math.round((Date.now() - began) / 1000)), 1000);
+    return () => clearInterval(timer);
+  }, []);
+  return html`<p class="notice busy working" role="status"><span>${text}</span><span class="number" aria-hidden="true">${seconds} s</span></p>`;
+}
+
 export const Heading = ({ name, state, about, children }) => html`
   <div class="heading">
     <div><div class="row"><h1>${name}</h1>${state && badge(state)}</div><p class="muted">${about}</p></div>
