@@ -597,7 +597,7 @@ class Worker:
             # Add the ONNX execution provider and the memory of each served model.
             report = StateReport(with_providers(report.state, self._prepared.backend), report.urgent)
         if self.monitor is not None:
-            report = StateReport(self.monitor.add_to_report(report.state), report.urgent)
+            report = StateReport(self.monitor.add_to_report(report.state, self._link_limits.metered), report.urgent)
         if self._feeds is not None:
             report = self._feeds.add_to_report(report, self._link_limits.metered)
         if self._http is not None:

@@ -31,6 +31,19 @@ ERROR_REASONS: Final = (
     "failed",
 )
 """Reasons for which a request gets no answer."""
+ERROR_TEXTS: Final = {
+    "bad_input": "the input did not fit the model",
+    "unauthorized": "the sender had no valid token or permission",
+    "not_found": "the path, model or version was unknown",
+    "too_large": "the request was too large",
+    "unsupported": "the HTTP method or content type was wrong",
+    "not_ready": "the model was not loaded, or the node was stopping",
+    "queue_full": "requests came faster than the node answers",
+    "deadline": "the answer was not ready in time",
+    "failed": "the model failed while computing",
+    "other": "the cause is unknown",
+}
+"""Each reason in plain words. What exactly was wrong may quote an input, so only the sender is told."""
 REQUEST_BUCKET_BOUNDS: Final = (
     0.0001,
     0.00025,

@@ -18,8 +18,8 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.telemetry.inference_counters import ERROR_COUNTERS, REQUESTS_COUNTER
-from fog_common.wire.api.serving import ModelSplitInfo, ServingInfo, ServingNodeInfo, ServingNodeState
+from fog_common.telemetry.inference_counters import ERROR_COUNTERS, ERROR_TEXTS, REQUESTS_COUNTER
+from fog_common.wire.api.serving import ErrorCause, ModelSplitInfo, ServingInfo, ServingNodeInfo, ServingNodeState
 from fog_common.wire.api.states import ENDED_STATES, PAUSED, PLACED_STATES, WAITING
 from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.serving.monitoring import DriftCause
@@ -81,7 +81,17 @@ def serving_info(core: Core, job: Job, now: float) -> ServingInfo | None:
         sources=tuple(job.source_names),
         events=job.event_broker,
         hold_s=job.spec["method"].get("hold_s"),
+        error_causes=_error_causes(sums) or UNSET,
     )
+
+
+def _error_causes(sums: dict[str, float]) -> tuple[ErrorCause, ...]:
+    causes = [
+        ErrorCause(reason=reason, text=ERROR_TEXTS[reason], count=count)
+        for reason, counter in ERROR_COUNTERS.items()
+        if (count := _sum_counters(sums, counter))
+    ]
+    return tuple(sorted(causes, key=lambda cause: -cause.count))
 
 
 def abridge_serving_info(info: ServingInfo) -> ServingInfo:

@@ -52,6 +52,7 @@ from fog_common.wire.api.requests import (
     ReadRecordings,
     ReadRevocationList,
     ReadRollout,
+    ReadServingHistory,
     ReadTop,
     ReadTree,
     ReadUpload,
@@ -81,6 +82,7 @@ from fog_coordinator.api.logs import job_log, worker_log
 from fog_coordinator.api.nodes import node_details, node_summary, require_node
 from fog_coordinator.api.overview import overview, ping
 from fog_coordinator.api.rollouts import control_rollout, read_rollout, start_rollout
+from fog_coordinator.api.serving_history import serving_history
 from fog_coordinator.api.topology import read_tree
 from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
@@ -338,6 +340,8 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             if not 1 <= request.lines <= audit.MAX_ENTRIES:
                 raise ConfigError(f"lines: expected 1 to {audit.MAX_ENTRIES}, got {request.lines}")
             return AuditLog(now=now, entries=core.audit.last_entries(request.lines))
+        case ReadServingHistory():
+            return serving_history(core, now, request)
         case ReadRollout():
             return read_rollout(core, now, request)
         case StartRollout():

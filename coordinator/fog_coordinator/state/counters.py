@@ -118,13 +118,15 @@ class WorkerCounters:
         self.sums: dict[str, float] = stored.sums
         self._workers: dict[str, CounterTotals] = stored.workers
 
-    def update(self, now: float, node: str, incarnation: int, counters: Mapping[str, float]) -> None:
-        """Record a worker's current counters, as `flatten_counters` returns them."""
+    def update(self, now: float, node: str, incarnation: int, counters: Mapping[str, float]) -> dict[str, float]:
+        """Record a worker's current counters, as `flatten_counters` returns them, and return how each has grown."""
         totals = self._workers.setdefault(node, CounterTotals())
         totals.updated_at = now
         # The counters of sources come on top. Their number is bounded by the sources that the job names.
         max_counters = MAX_COUNTERS_PER_PROCESS + sum(name.startswith(SOURCE_COUNTER_PREFIX) for name in counters)
-        _add_to_sums(self.sums, totals.update(str(incarnation), counters, max_counters))
+        growth = totals.update(str(incarnation), counters, max_counters)
+        _add_to_sums(self.sums, growth)
+        return growth
 
     def last_values(self, node: str, process: str) -> tuple[dict[str, float], float]:
         """Return the last values of a worker process, and the time of its node's last report.

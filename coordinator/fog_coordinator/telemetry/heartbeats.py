@@ -39,6 +39,7 @@ from fog_coordinator.state.jobs.worker_reports import (
 )
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.problem_texts import add_node_names, truncate_text
+from fog_coordinator.telemetry.class_counts import record_class_counts
 from fog_coordinator.telemetry.energy import forget_readings, share_energy
 from fog_coordinator.telemetry.missing_updates import fail_if_quorum_missed, record_crash, record_faults
 
@@ -217,6 +218,8 @@ class HeartbeatHandler:
         self._record_counters(now, entry, node.node, new)
         if fleet_state.desired_state.lacks_assignment(job, node.node):
             return
+        if job.serves:
+            record_class_counts(now, entry, node)
         job.max_incarnations[node.node] = max(job.max_incarnations.get(node.node, 0), new.incarnation)
         newest_incarnation = 0
         for node_assignment in job.assignment_index.involving(node.node):
@@ -303,7 +306,9 @@ class HeartbeatHandler:
             self._fleet_state.write_job_soon(now, entry.job)
         if are_counters_plausible(now, entry, node, worker, counters):
             entry.job.traffic.update(node, worker)
-            entry.worker_counters.update(now, node, worker.incarnation, counters)
+            growth = entry.worker_counters.update(now, node, worker.incarnation, counters)
+            if entry.job.serves:
+                entry.activity.add_growth(now, node, growth)
             entry.usage.update(node, worker, len(entry.history.rounds))
 
     def _tolerate_task_failure(self, now: float, entry: JobEntry, assignment: Assignment, reason: str) -> bool:

@@ -45,8 +45,22 @@ def server_lines(serving: ServingInfo, indent: str = "") -> list[str]:
     columns = ("node", "state", "version", "URL", "requests", "errors")
     table = format_table(columns, rows, optional_columns=("errors",), indent=indent) if rows else []
     more = [f"and {serving.nodes_hidden} more nodes"] if serving.nodes_hidden else []
-    notes = [*more, *provider_lines(serving), *cut_lines(serving), *monitor_lines(serving), *server_notes(serving)]
+    notes = [
+        *more,
+        *error_lines(serving),
+        *provider_lines(serving),
+        *cut_lines(serving),
+        *monitor_lines(serving),
+        *server_notes(serving),
+    ]
     return [*table, *(indent + note for note in notes), *source_lines(serving, indent)]
+
+
+def error_lines(serving: ServingInfo) -> list[str]:
+    """Name the causes of the failed requests, as in '3 errors: the input did not fit the model'."""
+    return [
+        f"{cause.count} error{'' if cause.count == 1 else 's'}: {cause.text}" for cause in serving.error_causes or ()
+    ]
 
 
 def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:

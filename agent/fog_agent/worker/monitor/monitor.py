@@ -1,4 +1,4 @@
-"""The background thread of a worker that serves a model. It measures drift, captures rows and stores labels.
+"""The background thread of a worker that serves a model. It measures drift, counts classes, and captures rows.
 
 A row is one sample of an inference request. To *capture* it is to store its inputs on the node, so that it can be
 labelled and used for retraining. Clients send those labels later, in *feedback* messages. Once a second, the thread
@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import Feedback
 from fog_agent.shared.pipe_frames import WorkerSetup
+from fog_agent.worker.monitor.class_tally import REQUESTS_PER_TICK, ClassTally, may_count_classes
 from fog_agent.worker.monitor.drift_references import DriftMonitor
 from fog_agent.worker.monitor.feedback import encode_feedback_error, parse_feedback
 from fog_agent.worker.monitor.label_comparison import LabelComparison
@@ -82,7 +83,7 @@ class Monitor:
         self._fetch_sample = fetch_sample
         self._sessions = sessions
         self.store: CaptureStore | None = None
-        if model in setup.capture.models:
+        if setup.capture.allows(model):
             from fog_agent.shared import capture_store as store  # only a worker that captures imports SQLite
 
             self.store = store.CaptureStore(Path(setup.state_dir), model)
@@ -93,6 +94,7 @@ class Monitor:
                 self._drift = DriftMonitor(drift, Path(setup.state_dir, "jobs", setup.job, "drift.json"))
             except FormatError as error:
                 log.warning("drift is not measured: %s", error)
+        self._class_tally = ClassTally() if may_count_classes(setup) else None
         self._comparison: LabelComparison | None = None
         self._capture_state = CaptureState()
         self._counted_version = -1
@@ -103,7 +105,7 @@ class Monitor:
 
     @property
     def is_enabled(self) -> bool:
-        return self.store is not None or self._drift is not None
+        return self.store is not None or self._drift is not None or self._class_tally is not None
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="monitor", daemon=True).start()
@@ -146,12 +148,17 @@ class Monitor:
         self._work_queue.put(store_and_reply)
         return future
 
-    def add_to_report(self, state: WorkerState) -> WorkerState:
-        """Return the worker's report with the monitor's state added to each serving task."""
-        tasks = (
-            replace(task, serving=replace(task.serving, monitor=self.state(task.serving))) if task.serving else task
-            for task in state.tasks
-        )
+    def add_to_report(self, state: WorkerState, metered: bool = False) -> WorkerState:
+        """Return the worker's report with the monitor's state added to each serving task.
+
+        Class counts are left out if the link is `metered`, which means paid by the byte.
+        """
+        classes = self._class_tally.report(time.monotonic()) if self._class_tally and not metered else None
+
+        def with_monitor(serving: ServingState) -> ServingState:
+            return replace(serving, monitor=replace(self.state(serving), classes=classes or msgspec.UNSET))
+
+        tasks = (replace(task, serving=with_monitor(task.serving)) if task.serving else task for task in state.tasks)
         return replace(state, tasks=tuple(tasks))
 
     def state(self, serving: ServingState) -> MonitorState:
@@ -220,6 +227,7 @@ class Monitor:
         now = time.monotonic()
         sample_size = max(
             self._drift.requests_per_tick if self._drift else 0,
+            REQUESTS_PER_TICK if self._class_tally else 0,
             self._sampler.requests_needed(now + TICK_S) if self.store else 0,
         )
         sample, served_versions, deployment = self._fetch_sample(min(MAX_SAMPLED_REQUESTS, sample_size))
@@ -227,6 +235,9 @@ class Monitor:
             self._drift.accept(served_versions.default_version, deployment.drift_acceptance)
         if sample is None:
             return served_versions, deployment
+        if (tally := self._class_tally) is not None:
+            version = served_versions.default_version
+            self._run_logging_errors(lambda: tally.add(now, sample, version, served_versions.signatures.get(version)))
         requests = sample.requests(served_versions.default_version)
         if not requests:
             return served_versions, deployment

@@ -50,6 +50,7 @@ from fog_common.wire.api.recordings import RecordingReport
 from fog_common.wire.api.retraining import LoopList, LoopStatus
 from fog_common.wire.api.rollouts import RolloutStatus
 from fog_common.wire.api.serving import DriftAccepted
+from fog_common.wire.api.serving_history import HistorySpan, ServingHistory
 from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.control.logs import LineCount, LogCursor
 from fog_common.wire.data.data_stats import StatsRequest
@@ -343,6 +344,14 @@ class OpenInference(ApiRequest[InferenceRoute], frozen=True):
     model: str
     """`NAME[:N|:TAG]`. A bare name selects whichever version is being served."""
     node: str = ""
+
+
+class ReadServingHistory(ApiRequest[ServingHistory], frozen=True):
+    """Read a serving job's rate of requests, latency and classes over the last hour, day or week."""
+
+    command, reply_type = "serving.history", ServingHistory
+    job: str
+    span: HistorySpan = "hour"
 
 
 class ReadRollout(ApiRequest[RolloutStatus], frozen=True):

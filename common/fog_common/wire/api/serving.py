@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.wire.serving.deployment import EarlyExit, Signature
 from fog_common.wire.serving.monitoring import CaptureState, DriftState
@@ -91,6 +91,16 @@ class DriftAccepted(Struct, frozen=True, kw_only=True):
     """The nodes that are offline or in alarm but are not told, each with the reason."""
 
 
+class ErrorCause(Struct, frozen=True, kw_only=True):
+    """Why some requests got no answer."""
+
+    reason: str
+    """The label `reason` of the metric `fog_serving_errors_total`."""
+    text: str
+    """The reason in plain words."""
+    count: int
+
+
 class ServingInfo(Struct, frozen=True, kw_only=True):
     model: str
     version: int
@@ -112,3 +122,5 @@ class ServingInfo(Struct, frozen=True, kw_only=True):
     """The name of the broker on which the answers for `sources` are published, or null if they are not."""
     hold_s: float | None = None
     """The seconds for which a change must last before it is published, or null if every answer is."""
+    error_causes: tuple[ErrorCause, ...] | UnsetType = UNSET
+    """The causes of the `errors`, the most frequent first. It is absent if there are none."""

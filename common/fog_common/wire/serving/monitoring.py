@@ -2,14 +2,14 @@
 
 A node may capture (store) the rows of requests, so that the model can be retrained once their true labels arrive. A
 rollout, which replaces the served version, can use these labels to compare the old version with the new one. A report
-holds only summary statistics, never a row or a histogram.
+holds only summary statistics, never a row or a histogram of the inputs.
 """
 
 from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.wire.types import NonNegativeInt, Ratio, ShortStr
 
@@ -18,6 +18,10 @@ MAX_COMPARED_ROWS: Final = 500
 MAX_ACCURACY_ROWS: Final = 200
 """A node measures its accuracy on this many of its newest labelled rows."""
 MAX_DRIFT_SCORE: Final = 100.0
+MAX_COUNTED_CLASSES: Final = 8
+MIN_COUNTED_ANSWERS: Final = 10
+"""Classes are counted over at least this many answers, so that no report is about a single request."""
+MAX_COUNT: Final = 10**9
 
 
 DriftCause = Literal["changed", "black", "frozen", "stuck"]
@@ -91,6 +95,19 @@ class LabelCounts(Struct, frozen=True):
     """The further rows that the versions have yet to answer."""
 
 
+class ClassCounts(Struct, frozen=True, array_like=True):
+    """How often the served version has answered with each class in one window of time, estimated from a sample."""
+
+    window: NonNegativeInt
+    """The worker numbers its windows, and repeats the newest in several reports."""
+    version: NonNegativeInt
+    answers: Annotated[int, Meta(ge=MIN_COUNTED_ANSWERS, le=MAX_COUNT)]
+    counts: Annotated[
+        dict[NonNegativeInt, Annotated[int, Meta(ge=0, le=MAX_COUNT)]], Meta(max_length=MAX_COUNTED_CLASSES)
+    ]
+    """The largest counts, by the index of the class. A detector counts objects, and an anomaly model anomalies."""
+
+
 class MonitorState(Struct, frozen=True):
     drift: DriftState | None = None
     """It is None if drift is not measured, or if the node's policy forbids reporting it."""
@@ -98,3 +115,5 @@ class MonitorState(Struct, frozen=True):
     """It is None if the node's policy does not allow capture."""
     label_counts: LabelCounts | None = field(default=None, name="compared")
     """The comparison for the current rollout, or None if it has not begun."""
+    classes: ClassCounts | UnsetType = UNSET
+    """It is absent if the node is idle or on a metered link, or if its policy forbids reporting it."""

@@ -29,6 +29,7 @@ from fog_coordinator.state.jobs.history import JobLog, RoundHistory
 from fog_coordinator.state.jobs.job import Job, decode_job
 from fog_coordinator.state.jobs.usage import RoundUsage
 from fog_coordinator.state.problem_texts import SimilarProblems, truncate_text
+from fog_coordinator.state.serving.activity import ServingActivity
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 
@@ -119,6 +120,8 @@ class JobEntry:
         self.node_messages = NodeMessageLog(self.log)
         self.worker_counters = WorkerCounters(counters_row)
         """The totals of the counters of the job's workers."""
+        self.activity = ServingActivity()
+        """A serving job's requests, latency and classes over time."""
         self.noise_settings: set[tuple[float, float]] = set()
         """The (noise multiplier, sampling rate) pairs that `Job.rdp`, the job's Rényi DP curve, is known to cover."""
         self.persisted_counters = self._snapshot_counters()

@@ -42,6 +42,7 @@ from fog_common.wire.api.requests import (
     ReadPush,
     ReadRecordings,
     ReadRollout,
+    ReadServingHistory,
     ReadTop,
     ReadTree,
     ReadUpload,
@@ -113,6 +114,7 @@ REQUESTS: list[ApiRequest[Any]] = [
     FetchResult("digits"),
     SubmitJob(serving_job("asked", "asked")),
     OpenInference("asked"),
+    ReadServingHistory("asked"),
 ]
 LOOPS: list[ApiRequest[Any]] = [StartLoop("m", LOOP), ReadLoops(), StopLoop("m"), AcceptDrift("s")]
 ROLLOUTS: list[ApiRequest[Any]] = [StartRollout("s", "m:2"), ReadRollout(), ControlRollout("s", "abort")]
