@@ -18,7 +18,8 @@ CLOUD_SITE: Final = "cloud"
 TIERS: Final = ("thing", "edge", "fog", "cloud")
 """The kinds of nodes, from the smallest devices up to the data centre."""
 
-_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
+ID_PATTERN: Final = r"[a-z0-9][a-z0-9-]{0,31}"
+_ID = re.compile(ID_PATTERN)
 Id = Annotated[
     str, Meta(pattern=rf"^{_ID.pattern}\Z", description="1 to 32 of a-z, 0-9 and '-', beginning with a letter or digit")
 ]

@@ -12,12 +12,16 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from fog_common.ids import Id
+from fog_common.ids import ID_PATTERN, Id
+
+ModelNameOrAll = Annotated[str, Meta(pattern=rf"^(\*|{ID_PATTERN})\Z", description="the name of a model, or '*'")]
 
 
 class CapturePolicy(Struct, frozen=True, forbid_unknown_fields=True):
-    models: tuple[Id, ...] = ()
-    """The served models whose requests this node may keep on its disk, to be labelled and trained on here."""
+    models: tuple[ModelNameOrAll, ...] = ()
+    """The served models whose requests this node may keep on its disk, to be labelled and trained on here. `"*"` stands
+    for every model.
+    """
     rows_per_minute: Annotated[float, Meta(gt=0, le=1e6)] = 10.0
     """How many examples (rows) are kept per minute for each model. If fewer arrive, all are kept. Otherwise half of the
     kept ones are drawn at random, and half are those of which the model was least sure.
@@ -30,6 +34,9 @@ class CapturePolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """The operators who may see the captured examples on the fleet's page and label them there (`fogctl label`), and
     who may see the values of this node's latest events. No role implies this right, and nobody has it by default.
     """
+
+    def allows(self, model: str) -> bool:
+        return model in self.models or "*" in self.models
 
 
 def store_file(state_dir: Path, model: str) -> Path:

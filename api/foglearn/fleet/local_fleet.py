@@ -85,6 +85,7 @@ class LocalFleet:
         bridge_port: Callable[[str, int], int] = lambda site, port: port,
         broker_lines: str = "",
         sealed: bool = False,
+        port: int = 0,
     ) -> None:
         """Describe the fleet without starting it.
 
@@ -100,12 +101,14 @@ class LocalFleet:
                 such as that of a proxy.
             broker_lines: Extra lines for the configuration of the cloud's mosquitto.
             sealed: Whether all parties get certificates from a CA in the folder, so that jobs are encrypted end to end.
+            port: The port of the cloud's broker, or 0 for a free one.
         """
         self.folder = folder
         self.fleet = fleet
         self.agents = [f"agent-{number}" for number in range(1, agents + 1)]
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._broker_kind = broker
+        self._broker_port = port
         self._broker_lines = broker_lines
         self._backend = backend
         self._agent_options = dict(agent_options or {})
@@ -126,6 +129,8 @@ class LocalFleet:
         Agents trust it, unless their options list other trusted signers in `policy.modules`.
         """
         self.metrics_port = free_port() if metrics else 0
+        self.on_agent_exit: Callable[[str, str], None] | None = None
+        """If set, `check_alive` calls it once with the name of an agent that has exited and the reason, and goes on."""
 
     def __enter__(self) -> Self:
         require_extra("demo", "sqlalchemy", purpose="a fleet on this machine")
@@ -134,7 +139,7 @@ class LocalFleet:
         if not self.signing_key.exists():
             write_new_key(self.signing_key)
         try:
-            self.broker = self._start_broker("mosquitto" if self.sites else self._broker_kind)
+            self.broker = self._start_broker("mosquitto" if self.sites else self._broker_kind, self._broker_port)
             self._start_sites()
             if self._uses_spawner():
                 self.start_spawner()
@@ -266,6 +271,7 @@ class LocalFleet:
 
     def start_spawner(self) -> None:
         """Start the process that has imported torch and forks the workers."""
+        (self.folder / "spawner.log").unlink(missing_ok=True)  # `wait_for_nodes` looks for the new one's "ready"
         self.spawn(
             "spawner",
             [sys.executable, "-m", "fog_agent.worker.spawner", "--socket", str(self._spawner_socket)],
@@ -292,13 +298,14 @@ class LocalFleet:
         }
         if self._uses_spawner():
             config["spawner"] = str(self._spawner_socket)
+        config |= self._agent_options | options
         if data := os.environ.get("FOGLEARN_DATA"):
             # The subfolder DATASET/NODE stands in for the part of a data set that is on that node's own disk.
             node_folders = [
                 folder for folder in Path(data).expanduser().absolute().glob(f"*/{node}") if is_id(folder.parent.name)
             ]
-            config["datasets"] = {folder.parent.name: str(folder) for folder in node_folders}
-        config |= self._agent_options | options
+            node_datasets = {folder.parent.name: str(folder) for folder in node_folders}
+            config["datasets"] = {**node_datasets, **config.get("datasets", {})}
         config["policy"] = {
             "modules": {"keys": [public_key_line(read_key(self.signing_key))]},
             **msgspec.to_builtins(config.get("policy", {})),
@@ -380,10 +387,15 @@ class LocalFleet:
 
     def check_alive(self) -> None:
         """Raise JobFailed if a process has exited unexpectedly, with its name, exit status and last log lines."""
-        for name, process in self.processes.items():
-            if (code := process.poll()) is not None:
-                log_tail = last_lines(self.folder / f"{name}.log", LOG_TAIL_LINES)
-                raise JobFailed(f"{name} ended: {exit_reason(code, log_tail)}{self._disk_full_hint()}")
+        for name, process in list(self.processes.items()):
+            if (code := process.poll()) is None:
+                continue
+            log_tail = last_lines(self.folder / f"{name}.log", LOG_TAIL_LINES)
+            reason = f"{exit_reason(code, log_tail)}{self._disk_full_hint()}"
+            if self.on_agent_exit is None or name not in self.tiers_and_sites():
+                raise JobFailed(f"{name} ended: {reason}")
+            del self.processes[name]
+            self.on_agent_exit(name, reason)
         for broker in (self.broker, *self.site_brokers.values()):
             if broker is not None and not broker.running:
                 raise JobFailed(f"{broker.name} ended{broker.log_tail}{self._disk_full_hint()}")

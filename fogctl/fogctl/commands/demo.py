@@ -1,15 +1,14 @@
-"""`fogctl demo` starts a fleet with a real broker on this machine, trains a model on it, and shows the costs.
+"""`fogctl demo` starts a fleet with a real broker on this machine, trains a model on it, and can stay for more.
 
 The fleet is a coordinator and several agents, each of which stands for one node. Nodes have a tier (such as edge or
-cloud) and a site (a local network), and with --sites each site gets its own broker. The costs are time, bytes and
-energy. `fogctl sim` reuses the functions that summarise a run.
+cloud) and a site (a local network), and with --sites each site gets its own broker. `fogctl sim` reuses the functions
+that summarise a run.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-import shlex
 import shutil
 import tempfile
 import time
@@ -33,9 +32,10 @@ from fogctl.commands.serving import COMMAND_NAME
 from fogctl.commands.ui import WriteOption, require_web_packages, start_web_server
 from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
 from fogctl.session import Session
-from fogctl.show.output import align_columns, format_bytes
+from fogctl.show.output import Output, align_columns, format_bytes
 from fogctl.stopping import interrupt_on_signals
 from foglearn.bundled_files import examples_folder
+from foglearn.demo.state_folder import EarlierDemo, open_state_folder
 from foglearn.job_polling import require_finished
 from foglearn.settings import Settings
 
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 DEFAULT_JOB_FILE: Final = examples_folder() / "digits.yaml"
 DEFAULT_SITES_JOB_FILE: Final = examples_folder() / "fog.yaml"
 """The default job with --sites."""
+DEFAULT_NODE_COUNT: Final = 4
 MAX_TRAFFIC_ROWS: Final = 14
 """The most rows of the table of broker traffic, including its header."""
 TRUNCATED_TRAFFIC_ROWS: Final = 12
@@ -54,20 +55,37 @@ TRUNCATED_TRAFFIC_ROWS: Final = 12
 
 def demo(
     session: Session,
+    data_paths: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--data",
+            metavar="[NAME=]PATH",
+            help="Give your own folder or file to the nodes, for `fogctl train`. Repeatable. Implies --stay.",
+        ),
+    ] = None,
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            "--state",
+            metavar="DIR",
+            help="Keep models, labels and jobs in this folder, and go on with them next time. Implies --stay.",
+        ),
+    ] = None,
     job: Annotated[
         Path | None, typer.Option("--job", metavar="FILE", help="Job file (default: the job in examples/digits.yaml).")
     ] = None,
     name: NameOption = None,
     sets: SetOption = None,
-    agents: Annotated[
+    nodes: Annotated[
         int | None,
         typer.Option(
-            "--agents",
+            "--nodes",
             min=1,
             max=64,
             help="Number of nodes with data (default: as many as the job names, otherwise 4).",
         ),
     ] = None,
+    agents: Annotated[int | None, typer.Option("--agents", min=1, max=64, hidden=True)] = None,
     seed: Annotated[int | None, typer.Option("--seed", help="Override the job's seed.")] = None,
     sites: Annotated[
         int,
@@ -92,9 +110,7 @@ def demo(
     ] = "auto",
     details: Annotated[
         bool,
-        typer.Option(
-            "--details", help="Add predicted costs, and bytes by formula and as the paper counts them, to the summary."
-        ),
+        typer.Option("--details", help="Show the costs in full: time, bytes and energy, measured and predicted."),
     ] = False,
     out: Annotated[
         Path | None,
@@ -113,61 +129,118 @@ def demo(
     write: WriteOption = False,
     allow_model: AllowModelOption = None,
 ) -> None:
-    """Train with several agents on this machine, through a real MQTT broker."""
+    """Try foglearn on this machine, with several nodes and a real MQTT broker."""
     from fog_agent.shared.config import require_utf8_path
     from fog_learning.core.registry import method_of
     from fog_learning.validation.job_reader import job_from
+    from fogctl import staying_demo
     from fogctl.show.result_files import result_file_lines
-    from foglearn.jobfile import refuse_registry_models, without_labels
+    from foglearn.demo.own_data import node_count_of, parse_data_options
     from foglearn.result import check_folder, fetch_result
 
     if broker not in {"auto", "mosquitto", "embedded"}:
         raise ConfigError(f"--broker: expected auto, mosquitto or embedded, got {broker!r}")
     if write and not ui:
         raise ConfigError("--write is for the web page; add --ui")
+    job_options = {"--job": job, "--name": name, "--set": sets, "--out": out, "--details": details}
+    network_options = {"--sites": sites, "--unequal": unequal}
     if sensor:
-        job_options = {"--job": job, "--name": name, "--set": sets, "--out": out, "--details": details}
-        fleet_options = {"--agents": agents, "--sites": sites, "--unequal": unequal, "--allow-model": allow_model}
-        if given := [option for option, value in (job_options | fleet_options).items() if value]:
-            raise ConfigError(f"--sensor has its own fleet and job; leave out {', '.join(given)}")
+        fleet_options = {"--nodes": nodes, "--agents": agents, "--data": data_paths, "--state": state}
+        other_options = job_options | fleet_options | network_options | {"--allow-model": allow_model}
+        _refuse_options("--sensor has its own fleet and job", other_options)
+    if state is not None:
+        _refuse_options("--state keeps a fleet with one plain broker", network_options)
     if ui:
         require_web_packages()
     check_folder((out or Path()).expanduser())
-    require_utf8_path(tempfile.gettempdir(), "TMPDIR")
-    folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
-    try:
+    own_paths = parse_data_options(data_paths or ())
+    stays = stay or ui or bool(own_paths) or state is not None
+
+    with interrupt_on_signals(), contextlib.ExitStack() as stack:
+        if state is None:
+            require_utf8_path(tempfile.gettempdir(), "TMPDIR")
+            folder, earlier = Path(tempfile.mkdtemp(prefix="foglearn-demo-")), EarlierDemo()
+            if not keep:
+                stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        else:
+            folder = require_utf8_path(state.expanduser().absolute(), "--state")
+            earlier = stack.enter_context(open_state_folder(folder))
         if sensor:
-            _run_sensor_demo(session, folder, broker, seed or 0, keep=keep, stay=stay or ui, ui=ui, write=write)
+            _run_sensor_demo(session, folder, broker, seed or 0, keep=keep, stay=stays, ui=ui, write=write)
             return
-        session.allow_plugin_methods()
-        default_job = DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE
-        spec = read_job_spec(job or default_job, name=name, overrides=sets, seed=seed)
-        spec = without_labels(spec)  # the demo's nodes have no labels by which a job could select them
-        refuse_registry_models(spec)
-        needs_torch = not (spec.get("learner") or is_numpy_model(spec["model"]))
-        require_extra("demo", "sqlalchemy", "torch" if needs_torch else "numpy", purpose="the demo")
-        agent_count = agents or spec["nodes"]["count"] or 4
-        with (
-            interrupt_on_signals(),
-            run_demo(
-                session, folder, spec, agent_count, broker, sites, details, unequal, allow_model or (), ui, write
-            ) as demo_run,
-        ):
-            fleet, data, lines = demo_run
-            if out is not None:
-                with fleet.client_without_timeout(session.out.note) as client:
-                    data["result"] = fetch_result(client, data["job"], out.expanduser())
-                lines += result_file_lines(data["result"])
-            if keep:
-                lines.append(f"kept in {folder}")
-            if stay or ui:
-                model_name = spec["name"] if method_of(job_from(spec)).gives_model else ""
-                _keep_fleet_running(session, fleet, model_name, data, lines)
-                return
-        session.out.result(data, lines)
-    finally:
-        if not keep:
-            shutil.rmtree(folder, ignore_errors=True)
+
+        spec = None
+        if job is not None or not (own_paths or earlier.datasets):
+            default_job = DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE
+            spec = _read_job(session, job or default_job, name, sets, seed)
+        else:
+            _refuse_options("with --data or an earlier --state, the demo trains only a --job", job_options)
+            require_extra("demo", "sqlalchemy", "numpy", purpose="the demo")
+        wanted_count = nodes or agents or (spec and spec["nodes"]["count"]) or node_count_of(list(own_paths.values()))
+        node_count = max(wanted_count or 0, len(earlier.datasets)) or DEFAULT_NODE_COUNT
+        fleet = _describe_fleet(
+            session, folder, node_count, broker, sites, unequal, allow_model or (), earlier.port, stays
+        )
+        if spec is not None:
+            _check_job_fits(spec, fleet)
+        datasets = staying_demo.datasets_by_node(fleet, earlier, own_paths)
+
+        started_at = time.monotonic()
+        stack.enter_context(fleet)
+        if stays:
+            staying_demo.start_agents(fleet, datasets)
+        _wait_until_ready(session.out, fleet, unequal)
+        if stays:
+            staying_demo.outlive_agents(fleet, session.out)
+        web_server = stack.enter_context(_serve_web_page(session, fleet, Settings().user, write)) if ui else None
+
+        if spec is None:
+            data: dict[str, Any] = {"nodes": node_count}
+            lines = staying_demo.dataset_lines(datasets)
+            next_commands = [f"fogctl train {dataset}" for dataset in own_paths] or ["fogctl status"]
+        else:
+            data, lines = _train(session.out, fleet, spec, details)
+            data["total_s"] = round(time.monotonic() - started_at, 3)
+            gives_model = method_of(job_from(spec)).gives_model
+            serve_command = f"fogctl {COMMAND_NAME} {spec['name']} --on tier=edge"
+            next_commands = [serve_command if gives_model else f"fogctl job result {data['job']}"]
+        if web_server is not None:
+            data["ui_link"] = web_server.link
+            lines += ["", f"web page: {web_server.link}"]
+        if out is not None:
+            with fleet.client_without_timeout(session.out.note) as client:
+                data["result"] = fetch_result(client, data["job"], out.expanduser())
+            lines += result_file_lines(data["result"])
+        if keep:
+            lines.append(f"kept in {folder}")
+        if stays:
+            with contextlib.suppress(KeyboardInterrupt):
+                session.out.result({**data, "broker_address": fleet.broker_config.address_text}, lines)
+                if not session.out.json:
+                    welcome = staying_demo.welcome_lines(fleet, next_commands, keeps_state=state is not None)
+                    session.out.result(None, ["", *welcome], wrap=False)
+                staying_demo.show_events_for_ever(fleet, session.out)
+            return
+    session.out.result(data, lines)
+
+
+def _refuse_options(reason: str, values: dict[str, Any]) -> None:
+    if given := [option for option, value in values.items() if value]:
+        raise ConfigError(f"{reason}; leave out {', '.join(given)}")
+
+
+def _read_job(
+    session: Session, file: Path, name: str | None, sets: list[str] | None, seed: int | None
+) -> dict[str, Any]:
+    from foglearn.jobfile import refuse_registry_models, without_labels
+
+    session.allow_plugin_methods()
+    spec = read_job_spec(file, name=name, overrides=sets, seed=seed)
+    spec = without_labels(spec)  # the demo's nodes have no labels by which a job could select them
+    refuse_registry_models(spec)
+    needs_torch = not (spec.get("learner") or is_numpy_model(spec["model"]))
+    require_extra("demo", "sqlalchemy", "torch" if needs_torch else "numpy", purpose="the demo")
+    return spec
 
 
 def _run_sensor_demo(
@@ -176,9 +249,9 @@ def _run_sensor_demo(
     """Tell the story of --sensor and print its summary. With `stay`, go on showing events until a signal arrives."""
     require_extra("demo", "sqlalchemy", "pyarrow", "onnx", "onnxruntime", purpose="the demo")
     from fogctl.sensor_demo import start_sensor_demo
+    from fogctl.staying_demo import outlive_agents
 
     with (
-        interrupt_on_signals(),
         start_sensor_demo(folder, broker, seed, session.out) as story,
         _serve_web_page(session, story.fleet, Settings().user, write) if ui else contextlib.nullcontext() as web_server,
     ):
@@ -198,6 +271,7 @@ def _run_sensor_demo(
         if not stay:
             session.out.result(data, lines)
             return
+        outlive_agents(story.fleet, session.out)
         data["broker_address"] = story.fleet.broker_config.address_text
         data["plant_address"] = f"{story.plant_broker.host}:{story.plant_broker.port}"
         lines += [
@@ -213,119 +287,98 @@ def _run_sensor_demo(
                 story.show_next_message()
 
 
-def _keep_fleet_running(
-    session: Session, fleet: LocalFleet, model: str, data: dict[str, Any], lines: list[str]
-) -> None:
-    """Print the result, and keep the fleet running until a signal arrives.
-
-    `model` is the name of the job's model in the registry, or empty if the job adds none. Raises JobFailed if one of
-    the fleet's processes exits.
-    """
-    address = f"{fleet.broker_config.host}:{fleet.broker_config.port}"
-    commands = [
-        f"  export FOGLEARN_BROKER={address}",
-        f"  fogctl {COMMAND_NAME} {model} --on tier=edge" if model else f"  fogctl job result {data['job']}",
-    ]
-    commands += [
-        "to submit your own training code there, also:",
-        f"  export FOGLEARN_SIGNING_KEY={shlex.quote(str(fleet.signing_key))}",
-    ]
-    with contextlib.suppress(KeyboardInterrupt):
-        session.out.result(
-            {**data, "broker_address": address},
-            [*lines, "", "the fleet runs until Ctrl-C; in another terminal:", *commands],
-        )
-        while True:
-            fleet.check_alive()
-            time.sleep(1.0)
-
-
-@contextlib.contextmanager
-def run_demo(
+def _describe_fleet(
     session: Session,
     folder: Path,
-    spec: dict[str, Any],
-    agents: int,
+    node_count: int,
     broker: str,
-    sites: int = 0,
-    details: bool = False,
-    unequal: bool = False,
-    allow_models: Sequence[str] = (),
-    ui: bool = False,
-    write: bool = False,
-) -> Iterator[tuple[LocalFleet, dict[str, Any], list[str]]]:
-    """Start a local fleet, run a job on it, and keep the fleet up for the duration of the `with` block.
-
-    Yields:
-        The fleet, the data for --json, and the lines of the summary table.
-
-    Raises:
-        JobFailed: The job failed. The message gives its reason.
-        ConfigError: The fleet cannot run this job, or cannot be built with these options.
-    """
-    from fog_learning.job.base_weights import with_local_weights
-    from fog_learning.models.groups import check_groups_match_fleet
-    from fog_learning.validation.job_reader import job_from
-    from fogctl.show.watch import summary_lines
-    from fogctl.watching import follow_job
-    from foglearn.demo.unequal_fleet import DESCRIPTION, UnequalFleet
+    sites: int,
+    unequal: bool,
+    allow_models: Sequence[str],
+    port: int,
+    stays: bool,
+) -> LocalFleet:
+    """Return the fleet, not yet started. One that `stays` leaves it to the caller to start the agents."""
+    from foglearn.demo.unequal_fleet import UnequalFleet
     from foglearn.fleet.local_fleet import LocalFleet
-    from foglearn.submission import submit
 
-    out = session.out
-    started_at = time.monotonic()
-    if sites > agents or (sites and broker == "embedded"):
+    if sites > node_count or (sites and broker == "embedded"):
         raise ConfigError(
             f"--sites {sites}: at least one agent for each, "
             "and mosquitto as the broker (the embedded one does not support bridges)"
         )
+    if unequal and node_count < 3:
+        raise ConfigError(f"--unequal: expected 3 agents or more, got {node_count}")
     method_options = {"methods": list(session.methods())}
-    if unequal and agents < 3:
-        raise ConfigError(f"--unequal: expected 3 agents or more, got {agents}")
-    agent_options = method_options | {"allow_models": list(allow_models)}
-    fleet_class = UnequalFleet if unequal else LocalFleet
-    fleet = fleet_class(
-        folder, agents, broker=broker, sites=sites, agent_options=agent_options, coordinator_options=method_options
+    return (UnequalFleet if unequal else LocalFleet)(
+        folder,
+        node_count,
+        broker=broker,
+        port=port,
+        sites=sites,
+        start_agents=not stays,
+        agent_options=method_options | {"allow_models": list(allow_models)},
+        coordinator_options=method_options,
     )
+
+
+def _check_job_fits(spec: dict[str, Any], fleet: LocalFleet) -> None:
+    from fog_learning.models.groups import check_groups_match_fleet
+    from fog_learning.validation.job_reader import job_from
+
     check_node_selection(spec, fleet.tiers_and_sites())
     check_groups_match_fleet(job_from(spec), fleet.tiers_and_sites())
-    with fleet, contextlib.ExitStack() as stack:
-        assert fleet.broker is not None
-        if fleet.broker.fallback_notice:
-            out.note(fleet.broker.fallback_notice)
-        out.note(f"broker {fleet.broker.name}; coordinator; 1 cloud agent, {agents} agents; {fleet.metrics_url}")
-        if unequal:
-            out.note(DESCRIPTION)
-        for site, site_broker in fleet.site_brokers.items():
-            site_agents = ", ".join(name for name in fleet.agents if fleet.site_of(name) == site)
-            out.note(f"{site}: broker {site_broker.name}, bridged to it; {site_agents}")
-        with fleet.client_without_timeout(out.note) as client:
-            fleet.wait_for_nodes(client, agents + 1, math.inf, out.note)
-            web_server = stack.enter_context(_serve_web_page(session, fleet, client.user, write)) if ui else None
-            name = submit(client, with_local_weights(spec), log=out.note).job
-            status = follow_job(client, name, out, amend=lambda status: _with_withheld_notes(status, fleet))
-            try:
-                require_finished(status)
-            except FogError as error:
-                raise _with_withheld_details(error, fleet) from None
-        broker_name = fleet.broker.name
-        broker_bytes = {name: dict(counter.bytes) for name, counter in fleet.traffic_counters.items()}
-        stray_bytes = sum(counter.stray_bytes for counter in fleet.traffic_counters.values())
-        data = summary_json(status, broker_name, agents)
-        if notes := _with_withheld_notes(status, fleet).notes:
-            data["notes"] = list(notes)
-        data["total_s"] = round(time.monotonic() - started_at, 3)
-        lines = ["", *summary_lines(status, details, ("broker", broker_name)), *broker_traffic_lines(broker_bytes)]
-        if broker_bytes:
-            data |= {"broker_bytes": broker_bytes, "stray_bytes": stray_bytes}
-            lines.append(
-                f"{stray_bytes} bytes of a site's own traffic (d2d, "
-                "broadcasts within the site) were seen at another broker"
-            )
-        if web_server is not None:
-            data["ui_link"] = web_server.link
-            lines += ["", f"web page: {web_server.link}"]
-        yield fleet, data, lines
+
+
+def _wait_until_ready(out: Output, fleet: LocalFleet, unequal: bool) -> None:
+    """Say what the fleet consists of, and wait until all of its nodes are online."""
+    from foglearn.demo.unequal_fleet import DESCRIPTION
+
+    assert fleet.broker is not None
+    if fleet.broker.fallback_notice:
+        out.note(fleet.broker.fallback_notice)
+    agent_count = len(fleet.agents)
+    out.note(f"broker {fleet.broker.name}; coordinator; 1 cloud agent, {agent_count} agents; {fleet.metrics_url}")
+    if unequal:
+        out.note(DESCRIPTION)
+    for site, site_broker in fleet.site_brokers.items():
+        site_agents = ", ".join(name for name in fleet.agents if fleet.site_of(name) == site)
+        out.note(f"{site}: broker {site_broker.name}, bridged to it; {site_agents}")
+    with fleet.client_without_timeout(out.note) as client:
+        fleet.wait_for_nodes(client, agent_count + 1, math.inf, out.note)
+
+
+def _train(out: Output, fleet: LocalFleet, spec: dict[str, Any], details: bool) -> tuple[dict[str, Any], list[str]]:
+    """Run a job to its end, and return the data for --json and the lines of the summary.
+
+    Raises JobFailed with the reason if the job fails.
+    """
+    from fog_learning.job.base_weights import with_local_weights
+    from fogctl.show.watch import summary_lines
+    from fogctl.watching import follow_job
+    from foglearn.submission import submit
+
+    with fleet.client_without_timeout(out.note) as client:
+        name = submit(client, with_local_weights(spec), log=out.note).job
+        status = follow_job(client, name, out, amend=lambda status: _with_withheld_notes(status, fleet))
+    try:
+        require_finished(status)
+    except FogError as error:
+        raise _with_withheld_details(error, fleet) from None
+    assert fleet.broker is not None
+    broker_name = fleet.broker.name
+    broker_bytes = {name: dict(counter.bytes) for name, counter in fleet.traffic_counters.items()}
+    stray_bytes = sum(counter.stray_bytes for counter in fleet.traffic_counters.values())
+    data = summary_json(status, broker_name, len(fleet.agents))
+    if notes := _with_withheld_notes(status, fleet).notes:
+        data["notes"] = list(notes)
+    lines = ["", *summary_lines(status, details, ("broker", broker_name)), *broker_traffic_lines(broker_bytes)]
+    if broker_bytes:
+        data |= {"broker_bytes": broker_bytes, "stray_bytes": stray_bytes}
+        lines.append(
+            f"{stray_bytes} bytes of a site's own traffic (d2d, broadcasts within the site) were seen at another broker"
+        )
+    return data, lines
 
 
 def _with_withheld_notes(status: JobStatus, fleet: LocalFleet) -> JobStatus:
@@ -402,7 +455,7 @@ def check_node_selection(spec: dict[str, Any], node_locations: dict[str, tuple[s
         raise ConfigError(f"nodes.select: the demo has no such node; it has {available_text}")
     if count is not None and count > len(matching_nodes):
         raise ConfigError(
-            f"nodes.count: {count} nodes wanted, the demo has {len(matching_nodes)} that fit; pass --agents {count}"
+            f"nodes.count: {count} nodes wanted, the demo has {len(matching_nodes)} that fit; pass --nodes {count}"
         )
 
 

@@ -133,7 +133,7 @@ def test_a_model_shows_what_its_blocks_cost(capsys: pytest.CaptureFixture[str]) 
         ),
         ("{select: {tier: [thing, fog]}}", "nodes.select: the demo has no such node; it has cloud-1"),
         ("{select: {site: [hall-2]}}", "nodes.select: the demo has no such node"),
-        ("{select: {tier: [edge]}, count: 5}", "nodes.count: 5 nodes wanted, the demo has 2 that fit; pass --agents 5"),
+        ("{select: {tier: [edge]}, count: 5}", "nodes.count: 5 nodes wanted, the demo has 2 that fit; pass --nodes 5"),
     ],
 )
 def test_a_demo_that_cannot_provide_the_selected_nodes_is_refused_at_once(

@@ -34,7 +34,7 @@ def training_snapshot_path(setup: WorkerSetup, model: str) -> Path:
     """
     store = CaptureStore(Path(setup.state_dir), model)
     file = store.training_snapshot_path(setup.job)
-    allowed = model in setup.capture.models
+    allowed = setup.capture.allows(model)
     if allowed and file.exists():
         return file
     signature = store.signature() if allowed else None  # the model's inputs and class names

@@ -1,0 +1,70 @@
+"""The folder of a demo that keeps its state, so that it goes on with the same models, data and serving jobs.
+
+What a later start needs to know, it reads from the agents' configuration files, which are JSON.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from fog_common.errors import ConfigError
+from fog_common.system.ports import HOST
+
+LOCK_FILE: Final = "demo.lock"
+"""It also marks the folder as a demo's."""
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierDemo:
+    """The fleet that has run in a folder. Without one, `datasets` is empty."""
+
+    datasets: dict[str, dict[str, str]] = field(default_factory=dict)
+    """Every node with data, and the paths of its data sets by name."""
+    port: int = 0
+    """The port of its broker, or 0 if that is taken now."""
+
+
+@contextmanager
+def open_state_folder(folder: Path) -> Iterator[EarlierDemo]:
+    """Create the folder if need be, and keep other demos out of it for the duration of the `with` block."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if any(folder.iterdir()) and not (folder / LOCK_FILE).exists():
+            raise ConfigError(f"--state: {folder} holds other files; name a new folder, or that of an earlier demo")
+        lock = (folder / LOCK_FILE).open("a")
+    except OSError as error:
+        raise ConfigError(f"--state: {folder} cannot be used as a folder: {error.strerror}") from None
+    with lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise ConfigError(f"--state: another demo is running in {folder}; stop it with Ctrl-C first") from None
+        yield _read_earlier_demo(folder)
+
+
+def _read_earlier_demo(folder: Path) -> EarlierDemo:
+    datasets: dict[str, dict[str, str]] = {}
+    port = 0
+    for file in sorted(folder.glob("agent-*.yaml")):
+        try:
+            config = json.loads(file.read_bytes())
+            datasets[file.stem] = dict(config.get("datasets", {}))
+            port = int(config["broker"]["port"])
+        except (ValueError, LookupError, TypeError, AttributeError):
+            raise ConfigError(
+                f"--state: {file} is not as the demo wrote it; delete that file, and give --data again"
+            ) from None
+    return EarlierDemo(datasets, port if _is_free(port) else 0)
+
+
+def _is_free(port: int) -> bool:
+    with suppress(OSError, OverflowError), socket.create_server((HOST, port)):
+        return True
+    return False
