@@ -28,6 +28,8 @@ def washer(kind):
     disc((x, y), 1, metal)
     disc((x, y), 0.4, belt)
     angle = random.uniform(0, math.tau)
+    if kind == "marked":  # a good washer with a supplier's blue line
+        draw.line([point(angle, 0.4), point(angle, 1)], (10, 30, 140), int(radius / 12))
     if kind == "cracked":
         draw.line([point(angle + random.uniform(-0.1, 0.1), step / 10) for step in range(3, 12)], belt, int(radius / 15))
     for _ in range(40 * (kind == "rusty")):

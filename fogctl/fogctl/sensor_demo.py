@@ -9,8 +9,6 @@ import contextlib
 import json
 import math
 import queue
-import re
-import secrets
 import shlex
 import subprocess
 import sys
@@ -24,13 +22,10 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.errors import JobFailed
 from fog_common.system.child_process import child_environment
 from fog_common.system.die_with_parent import command_tied_to_parent
-from fog_common.wire.api.requests import ReadRecordings
 from fogctl.show.output import Output
-from fogctl.show.recordings import job_file_lines
 from foglearn.demo.plant import ALARM_TOPIC, READINGS_PER_S, Plant, mode_topic
 from foglearn.fleet.broker import Broker
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
-from foglearn.job_polling import poll
 
 PUMP_BY_NODE: Final = {"agent-1": "pump-1", "agent-2": "pump-2"}
 MODEL: Final = "pumps"
@@ -40,8 +35,6 @@ PATIENCE_S: Final = 120.0
 """How long an event or an answer of the coordinator may take on a busy machine."""
 POLL_S: Final = 0.1
 MAX_EVENTS: Final = 1000
-TRAINING_LINES: Final = r"training begins|round (\d+)/\1|finished|score above|model in the registry"
-"""The lines of `fogctl submit` that are shown. The costs of the training are no part of this story."""
 
 
 @contextlib.contextmanager
@@ -171,13 +164,8 @@ class SensorDemo:
             self.fleet.wait_for_nodes(client, len(PUMP_BY_NODE) + 1, math.inf, self._out.note)
         self._heading(f"2. Record normal running. A real pump needs a day, but for these {RECORD_S} s are enough.")
         self._type(f"fogctl data record pump --as {MODEL} --for {RECORD_S}s --wait")
-        with self.fleet.client_without_timeout(self._out.note) as client:
-            request = ReadRecordings(secrets.token_hex(12), MODEL, tuple(PUMP_BY_NODE))
-            report = poll(client, request, lambda report: not report.pending)
-        datasets = {node.node: dataset for node in report.nodes for dataset in node.datasets}
-        (self.fleet.folder / f"{MODEL}.yaml").write_text("\n".join([*job_file_lines(datasets), ""]), encoding="utf-8")
-        self._heading("3. Train with the suggested job. The readings stay on their nodes.")
-        self._type(f"fogctl submit {MODEL}.yaml --wait", shown=TRAINING_LINES)
+        self._heading("3. Train on the recordings, which stay on their nodes.")
+        self._type(f"fogctl train {MODEL}")
 
     def _heading(self, text: str) -> None:
         self._out.note("")
@@ -188,11 +176,8 @@ class SensorDemo:
         self._plant.set_mode(pump, mode)
         return time.monotonic()
 
-    def _type(self, line: str, shown: str = "") -> None:
-        """Run a fogctl command against the demo's fleet, whatever the user's own settings are.
-
-        The lines of its output are printed if their start matches the regular expression `shown`.
-        """
+    def _type(self, line: str) -> None:
+        """Run a fogctl command against the demo's fleet, whatever the user's own settings are, and show its output."""
         self._out.note(f"$ {line}")
         folder = self.fleet.folder
         broker = self.fleet.broker_config
@@ -208,7 +193,7 @@ class SensorDemo:
                 command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=sink, stderr=sink
             )
         try:
-            lines = self._show_output(process, log, shown)
+            lines = self._show_output(process, log)
         finally:
             process.kill()
             process.wait()
@@ -216,15 +201,14 @@ class SensorDemo:
             reason = lines[-1].removeprefix("error: ") if lines else f"exit code {process.returncode}"
             raise JobFailed(f"`{line}` failed: {reason}")
 
-    def _show_output(self, process: subprocess.Popen[bytes], log: Path, shown: str) -> list[str]:
+    def _show_output(self, process: subprocess.Popen[bytes], log: Path) -> list[str]:
         """Print the lines that the process writes to its log until it exits, and return them."""
         read_count = 0
         while True:
             has_exited = process.poll() is not None
             *lines, _unfinished = log.read_text(encoding="utf-8", errors="replace").split("\n")
             for line in lines[read_count:]:
-                if re.match(shown, line):
-                    self._out.note(f"  {line}".rstrip())
+                self._out.note(f"  {line}".rstrip())
             read_count = len(lines)
             if has_exited:
                 return lines

@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -36,6 +37,7 @@ class TutorialReader:
         self.printed = dict[str, str]()
         self.demo: subprocess.Popen[str] | None = None
         self.agent: subprocess.Popen[str] | None = None
+        self.demo_output = ""
         self._exports: dict[str, str] = {}
         self._demo_lines = queue.SimpleQueue[str]()
 
@@ -43,7 +45,7 @@ class TutorialReader:
         for block in blocks:
             if block.language == "sh":
                 for line in block.text.splitlines():
-                    self._run_line(line.partition("#")[0].strip())
+                    self.type(line.partition("#")[0].strip())
             elif block.language == "python":
                 printed = self.run(f"python -c {shlex.quote(block.text)}")
                 assert printed.splitlines() == re.findall(r"print\(.*\)  # (.*)", block.text)
@@ -56,9 +58,17 @@ class TutorialReader:
             pass
         return line
 
+    def wait_until(self, command: str, pattern: str) -> str:
+        """Repeat a command until its output contains this regular expression, and return that output."""
+        deadline = time.monotonic() + DEMO_SILENCE_S
+        while not re.search(pattern, (result := self.commands.run(command)).stdout):
+            assert time.monotonic() < deadline, f"{command}\n{result.stdout}{result.stderr}"
+        return result.stdout
+
     def _next_demo_line(self) -> str:
         line = self._demo_lines.get(timeout=DEMO_SILENCE_S)
         assert line, "the demo has ended"
+        self.demo_output += line
         print(line, end="")  # noqa: T201  # for the report of a failed test
         return line
 
@@ -95,10 +105,10 @@ class TutorialReader:
         for name in self._exports:
             del self.commands.environment[name]
 
-    def _run_line(self, line: str) -> None:
+    def type(self, line: str) -> None:
         if line.startswith("export FOGLEARN_DATA="):
             self.commands.environment["FOGLEARN_DATA"] = line.partition("=")[2].replace("$PWD", str(self.commands.home))
-        elif line == DEMO or line.startswith("fogctl demo --stay"):
+        elif line == DEMO or line.startswith("fogctl demo"):
             self._start_demo("fogctl demo --stay" if line == DEMO else line)
         elif line.startswith("fog-agent run"):
             self._start_agent(line)

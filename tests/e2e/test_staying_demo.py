@@ -1,0 +1,45 @@
+"""A newcomer stays in the demo: with a table of their own, over the loss of an agent, and over a restart."""
+
+from __future__ import annotations
+
+import re
+import signal
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from support.commands import TIMEOUT_S, CommandRunner
+from support.tutorials import TutorialReader
+
+
+def stop_demo(reader: TutorialReader) -> None:
+    reader.demo.send_signal(signal.SIGINT)
+    assert reader.demo.wait(TIMEOUT_S) == 0
+    assert reader.commands.leftover_processes() == []
+
+
+@pytest.mark.slow
+def test_the_demo_keeps_a_model_of_the_users_table_over_a_lost_agent_and_a_restart(tmp_path: Path):
+    heats = np.random.default_rng(0).normal([20, 60] * 100, 3)
+    rows = "".join(f"{heat:.1f},{'hot' if heat > 40 else 'fine'}\n" for heat in heats)
+    (tmp_path / "Oven 1.csv").write_text(f"heat,label\n{rows}")
+    (tmp_path / "new.csv").write_text("heat\n61\n")
+    with CommandRunner(tmp_path) as commands:
+        first = TutorialReader(commands)
+        first.type("fogctl demo --data 'Oven 1.csv' --state site --nodes 2")
+        first.type("export FOGLEARN_BROKER=")
+        first.type("fogctl train oven-1")
+        first.type("fogctl serve oven-1 --on node=agent-1")
+        first.type(re.search(r"kill \d+", first.demo_output)[0])
+        assert "agent-2" in first.wait_for_demo("has stopped")
+        assert "hot" in first.run("fogctl infer oven-1 new.csv")
+        stop_demo(first)
+
+        second = TutorialReader(commands)
+        second.type("fogctl demo --state site")
+        second.type("export FOGLEARN_BROKER=")
+        assert "oven-1 is on agent-1" in second.demo_output
+        second.wait_until("fogctl infer oven-1 new.csv", "hot")
+        assert "oven-1:2" in second.run("fogctl train oven-1")
+        stop_demo(second)
