@@ -104,12 +104,13 @@ class Registry:
         return list(self._client.ask(ListModels(name)).versions)
 
     def show(self, model: str) -> ModelVersion:
-        """Return a version's origin, metrics, tags and exports.
+        """Return a version's report, origin, metrics, tags and exports.
 
         Raises:
             ConfigError: There is no such version.
         """
-        return self._client.ask(ReadModel(model)).version
+        details = self._client.ask(ReadModel(model))
+        return replace(details.version, report=details.report)
 
     def push(
         self,

@@ -28,6 +28,7 @@ from fog_common.files.store import MemoryFileStore
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import JobResult, ModelCard
 from fog_common.wire.api.json_form import reply_to_json
+from fog_common.wire.api.reports import ModelReport
 from fog_common.wire.api.requests import FetchResult, OpenFile
 from fog_common.wire.control.personalised_models import MISSING_MODEL_TEXTS
 from fog_learning import load
@@ -40,6 +41,8 @@ class Result:
 
     Attributes:
         job: The job's name.
+        report: How good the model is. Printing it gives a few sentences, and it has the figures behind them, such as
+            `right`, `examples`, `interval`, `confused` and `nodes`. None if the coordinator is older than 0.3.0.
         metrics: The metrics of this model.
         baseline: How it compares with trivial predictions, such as the commonest class; None if they could not be
             measured. `baseline.beaten` says whether it is better than all of `baseline.predictions`.
@@ -66,6 +69,7 @@ class Result:
         self._project = project
         self._files = {digest: read(digest) for digest in set(digests) if digest}
         self.job = body.job
+        self.report = _report_of(body)
         self.metrics = body.numbers
         self.baseline = body.baseline or None
         self.detection_metrics = None if body.round else body.status.detection_metrics or None
@@ -117,6 +121,10 @@ class Result:
         with tempfile.TemporaryDirectory(prefix="foglearn-") as folder:
             defaults: dict[str, Any] = {"project": self._project} if self._project else {}
             return load(self.save(folder).with_suffix(".safetensors"), node, **defaults | options)
+
+
+def _report_of(body: JobResult) -> ModelReport | None:
+    return (body.report if body.round else body.status.report) or None
 
 
 def download_result(client: Client, job: str, round_: str = "", project: str = "") -> Result:
@@ -173,6 +181,8 @@ def write_result(body: JobResult, read: Callable[[str], memoryview], folder: Pat
         "weights": str(weights_path) if content is not None else None,
         "weights_bytes": len(content) if content is not None else 0,
     }
+    if report := _report_of(body):
+        summary["report"] = reply_to_json(report)
     if body.baseline:
         summary["baseline"] = reply_to_json(body.baseline)
     status = body.status

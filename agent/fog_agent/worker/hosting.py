@@ -49,6 +49,7 @@ from fog_learning.core.class_counts import COUNT_PREFIX, is_class_count
 from fog_learning.core.method import Role
 from fog_learning.core.op import CONSUME_PARAM, Op
 from fog_learning.core.registry import method_of, personalised_model_policy
+from fog_learning.core.report_counts import without_report_counts
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import MODEL_GROUP_PARAM
 from fog_learning.validation.job_reader import resolve_method
@@ -315,6 +316,7 @@ def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> 
         if packed_histograms_of(metrics):  # a detector's whole evaluation is by class
             return {}
         metrics = {name: value for name, value in metrics.items() if not name.startswith(CLASS_SHARE_PREFIX)}
+        metrics = without_report_counts(metrics)
     if op is None or op.tells is None:
         return metrics
     if op.tells in setup.withhold:
@@ -325,13 +327,13 @@ def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> 
 
 
 def poolable_metrics(metrics: Metrics, op: Op | None, desired: DesiredJob | None) -> Metrics:
-    """Return a node's evaluation without its baselines if the job began with an agent from before 0.3.0.
+    """Return a node's evaluation without its optional values if the job began with an agent from before 0.3.0.
 
     Such an agent may be the one that pools the evaluations, and it would leave out those with other names than most.
     """
     has_only_new_agents = desired is not None and desired.new_data_rules
     is_pooled = op is not None and op.tells == "rating"
-    return without_baselines(metrics) if is_pooled and not has_only_new_agents else metrics
+    return without_report_counts(without_baselines(metrics)) if is_pooled and not has_only_new_agents else metrics
 
 
 def op_params(host: Host, compute: Compute) -> dict[str, Any]:

@@ -7,6 +7,8 @@ models are partial, and that these weights supply the rest.
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.jobs import JobResult
 from fog_common.wire.api.states import ENDED_STATES, FINISHED
@@ -15,6 +17,7 @@ from fog_coordinator.api.primary_metrics import best_round
 from fog_coordinator.api.serving_status import serving_info
 from fog_coordinator.core import Core
 from fog_coordinator.registry.model_card import build_model_card
+from fog_coordinator.registry.model_report import job_report
 from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.job import Job
 from fog_learning.core.source_contributions import without_breakdowns
@@ -41,6 +44,7 @@ def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobRes
         state=job.state,
         numbers=without_breakdowns(metrics),
         baseline=baseline_of(metrics, job.inputs),
+        report=job_report(core.job_table[job.id], round_) if round_ else UNSET,
         rounds=history.newest_round,
         digest=job.kept_digests[round_] if round_ else job.digest,
         round=round_,

@@ -18,13 +18,12 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, islice
 
 import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.transfer.number_sets import set_bits
-from fog_common.wire.api.class_metrics import ClassInfo, ClassMetrics
 from fog_common.wire.api.jobs import (
     BytesByUse,
     JobStatus,
@@ -41,7 +40,6 @@ from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER
 from fog_common.wire.control.messages import WorkerState
 from fog_coordinator.api import plans
 from fog_coordinator.api.contributions import contribution_report
-from fog_coordinator.api.detection_metrics import detection_metrics
 from fog_coordinator.api.link_traffic import link_bytes, transfers
 from fog_coordinator.api.nodes import format_elapsed
 from fog_coordinator.api.primary_metrics import missing_metric_problems, primary_metric_infos
@@ -64,9 +62,11 @@ from fog_coordinator.core import Core
 from fog_coordinator.jobs import budgets
 from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
+from fog_coordinator.registry.model_report import job_report
 from fog_coordinator.serving.sources import unread_source_warnings
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.baseline import baseline_of
+from fog_coordinator.state.jobs.class_results import class_metrics, detection_metrics
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_notes import note_lines
@@ -76,48 +76,10 @@ from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.worker_reports import worker_of, workers_of
 from fog_coordinator.state.problem_texts import merge_similar_problems
 from fog_coordinator.telemetry.missing_updates import missing_update_lines
-from fog_learning.core.class_counts import (
-    are_counts_consistent,
-    class_totals,
-    confusion_matrix,
-    confusion_matrix_or_class_totals,
-    extract_counts,
-)
-from fog_learning.core.evaluation_sums import is_number_in_range
-from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND
 from fog_learning.core.source_contributions import GAIN_PREFIX, metrics_by_slot, without_breakdowns
 from fog_learning.features.differential_privacy import few_nodes_warning
 from fog_learning.job.sections import Budgets
 from fog_learning.validation.job_warnings import flat_tree_warnings
-
-
-def class_metrics(job: Job) -> ClassMetrics | UnsetType:
-    """Return the per-class metrics, or UNSET unless the job has ended with plausible class counts."""
-    counts = extract_counts(job.metrics)
-    round_number = job.metrics.get(CLASS_COUNTS_ROUND, 0.0)
-    if not is_number_in_range(round_number, 1, job.rounds) or not are_counts_consistent(counts):
-        return UNSET
-    totals = class_totals(counts)
-    if not totals:
-        return UNSET
-    names = dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
-    classes = tuple(
-        ClassInfo(
-            label=label,
-            name=names.get(label, str(label))[:64],
-            examples=int(class_total.labels),
-            recall=class_total.recall,
-            precision=class_total.precision,
-            f1=class_total.f1,
-        )
-        for label, class_total in totals.items()
-    )
-    cells = confusion_matrix(confusion_matrix_or_class_totals(counts))
-    matrix: tuple[tuple[int, ...], ...] = ()
-    if cells:
-        matrix = tuple(tuple(int(cells.get((true, predicted), 0)) for predicted in totals) for true in totals)
-    return ClassMetrics(round=int(round_number), classes=classes, confusion=matrix)
-
 
 MAX_ROUNDS = 2000
 """The most rounds of the history in one reply. A client asks again with `after` for more."""
@@ -191,6 +153,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
     round_usage = usage_by_round(core, job)
     slot_infos = () if job.serves else data_slots(entry)
     registered_model = core.models.get(job.name, job.registered_as)
+    has_model = job_summary.state in ENDED_STATES and bool(job.digest or job.personalised_models)
     return JobStatus(
         **msgspec.structs.asdict(job_summary),
         now=now,
@@ -247,6 +210,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         class_metrics=class_metrics(job),
         detection_metrics=detection_metrics(job),
         baseline=baseline_of(job.metrics, job.inputs),
+        report=job_report(entry) if has_model else UNSET,
         peer_models=averaged_peers,
         spec=job.spec,
         budgets=tuple(usage.to_api() for usage in budget_usages(core, job, now)),

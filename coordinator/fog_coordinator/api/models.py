@@ -29,6 +29,7 @@ from fog_common.wire.api.requests import PushModel, PushModule, PushWeights, Rea
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.core import Core
 from fog_coordinator.registry.lineage import with_version_privacy
+from fog_coordinator.registry.model_report import version_report
 from fog_coordinator.registry.registry import MissingExport
 from fog_coordinator.registry.shipped_modules import check_model_name
 from fog_coordinator.registry.version_uses import model_uses
@@ -55,6 +56,7 @@ def list_models(core: Core, now: float, name: str) -> ModelList:
             exports=tuple(version.exports),
             uses=uses.get(version.ref, ()),
             parent=version.parent,
+            set_aside=version.set_aside or UNSET,
         )
         for version in sorted(versions, key=lambda version: (version.name, -version.number))
     )
@@ -71,7 +73,8 @@ def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
     return ModelDetails(
         now=now,
         # A version of an older release also gets the privacy budget that its ancestors have spent.
-        version=with_version_privacy(version, core.models),
+        version=replace(with_version_privacy(version, core.models), report=UNSET),
+        report=version_report(version),
         uses=model_uses(core.job_table, core.node_table, core.models).get(version.ref, ()),
         pending=core.models.pending_exports(version),
         missing=tuple(sorted({file.digest for file in version.files if not core.files.has(file)})),

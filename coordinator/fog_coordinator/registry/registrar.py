@@ -24,6 +24,7 @@ from fog_coordinator.files.stored_files import StoredFiles
 from fog_coordinator.registry.export_queue import CheckOutcome
 from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.model_card import build_model_card
+from fog_coordinator.registry.model_report import job_report
 from fog_coordinator.registry.registry import ModelRegistry, export_check_for, needs_torch
 from fog_coordinator.registry.result_files import ResultFiles
 from fog_coordinator.registry.version_uses import model_uses
@@ -196,8 +197,12 @@ class Registrar:
         """
         uses = model_uses(self._job_table, self._nodes, self._models)
         user_versions = [version for version in self._models.versions(newest.name) if version.user == newest.user]
+        # However many versions are set aside after it, the last good one must stay. The newest is not judged yet.
+        earlier = user_versions[:-1]
+        last_good = [version for version in earlier if not version.set_aside][-1:]
+        kept = last_good if earlier and earlier[-1].set_aside else []
         for version in user_versions[:-keep_versions]:
-            if not (version.tags or version.ref in uses or version.ref in self._protected_refs):
+            if not (version in kept or version.tags or version.ref in uses or version.ref in self._protected_refs):
                 self._models.remove(version.name, version.number)
                 # The empty string is the request id, since no user has asked for this.
                 self._audit.record_change(
@@ -250,6 +255,7 @@ def _version_from_result(entry: JobEntry, source: StoredFile) -> ModelVersion:
         rounds=entry.history.newest_round,
         metrics=primary_metrics | metrics,
         baseline=baseline_of(job.metrics, job.inputs),
+        report=job_report(entry),
         card=build_model_card(entry),
         parent=retrain.model if retrain else UNSET,
         reason=printable(retrain.reason, 500) if retrain else UNSET,

@@ -52,6 +52,9 @@ WaitOption = Annotated[
         help="Wait until the job ends or, for a serving job, until it answers. The exit code reports the outcome.",
     ),
 ]
+DetailsOption = Annotated[
+    bool, typer.Option("--details", help="Also show all metrics, and the bytes and the energy by purpose.")
+]
 AtMostOption = Annotated[
     float | None,
     typer.Option(
@@ -84,6 +87,7 @@ def submit(
             "--unsigned", help="Do not sign the Learner's project. It then runs only on nodes that trust its digest."
         ),
     ] = False,
+    details: DetailsOption = False,
 ) -> None:
     """Validate a job file and submit it to the coordinator."""
     from fog_learning.core.registry import METHODS
@@ -115,7 +119,7 @@ def submit(
         if METHODS[spec["method"]["name"]].serves:
             show_serving_progress(session, client, reply.job, at_most)
         else:
-            _follow_to_end(session, client, reply.job, at_most)
+            _follow_to_end(session, client, reply.job, at_most, details=details)
 
 
 @command(app, "list")
@@ -147,28 +151,28 @@ def list_(
 
 
 @command(app, "status")
-def status(session: Session, job: JobArgument) -> None:
-    """Show the state of a job and its tasks, and what it is waiting for."""
+def status(session: Session, job: JobArgument, details: DetailsOption = False) -> None:
+    """Show the state of a job and its tasks, what it is waiting for, and the report on its model."""
     from fogctl.show.watch import job_status_lines
 
     reply = session.ask(ReadJob(job))
-    session.out.result(reply, job_status_lines(reply))
+    session.out.result(reply, job_status_lines(reply, details))
 
 
 @command(app, "watch")
-def watch(session: Session, job: JobArgument, at_most: AtMostOption = None) -> None:
+def watch(session: Session, job: JobArgument, at_most: AtMostOption = None, details: DetailsOption = False) -> None:
     """Watch a job until it ends. The exit code reports the outcome."""
     with session.client(watching=True) as client:
-        _follow_to_end(session, client, job, at_most)
+        _follow_to_end(session, client, job, at_most, details=details)
 
 
 @command(app, "stop")
-def stop(session: Session, job: JobArgument, at_most: AtMostOption = None) -> None:
+def stop(session: Session, job: JobArgument, at_most: AtMostOption = None, details: DetailsOption = False) -> None:
     """Finish a job now with its current model, or stop a serving job."""
     with session.client() as client:
         current = brief_status(client, job)
         client.ask(StopJob(job))
-        _follow_to_end(session, client, job, at_most, current)
+        _follow_to_end(session, client, job, at_most, current, details)
 
 
 @command(app, "cancel")
@@ -233,7 +237,13 @@ def pause(session: Session, job: JobArgument) -> None:
 
 
 @command(app, "resume")
-def resume(session: Session, job: JobArgument, wait: WaitOption = False, at_most: AtMostOption = None) -> None:
+def resume(
+    session: Session,
+    job: JobArgument,
+    wait: WaitOption = False,
+    at_most: AtMostOption = None,
+    details: DetailsOption = False,
+) -> None:
     """Resume a paused job as soon as its nodes are free."""
     with session.client() as client:
         previous_status = brief_status(client, job)
@@ -241,7 +251,7 @@ def resume(session: Session, job: JobArgument, wait: WaitOption = False, at_most
         if wait and previous_status.serving is not None:
             show_serving_progress(session, client, job, at_most)
         elif wait:
-            _follow_to_end(session, client, job, at_most, previous_status)
+            _follow_to_end(session, client, job, at_most, previous_status, details)
         else:
             state_text = brief_status(client, job).line if reply.state == QUEUED else reply.state
             session.out.result(reply, [f"{job}: {state_text}"])
@@ -300,13 +310,14 @@ def result(
     """Download the weights and metrics of an ended job."""
     from fogctl.show.baselines import baseline_lines
     from fogctl.show.classes import class_metric_lines, detection_metric_lines
+    from fogctl.show.report import with_plain_loss_names
     from fogctl.show.result_files import result_file_lines
     from foglearn.result import fetch_result
 
     with session.client() as client:
         written = fetch_result(client, job, out.expanduser(), round_)
     metrics = written["numbers"]
-    metrics_text = ", ".join(format_named_metrics(dict(sorted(metrics.items()))))
+    metrics_text = ", ".join(format_named_metrics(dict(sorted(with_plain_loss_names(metrics).items()))))
     notes = [*map(": ".join, error_bar_rows(metrics)), *baseline_lines(written.get("baseline"))]
     notes += class_metric_lines(written.get("class_metrics"))
     notes += detection_metric_lines(written.get("detection_metrics"))
@@ -352,10 +363,15 @@ def show_serving_progress(session: Session, client: Client, job: str, timeout_s:
 
 
 def _follow_to_end(
-    session: Session, client: Client, job: str, timeout_s: float | None, initial_status: JobStatus | None = None
+    session: Session,
+    client: Client,
+    job: str,
+    timeout_s: float | None,
+    initial_status: JobStatus | None = None,
+    details: bool = False,
 ) -> None:
     """Show a job's progress until it ends, then print its summary. Raises an error unless the job finished."""
-    from fogctl.show.watch import summary_lines
+    from fogctl.show.summary import training_summary_lines
     from fogctl.watching import follow_job
 
     client.on_silence = session.out.note
@@ -365,7 +381,7 @@ def _follow_to_end(
         raise KeyboardInterrupt(
             f"{job} keeps running; `fogctl job watch {job}` shows it, `fogctl job stop {job}` ends it with its model"
         ) from None
-    session.out.result(require_finished(final_status), summary_lines(final_status))
+    session.out.result(require_finished(final_status), training_summary_lines(final_status, details))
 
 
 def _note_cell(job: JobSummary) -> str:

@@ -8,6 +8,7 @@ primary metrics.
 from __future__ import annotations
 
 import contextlib
+import shlex
 from collections.abc import Callable
 from enum import StrEnum
 from functools import partial
@@ -25,12 +26,12 @@ from fog_common.wire.api.json_form import reply_to_json
 from fog_learning.job.sections import MAX_NODES
 from fog_learning.training.process.terminal import breakpoints_allowed
 from fogctl.commands.demo import broker_traffic_lines, summary_json
+from fogctl.commands.jobs import DetailsOption
 from fogctl.commands.ui import require_web_packages, start_web_server
 from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
 from fogctl.session import Session
 from fogctl.show.output import (
     Output,
-    align_columns,
     format_bytes,
     format_duration,
     format_metric,
@@ -163,6 +164,7 @@ def sim(
     ] = 86_400.0,
     ui: Annotated[bool, typer.Option("--ui", help="Show the finished run in a browser, until Ctrl-C.")] = False,
     allow_model: AllowModelOption = None,
+    details: DetailsOption = False,
 ) -> None:
     """Simulate a job on modelled machines and links.
 
@@ -211,14 +213,14 @@ def sim(
         show_progress = partial(view.show, spec["name"])
         with breakpoints_allowed(view.paused):
             if seeds == 1:
-                results = [_simulate(setting, show_progress, trace_file, out, simulations.append, session.out)]
+                results = [_simulate(setting, show_progress, trace_file, out, simulations.append, session.out, details)]
             else:
                 results = _simulate_seeds(setting, tuple(session.methods()), seeds, parallel, show_progress)
     heading = "in one process, without links:" if local else f"simulated, with links {links} at level {level}:"
     if ui:
         _serve_web_page(session, simulations[0], results[0].data, [heading, *results[0].lines])
     elif seeds == 1:
-        session.out.result(results[0].data, [heading, *results[0].lines])
+        session.out.result(results[0].data, [heading, *results[0].lines, _next_line(job, name, sets)])
     else:
         table = format_table(
             list(results[0].cells), [list(result.cells.values()) for result in results], optional_columns=("event log",)
@@ -235,6 +237,12 @@ def sim(
             for text in result.data.get("problems", ())
         ]
         session.out.result({"runs": [result.data for result in results]}, [heading, *table, *problems])
+
+
+def _next_line(job: Path, name: str | None, sets: list[str] | None) -> str:
+    """Suggest the command that runs the simulated job on a fleet."""
+    options = [*(("--name", name) if name else ()), *(word for value in sets or () for word in ("--set", value))]
+    return f"Next, on a fleet: `{shlex.join(['fogctl', 'submit', str(job), *options, '--wait'])}`"
 
 
 def _serve_web_page(session: Session, simulation: Simulation, data: dict[str, Any], lines: list[str]) -> None:
@@ -296,6 +304,7 @@ def _simulate(
     out: Path | None = None,
     on_finished: Callable[[Simulation], None] = lambda simulation: None,
     output: Output | None = None,
+    details: bool = False,
 ) -> SimResult:
     """Simulate the job once, and write its result to `out` if that is given.
 
@@ -335,7 +344,9 @@ def _simulate(
         write_note(f"warning: {warning}")
     on_finished(simulation)
     summarise = _local_result if setting.local else _simulated_result
-    result = summarise(setting, simulation, status, real_s)
+    result = summarise(setting, simulation, status, real_s, details)
+    if status.report:
+        result.data.setdefault("report", reply_to_json(status.report))  # a Learner's metric may have this name
     if status.problems:
         result.data["problems"] = list(status.problems)
         result.lines.extend(f"problem: {problem}" for problem in status.problems)
@@ -374,12 +385,12 @@ def _tree_lines(simulation: Simulation, job: str) -> list[str]:
     return ["", *lines] if lines else []
 
 
-def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus, real_s: float) -> SimResult:
+def _local_result(
+    setting: SimSetting, simulation: Simulation, status: JobStatus, real_s: float, details: bool
+) -> SimResult:
     """Summarise a run with --local, which has metrics but no costs. `real_s` is the real time that it took."""
-    from fogctl.show.baselines import baseline_lines
-    from fogctl.show.classes import class_metric_lines, detection_metric_lines
-    from fogctl.show.heat_map import heat_map_lines
-    from fogctl.show.watch import model_quality_rows
+    from fogctl.show.summary import brief_result_lines
+    from fogctl.show.watch import model_quality_rows, result_lines
 
     # Under differential privacy, the error bar of the noisy accuracy is reported too.
     reported_metrics = names_with_error_bar((metric.name for metric in status.headline), status.metrics)
@@ -403,14 +414,11 @@ def _local_result(setting: SimSetting, simulation: Simulation, status: JobStatus
         ("rounds", f"{status.round} of {status.rounds}"),
         ("real time", format_duration(real_s)),
     ]
-    # `status.pairs` has a value, such as a similarity, for each pair of nodes.
-    lines = [
-        *align_columns(rows),
-        *baseline_lines(status.baseline),
-        *heat_map_lines(status.pairs),
-        *class_metric_lines(status.class_metrics),
-        *detection_metric_lines(status.detection_metrics),
-    ]
+    if details or not status.report:
+        lines = result_lines(status, rows)
+    else:
+        duration = f"{status.round} of {status.rounds} rounds took {format_duration(real_s)}. --details shows more."
+        lines = [*brief_result_lines(status), "", duration]
     return SimResult(data, lines, {"job seed": str(setting.spec["seed"]), **_metric_cells(status)})
 
 
@@ -421,9 +429,11 @@ def _metric_cells(status: JobStatus) -> dict[str, str]:
     return cells
 
 
-def _simulated_result(setting: SimSetting, simulation: Simulation, status: JobStatus, real_s: float) -> SimResult:
+def _simulated_result(
+    setting: SimSetting, simulation: Simulation, status: JobStatus, real_s: float, details: bool
+) -> SimResult:
     """Summarise a run with modelled links. `real_s` is the real time that it took."""
-    from fogctl.show.watch import summary_lines
+    from fogctl.show.summary import training_summary_lines
 
     events = simulation.kernel.events
     digest = simulation.digest.hexdigest()  # a hash of the event log, which is equal for identical runs
@@ -436,21 +446,20 @@ def _simulated_result(setting: SimSetting, simulation: Simulation, status: JobSt
         "log_digest": digest,
     }
     data |= {"links": setting.links, "level": setting.level, "seed": setting.seed, "job_seed": setting.spec["seed"]}
-    summary_table = summary_lines(replace(status, version=""))  # a simulation leaves no version in a registry
+    # A simulation leaves no version in a registry.
+    lines = training_summary_lines(replace(status, version=""), details, next_command="")
     radio = simulation.radio_report(status.job)  # None unless a base station is simulated
     if radio is not None:
         data["radio"] = radio_json(radio)
-        summary_table += radio_lines(radio)
+        lines += radio_lines(radio)
     if (mobility := simulation.broker.mobility) is not None:  # the nodes move, and their direct links come and go
         data["detour_bytes"] = mobility.detour_bytes
-        summary_table.append(
+        lines.append(
             f"{format_bytes(mobility.detour_bytes)} went over the uplinks between nodes out of each other's range"
         )
-    lines = [
-        *summary_table,
-        *broker_traffic_lines(simulation.broker.bytes),
-        f"{events} events in {real_s:.1f} s of real time; event log {digest}",
-    ]
+    if details:
+        lines += broker_traffic_lines(simulation.broker.bytes)
+        lines.append(f"{events} events in {real_s:.1f} s of real time; event log {digest}")
     cells = {
         "seed": str(setting.seed),
         "job seed": str(setting.spec["seed"]),

@@ -42,11 +42,11 @@ def class_metric_lines(metrics: ClassMetrics | Mapping[str, Any] | UnsetType | N
         "",
         f"{heading}:",
         *format_table(("class", "examples", "recall", "precision", "f1"), rows),
-        *_confusion_matrix_lines(class_metrics),
+        *confusion_matrix_lines(class_metrics),
     ]
 
 
-def _confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
+def confusion_matrix_lines(metrics: ClassMetrics) -> list[str]:
     """Format the matrix. Columns are headed by class names if the screen has room, and otherwise by class numbers."""
     if not metrics.confusion:
         return []

@@ -31,6 +31,7 @@ from fogctl.show.output import (
     format_table,
     format_timestamp,
 )
+from fogctl.show.report import report_lines, with_plain_loss_names
 
 VERSION_COLUMNS: Final = ("model", "tags", "from", "result", "size", "exports", "used by", "created", "digest")
 MAX_NAMES_SHOWN: Final = 12
@@ -64,10 +65,13 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
     """Yield the lines of `fogctl model show`."""
     version = details.version
     yield version.ref + (f" ({', '.join(version.tags)})" if version.tags else "")
+    if details.report:
+        yield from (f"  {line}" if line else "" for line in report_lines(details.report, details=True))
+        yield ""
     uses = [
         ("in use", use.text + (f"; answers on {_format_names(use.nodes)}" if use.nodes else "")) for use in details.uses
     ]
-    facts = [*_version_facts(version), *(uses or [("in use", "no")])]
+    facts = [*_version_facts(version, has_report=bool(details.report)), *(uses or [("in use", "no")])]
     for line in align_columns([(name, text) for name, text in facts if text]):
         yield f"  {line}"
     # `export.whole` is the file with the undivided model.
@@ -94,7 +98,7 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
         yield f"  problem: file {digest[:12]} is missing or damaged at the coordinator; restore it from a backup"
 
 
-def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
+def _version_facts(version: ModelVersion, has_report: bool) -> Iterator[tuple[str, str]]:
     yield "created", format_timestamp(version.created_at) + (f" by {version.user}" if version.user else "")
     yield "from", f"job {version.job}: {version.method}, after round {version.rounds}" if version.job else "a push"
     yield "parent", version.parent or ""
@@ -112,9 +116,10 @@ def _version_facts(version: ModelVersion) -> Iterator[tuple[str, str]]:
     module = version.trained_module
     yield "module", module.title if module is not None else ""
     yield "data", version.data
-    yield "metrics", ", ".join(format_named_metrics(version.metrics))
+    yield "metrics", ", ".join(format_named_metrics(with_plain_loss_names(version.metrics)))
     yield from error_bar_rows(version.metrics)
-    yield from baseline_rows(version.baseline)
+    if not has_report:
+        yield from baseline_rows(version.baseline)
     if version.card is not None:
         yield from _card_facts(version.card)
     if (export := next(iter(version.exports.values()), None)) is not None:

@@ -38,6 +38,7 @@ from fogctl.show.output import (
     write_line,
     write_note,
 )
+from fogctl.show.report import report_lines
 from fogctl.show.row_movement import movement_summary_rows
 from fogctl.show.servers import server_lines
 from fogctl.show.slots import (
@@ -49,6 +50,7 @@ from fogctl.show.slots import (
 )
 from fogctl.show.source_states import describe_events
 from fogctl.show.sources import source_rows
+from fogctl.show.time_left import is_ordinary_wait, time_left_text
 from fogctl.show.usage import byte_breakdown_rows, bytes_so_far, energy_rows, joules_text
 from foglearn.job_warnings import NoteDeduplicator, WarningDeduplicator
 
@@ -141,7 +143,8 @@ class JobProgressView:
                 write_line(STATE_MESSAGES.get(self._state, self._state))
         for entry in new_rounds:
             if entry.round > self._skip_through_round:
-                write_line(_round_line(entry, status))
+                time_left = time_left_text(status, self._history) if entry is new_rounds[-1] else None
+                write_line(_round_line(entry, status) + (f", {time_left}" if time_left else ""))
         if self._state not in ENDED_STATES:
             self._print_slow_waits(status)
             self._print_new_problems(status)
@@ -182,12 +185,17 @@ class JobProgressView:
 
         A minor wait, which merely follows from another one, is left out.
         """
-        slow_waits = [wait for wait in status.waits if not wait.minor and wait.since_s >= SLOW_WAIT_S]
+        slow_waits = [wait for wait in self._notable_waits(status) if not wait.minor and wait.since_s >= SLOW_WAIT_S]
         text = _waits_line(slow_waits)
         change_key = _DURATION_PATTERN.sub("", text)
         if text and change_key != self._last_printed_key:
             write_line(text)
         self._last_printed_key = change_key
+
+    def _notable_waits(self, status: JobStatus) -> list[WaitInfo]:
+        """Return the job's waits, without those that every round has."""
+        rounds = [*self._history[-MAX_ROUNDS_SHOWN:], *self._pending_rounds]
+        return [wait for wait in status.waits if not is_ordinary_wait(wait, rounds)]
 
     def render(self, status: JobStatus) -> RenderableType:
         """Build the refreshed view, with the job's progress, its last rounds and what it is waiting for."""
@@ -200,12 +208,13 @@ class JobProgressView:
             return Group(*map(safe_rich_text, lines))
         # Prefer what the links have really carried to what the job has queued for sending.
         bytes_on_links = status.link_bytes.sent if status.link_bytes else None
+        time_left = time_left_text(status, [*self._history, *self._pending_rounds])
         heading = Table.grid(padding=(0, 2))
         heading.add_row(
             safe_rich_text(f"{status.job} {status.method}", style="bold"),
             ProgressBar(total=max(1, status.rounds), completed=min(status.round, status.rounds), width=20),
             safe_rich_text(f"round {status.round}/{status.rounds}"),
-            safe_rich_text(f"time {format_duration(status.wall_s)}"),
+            safe_rich_text(time_left or f"time {format_duration(status.wall_s)}"),
             safe_rich_text(f"sent {format_bytes(bytes_on_links or status.bytes.total)}"),
         )
         table = Table(box=None, pad_edge=False, header_style="dim")
@@ -224,14 +233,15 @@ class JobProgressView:
             parts.append(safe_rich_text(SINGLE_PEER_NOTE, style="dim"))
         if status.state == FAILED:  # the error that follows has the reason
             return Group(*parts)
-        parts += [safe_rich_text(_wait_line(wait), style="yellow") for wait in status.waits[:MAX_WAITS_SHOWN]]
-        hidden_wait_count = len(status.waits) - MAX_WAITS_SHOWN
+        waits = self._notable_waits(status)
+        parts += [safe_rich_text(_wait_line(wait), style="yellow") for wait in waits[:MAX_WAITS_SHOWN]]
+        hidden_wait_count = len(waits) - MAX_WAITS_SHOWN
         if hidden_wait_count > 0:
             parts.append(safe_rich_text(f"and {hidden_wait_count} more", style="yellow"))
         parts += map(safe_rich_text, transfer_lines(status))
         parts += [
             safe_rich_text(problem, style="red")
-            for problem in _unmentioned_problems(status, [wait.what for wait in status.waits[:MAX_WAITS_SHOWN]])
+            for problem in _unmentioned_problems(status, [wait.what for wait in waits[:MAX_WAITS_SHOWN]])
         ]
         if not status.waits:
             parts.append(safe_rich_text(status.line, style="dim"))
@@ -375,18 +385,27 @@ def _step_bytes_rows(step: StepBytes, wall_s: float) -> list[tuple[str, str]]:
 
 
 def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[str, str]) -> list[str]:
-    """Return the final summary of a job, with `extra_rows` added to its table."""
+    """Return the results and costs of a job, with `extra_rows` added to its table."""
+    return result_lines(status, [*summary_rows(status, details), *extra_rows])
+
+
+def result_lines(status: JobStatus, rows: Sequence[tuple[str, str]]) -> list[str]:
+    """Return the job's full report and a table of these rows. An older coordinator sends only parts of a report."""
+    table = align_columns(rows)
+    pair_lines = heat_map_lines(status.pairs)  # a value for each pair of nodes, if the method reports one
+    if status.report:
+        return [*report_lines(status.report, details=True), "", *table, *pair_lines]
     return [
-        *align_columns([*summary_rows(status, details), *extra_rows]),
+        *table,
         *baseline_lines(status.baseline),
-        *heat_map_lines(status.pairs),  # a value for each pair of nodes, if the method reports one
+        *pair_lines,
         *class_metric_lines(status.class_metrics),
         *detection_metric_lines(status.detection_metrics),
     ]
 
 
-def job_status_lines(status: JobStatus) -> Iterator[str]:
-    """Yield the lines of `fogctl job status`."""
+def job_status_lines(status: JobStatus, details: bool = True) -> Iterator[str]:
+    """Yield the lines of `fogctl job status`. `details` is that of `summary_rows`."""
     if status.serving is not None:
         yield f"{status.job} ({status.method}): {status.line}"
         wait_lines = [_wait_line(wait) for wait in status.waits if wait.who]  # only the waits for particular nodes
@@ -401,7 +420,8 @@ def job_status_lines(status: JobStatus) -> Iterator[str]:
         heading = status.line.removesuffix(f": {problems_text}") if problems_text else status.line
     else:
         heading = f"running, round {status.round}" if status.state == RUNNING else STATE_MESSAGES[status.state]
-    yield f"{status.job} ({status.method}): {heading}"
+    time_left = time_left_text(status, status.history)
+    yield f"{status.job} ({status.method}): {heading}" + (f"; {time_left}" if time_left else "")
     for wait in status.waits:
         yield f"  {_wait_line(wait).removeprefix(f'{heading}: ')}"
     for problem in _unmentioned_problems(status, [heading, *(wait.what for wait in status.waits)]):
@@ -410,7 +430,7 @@ def job_status_lines(status: JobStatus) -> Iterator[str]:
     yield from (f"  note: {note}" for note in status.notes or ())
     if status.watching:  # nodes that joined late, and wait for a slot (a numbered part of the training data)
         yield f"  no slot is free for {', '.join(status.watching)}: they stand by for the next one"
-    yield from (f"  {line}" if line else "" for line in summary_lines(status))
+    yield from (f"  {line}" if line else "" for line in summary_lines(status, details))
     if status.tasks:
         # A task is one instance of a role, such as trainer or server. The tier is the kind of its node, such as edge
         # or cloud, and the site is that node's local network.

@@ -75,6 +75,13 @@ def sum_histograms(partial_results: Iterable[Metrics]) -> Metrics:
     return total
 
 
+def count_above(metrics: Metrics, threshold: float) -> float:
+    """Return how many scores in an evaluation's histogram exceed a threshold that `with_threshold` has chosen."""
+    return math.fsum(
+        count for name, count in metrics.items() if name in _BIN_BY_NAME and upper_edge(_BIN_BY_NAME[name]) > threshold
+    )
+
+
 def with_threshold(metrics: Metrics, false_alarm_share: float) -> Metrics:
     """Return an evaluation's metrics with its histogram, if it has one, replaced by the threshold.
 
@@ -89,10 +96,10 @@ def with_threshold(metrics: Metrics, false_alarm_share: float) -> Metrics:
     example_count = math.fsum(count for _, count in bins)
     rank = math.floor(round(false_alarm_share * (example_count + 1), 9))  # rounding removes floating-point error
     other_metrics = without_histogram(metrics)
-    count_above = 0.0
+    count_so_far = 0.0
     for bin_index, count in bins:
-        count_above += count
-        if count_above >= rank:
+        count_so_far += count
+        if count_so_far >= rank:
             if bin_index == HIGHEST_BIN:
                 break
             shortage = {} if rank else {TOO_FEW_EXAMPLES: example_count}

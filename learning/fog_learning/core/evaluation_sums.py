@@ -8,7 +8,7 @@ If the job chooses its metrics (`job_metrics`), a partial result may also hold s
 user's own training code) may name its means freely. The partial result of an autoencoder holds `mean_score` and a
 histogram (`anomaly_scores`), and that of a detector holds `box_histograms`. Under differential privacy it holds only a
 noisy accuracy (`noisy_accuracy`). A name with a `/` is a breakdown, such as the value for one class or target. The
-breakdowns of `baselines` are optional.
+breakdowns of `baselines` and `report_counts` are optional.
 
 Partial results come from other nodes, so they are validated before they are pooled.
 """
@@ -65,6 +65,13 @@ from fog_learning.core.class_counts import (
 )
 from fog_learning.core.job_metrics import JobMetrics, recorded_name
 from fog_learning.core.noisy_accuracy import is_noisy, is_valid_noisy_result, noisy_metrics
+from fog_learning.core.report_counts import (
+    REPORT_EXAMPLES,
+    SLOT_EXAMPLES_PREFIX,
+    pool_answer_counts,
+    report_counts_of,
+    without_report_counts,
+)
 from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS, without_breakdowns
 
 EXAMPLES: Final = "examples"
@@ -150,7 +157,11 @@ def sanitise_evaluation(partial_result: Metrics, job_metrics: JobMetrics | Unset
     if _is_valid_partial_result({EXAMPLES: 1.0, **known_values}) and all(
         map(is_number_in_range, known_values.values())
     ):
-        return known_values | valid_baselines(partial_result) if known_values else {}
+        return (
+            known_values | valid_baselines(partial_result) | pool_answer_counts([partial_result])
+            if known_values
+            else {}
+        )
     return {}
 
 
@@ -212,7 +223,7 @@ def _pool_by_name(partial_results: Iterable[Metrics]) -> Metrics:
 def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     """Combine partial results into one for all their rows, or return {} if none is valid.
 
-    Results whose set of names differs from the most common one are left out. Baselines do not count for that.
+    Results whose set of names differs from the most common one are left out. Optional values do not count for that.
     """
     checked = [(result, boxes) for result in partial_results if (boxes := _checked_box_histograms(result)) is not None]
     if not checked:
@@ -220,7 +231,7 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     most_common_form, _ = Counter(_form(*pair) for pair in checked).most_common(1)[0]
     checked = [pair for pair in checked if _form(*pair) == most_common_form]
     # Results with an implausible value, such as NaN, are used only if there are no others.
-    plausible = [pair for pair in checked if all(map(is_number_in_range, without_baselines(pair[0]).values()))]
+    plausible = [pair for pair in checked if all(map(is_number_in_range, _without_optional(pair[0]).values()))]
     checked = plausible or checked
     valid_results = [result for result, _ in checked]
     total_examples = math.fsum(result[EXAMPLES] for result in valid_results)
@@ -237,11 +248,16 @@ def pool_partial_results(partial_results: Iterable[Metrics]) -> Metrics:
     baselines = pool_baselines(valid_results, [result[EXAMPLES] for result in valid_results])
     if box_histograms := add_histograms(boxes for _, boxes in checked):
         total |= pack_histograms(box_histograms)
+    total |= pool_answer_counts(valid_results)
     return {**total, **sum_histograms(valid_results), **baselines, EXAMPLES: total_examples}
 
 
+def _without_optional(partial_result: Metrics) -> Metrics:
+    return without_report_counts(without_baselines(partial_result))
+
+
 def _means_and_examples(partial_result: Metrics) -> Metrics:
-    return without_baselines(without_histogram(without_box_histograms(partial_result)))
+    return _without_optional(without_histogram(without_box_histograms(partial_result)))
 
 
 def _form(partial_result: Metrics, box_histograms: list[ClassHistogram]) -> tuple[frozenset[str], tuple[int, ...]]:
@@ -321,19 +337,30 @@ def evaluation_metrics(partial_result: Metrics) -> Metrics:
     return metrics
 
 
+def round_evaluation(partial_result: Metrics) -> Metrics:
+    """Return what `RoundLog.record_evaluation` takes: the `evaluation_metrics`, and the counts for the model's report."""
+    metrics = evaluation_metrics(partial_result)
+    if not metrics or not is_number_in_range(partial_result.get(EXAMPLES), 1.0, _MAX_EXAMPLES):
+        return metrics
+    return metrics | {REPORT_EXAMPLES: partial_result[EXAMPLES]} | pool_answer_counts([partial_result])
+
+
 def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMetrics | UnsetType = UNSET) -> Metrics:
     """Return the metrics over the held-out rows of all slots, given the partial result of each slot.
 
     The first MAX_REPORTED_SLOTS slots also get their primary metric as `own/SLOT`, unless it would be noisy.
+    Like `round_evaluation`, the result has the counts for the model's report.
     """
     if job_metrics is UNSET:
         results = list(partial_results.values())
         if any(map(packed_histograms_of, results)):  # boxes with the same score count in the order of the slots
             results = [partial_results[slot] for slot in sorted(partial_results)]
-        pooled_metrics = evaluation_metrics(pool_partial_results(results))
+        pooled_metrics = round_evaluation(pool_partial_results(results))
         overall_metrics = (
-            without_breakdowns(pooled_metrics) | histogram_of(pooled_metrics) | baselines_of(pooled_metrics)
-        ) | class_values_of(pooled_metrics)
+            (without_breakdowns(pooled_metrics) | histogram_of(pooled_metrics) | baselines_of(pooled_metrics))
+            | class_values_of(pooled_metrics)
+            | report_counts_of(pooled_metrics)
+        )
         slot_values = ((slot, primary_metric_value(partial_result)) for slot, partial_result in partial_results.items())
     else:
         valid_results = {
@@ -341,15 +368,18 @@ def federated_metrics(partial_results: Mapping[int, Metrics], job_metrics: JobMe
             for slot, partial_result in partial_results.items()
             if (sanitised_result := _sanitise_partial_result(partial_result, job_metrics))
         }
-        overall_metrics = evaluation_metrics(_pool_by_name(valid_results.values()))
+        overall_metrics = round_evaluation(_pool_by_name(valid_results.values()))
         primary_name = job_metrics.primary_name(job_metrics.for_round_record(overall_metrics))
         slot_values = (
             (slot, job_metrics.for_round_record(evaluation_metrics(partial_result)).get(primary_name))
             for slot, partial_result in valid_results.items()
             if not is_noisy(partial_result)
         )
-    slot_metrics = ((f"{PER_SLOT_PREFIX}{slot}", value) for slot, value in slot_values if value is not None)
-    return overall_metrics | dict(islice(slot_metrics, MAX_REPORTED_SLOTS))
+    known_values = ((slot, value) for slot, value in slot_values if value is not None)
+    for slot, value in islice(known_values, MAX_REPORTED_SLOTS):
+        overall_metrics[f"{PER_SLOT_PREFIX}{slot}"] = value
+        overall_metrics[f"{SLOT_EXAMPLES_PREFIX}{slot}"] = partial_results[slot][EXAMPLES]
+    return overall_metrics
 
 
 def primary_metric_value(partial_result: Metrics) -> float | None:

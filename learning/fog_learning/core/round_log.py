@@ -15,11 +15,20 @@ from msgspec.structs import replace
 from fog_common.compat.deprecation import alias_deprecated_names, keep_old_members
 from fog_common.runtime.machine import CloseRound, Command, Finish, Metrics, Ref, ReportMetric, RoundRecord
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.anomaly_scores import with_threshold
+from fog_learning.core.anomaly_scores import THRESHOLD, count_above, histogram_of, with_threshold
 from fog_learning.core.average_precision import class_values_of
 from fog_learning.core.baselines import baselines_of
 from fog_learning.core.class_counts import confusion_matrix_or_class_totals, extract_counts, with_count_prefix
+from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX
 from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND, JobMetrics
+from fog_learning.core.report_counts import (
+    REPORT_EXAMPLES,
+    REPORT_FALSE_ALARMS,
+    REPORT_ROUND,
+    SLOT_EXAMPLES_PREFIX,
+    report_counts_of,
+    without_report_counts,
+)
 from fog_learning.core.source_contributions import without_breakdowns
 from fog_learning.job.sections import Evaluation
 
@@ -76,6 +85,8 @@ class RoundLog(Struct):
     """
     object_classes: tuple[int, Metrics] | UnsetType = UNSET
     """Like `classes`, for the values of a detector's classes."""
+    report_counts: tuple[int, dict[str, int]] | UnsetType = UNSET
+    """Like `classes`, for the counts behind the model's report. Integers keep the checkpoints small."""
 
     def open(self) -> int:
         """Open the next round and return its number, counted from 1."""
@@ -149,7 +160,13 @@ class RoundLog(Struct):
         await an evaluation.
         """
         # An anomaly detector's histogram of scores is replaced by the threshold that follows from it.
+        histogram = histogram_of(metrics)
         metrics = with_threshold(metrics, self.evaluation.false_alarm_share)
+        report_counts = report_counts_of(metrics)
+        if histogram and THRESHOLD in metrics:
+            report_counts[REPORT_FALSE_ALARMS] = count_above(histogram, metrics[THRESHOLD])
+        self._keep_report_counts(round_number, report_counts)
+        metrics = without_report_counts(metrics)
         if class_values := class_values_of(metrics):
             is_newest = self.object_classes is UNSET or round_number >= self.object_classes[0]
             if is_newest and round_number in self.unrated:
@@ -225,7 +242,24 @@ class RoundLog(Struct):
         if self.object_classes is not UNSET:
             values_round, class_values = self.object_classes
             metrics = without_breakdowns(metrics) | {CLASS_COUNTS_ROUND: float(values_round)} | class_values
-        return [Finish({"weights": weights}, metrics)]
+        return [Finish({"weights": weights}, self._with_report_counts(metrics))]
+
+    def _keep_report_counts(self, round_number: int, counts: Metrics) -> None:
+        is_newest = self.report_counts is UNSET or round_number >= self.report_counts[0]
+        if REPORT_EXAMPLES in counts and round_number in self.unrated and is_newest:
+            self.report_counts = (round_number, {name: int(count) for name, count in counts.items()})
+
+    def _with_report_counts(self, metrics: Metrics) -> Metrics:
+        """Add the counts for the model's report to the metrics of the result, as far as they fit into a message."""
+        if self.report_counts is UNSET:
+            return metrics
+        counts_round, stored_counts = self.report_counts
+        counts = {REPORT_ROUND: float(counts_round)} | {name: float(count) for name, count in stored_counts.items()}
+        totals = {name: count for name, count in counts.items() if not name.startswith(SLOT_EXAMPLES_PREFIX)}
+        # The values of single slots give way, because the job's history has them too.
+        without_slots = {name: value for name, value in metrics.items() if not name.startswith(PER_SLOT_PREFIX)}
+        candidates = (metrics | counts, without_slots | counts, without_slots | totals)
+        return next((candidate for candidate in candidates if len(candidate) <= MAX_ITEMS), metrics)
 
     def fail(self, why: str) -> list[Command]:
         """Fail the job. `why` is the reason that the user sees."""

@@ -37,6 +37,7 @@ from fog_learning.features.train_options import check_class_weights
 from fog_learning.job.sections import JobFile, with_legacy_rules
 from fog_learning.strategies.fedavg import round_to_grid
 from fog_learning.strategies.update_checks import is_finite
+from fog_learning.training.answer_counts import answer_counts
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.row_sources import Examples, RowSource
 from fog_learning.training.backends.tensors import TensorBackend
@@ -557,15 +558,20 @@ def run_optimizer_steps(
 # -- evaluation --------------------------------------------------------------------------------
 
 
-def evaluate_rows(backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None) -> Metrics:
+def evaluate_rows(
+    backend: TensorBackend, rows: Examples, *weights: Mapping[str, Tensor] | None, with_answers: bool = False
+) -> Metrics:
     """Evaluate the model on these rows, and return a partial result that `evaluation_sums` can combine with others.
 
-    Later mappings in `weights` override earlier ones, as in `Models.load`.
+    Later mappings in `weights` override earlier ones, as in `Models.load`. `with_answers` adds a classifier's counts for
+    the model's report.
     """
     if not len(rows):
         return {EXAMPLES: 0.0}
     loss, outputs, targets = _predict(backend, rows, weights)
     metrics = compute_metrics(backend, outputs, targets)
+    if with_answers:
+        metrics |= answer_counts(targets, _predicted_classes(outputs, targets), outputs.shape[1])
     if backend.job.regression:
         metrics |= forecast_errors(backend.job, backend.rows.main.job_inputs, *rows.stored())
     return {**metrics, "loss": loss, EXAMPLES: float(len(rows))}
@@ -582,9 +588,12 @@ def compute_metrics(backend: TensorBackend, outputs: Tensor, targets: Tensor) ->
 
 
 def _confusion_counts(outputs: Tensor, targets: Tensor) -> dict[str, float]:
+    return class_counts(targets, _predicted_classes(outputs, targets))
+
+
+def _predicted_classes(outputs: Tensor, targets: Tensor) -> Tensor:
     # A row with NaN always counts as wrong.
-    predicted = torch.where(outputs.isnan().any(1), (targets + 1) % outputs.shape[1], outputs.argmax(1))
-    return class_counts(targets, predicted)
+    return torch.where(outputs.isnan().any(1), (targets + 1) % outputs.shape[1], outputs.argmax(1))
 
 
 def _predict(

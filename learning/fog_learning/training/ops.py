@@ -24,6 +24,7 @@ from fog_learning.core.round_settings import START_LOSS
 from fog_learning.core.torch_weights import Weights, as_arrays, select_blocks
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.strategies.fedavg import round_to_grid
+from fog_learning.training.answer_counts import counts_answers
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.local_loop import GradientFn, check_finite, evaluate_rows, steps_of_round, train_round
 from fog_learning.training.packed_rows import SharedRows
@@ -38,7 +39,8 @@ def evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: 
 
     Blocks that `weights` lacks are taken from `own`.
     """
-    return {}, evaluate_rows(backend, backend.rows.test(), inputs.get("own"), inputs["weights"])
+    weights = (inputs.get("own"), inputs["weights"])
+    return {}, evaluate_rows(backend, backend.rows.test(), *weights, with_answers=counts_answers(backend.job, params))
 
 
 def evaluate_local(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -46,10 +48,11 @@ def evaluate_local(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
     Under `privacy.dp` it returns only `examples` and `correct`, and noise is added before they leave the node.
     """
-    evaluate = count_correct if backend.job.privacy.dp else evaluate_rows
-    return {}, evaluate(
-        backend, backend.rows.held_out(backend.slot_of(task, params)), inputs.get("own"), inputs["weights"]
-    )
+    rows = backend.rows.held_out(backend.slot_of(task, params))
+    weights = (inputs.get("own"), inputs["weights"])
+    if backend.job.privacy.dp:
+        return {}, count_correct(backend, rows, *weights)
+    return {}, evaluate_rows(backend, rows, *weights, with_answers=counts_answers(backend.job, params))
 
 
 def train(

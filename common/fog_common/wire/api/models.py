@@ -89,7 +89,7 @@ class Provenance(Struct, frozen=True, kw_only=True):
 
 
 class ModelVersion(Struct, frozen=True, kw_only=True):
-    """One version of a model. Only its tags and exports ever change."""
+    """One version of a model. Only its tags, its exports and `set_aside` ever change."""
 
     name: Id
     number: int = 0
@@ -135,8 +135,12 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     """
     baseline: Baseline | UnsetType = UNSET
     """How the job's model compared with trivial predictions."""
+    set_aside: str | UnsetType = UNSET
+    """Why `serve` and `rollout` skip the version unless they get its number or a tag, such as 'its job was cancelled'.
+    It is empty if the version was rolled out after all.
+    """
     report: ModelReport | UnsetType = UNSET
-    """The report of its job, as it is stored. Replies have it in `ModelDetails.report` instead."""
+    """How good the model is. The coordinator's reply has it in `ModelDetails.report` instead."""
 
     @property
     def exporting_learner(self) -> dict[str, Any] | UnsetType:
@@ -210,6 +214,7 @@ class ModelRow(Struct, frozen=True, kw_only=True):
     exports: tuple[Precision, ...]
     uses: tuple[ModelUse, ...]
     parent: str | UnsetType = UNSET
+    set_aside: str | UnsetType = UNSET
 
 
 class ModelList(Struct, frozen=True, kw_only=True):

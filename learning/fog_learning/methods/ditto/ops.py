@@ -13,6 +13,7 @@ from typing import Any, Final
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import as_arrays
+from fog_learning.training.answer_counts import counts_answers
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.local_loop import (
     check_finite,
@@ -60,4 +61,5 @@ def train_both(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 def evaluate_own(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Evaluate the personalised model on the held-out rows, or the shared one if the node has not trained yet."""
     held_out_rows = backend.rows.held_out(backend.slot_of(task, params))
-    return {}, evaluate_rows(backend, held_out_rows, inputs["weights"], inputs.get("own"))
+    with_answers = counts_answers(backend.job, params)
+    return {}, evaluate_rows(backend, held_out_rows, inputs["weights"], inputs.get("own"), with_answers=with_answers)

@@ -40,7 +40,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS, CompressedServerChannel
-from fog_learning.core.evaluation_sums import evaluation_metrics
+from fog_learning.core.evaluation_sums import round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.core.round_settings import START_LOSS
 from fog_learning.methods.fog.plan import BlockSchedule, Plan
@@ -200,7 +200,7 @@ class Root(MultiTimerMachine, kw_only=True):
                 self.full_model = self.weights if self.block_schedule.deep else None
                 return [SaveCheckpoint(0), *self._open_round(now)]
             case OpCompleted(("rated", round_number), _, metrics):
-                return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
+                return self._on_evaluated(int(round_number), round_evaluation(metrics))
             case OpCompleted(("valued", _), _, metrics) if self.head.result is not None:
                 self.hooks.on_contributions(metrics)
                 return self._apply_strategy_or_publish(self.head.result, now)

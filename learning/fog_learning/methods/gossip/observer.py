@@ -39,7 +39,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics
+from fog_learning.core.evaluation_sums import federated_metrics, round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.core.source_contributions import without_breakdowns
 from fog_learning.methods.gossip.final_model import RESULT_TAG, FinalModelCollector
@@ -238,7 +238,7 @@ class Observer(Machine):
             case OpCompleted(("spread", round_number), _, metrics):
                 return self._on_error_measured(int(round_number), metrics["error"], now)
             case OpCompleted(("rated", round_number), _, metrics):
-                return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
+                return self._on_evaluated(int(round_number), round_evaluation(metrics))
             case OpCompleted(tag, refs) if tag == (RESULT_TAG, "mean"):
                 unanswered = self.model_requests
                 self.model_requests = {}

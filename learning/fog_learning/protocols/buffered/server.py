@@ -44,7 +44,7 @@ from fog_common.runtime.machine import (
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.text import printable
 from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS
-from fog_learning.core.evaluation_sums import evaluation_metrics
+from fog_learning.core.evaluation_sums import round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Asynchrony
@@ -403,7 +403,7 @@ class BufferServer(ServerWithChannel):
                         return self.round_log.finish(self._model)
                     return self._invite_slots(self.local_rounds.live)
             case OpCompleted(("rated", round_number), _, metrics):
-                return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
+                return self._on_evaluated(int(round_number), round_evaluation(metrics))
             case OpFailed((str(op_kind), *_), reason) if op_kind in _OP_DESCRIPTIONS:
                 return self.round_log.fail(
                     f"{_OP_DESCRIPTIONS[op_kind]} failed in round {self.round_log.round}: {reason}"

@@ -40,7 +40,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import evaluation_metrics
+from fog_learning.core.evaluation_sums import round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import Aggregation
@@ -277,7 +277,7 @@ class Server(ServerWithChannel):
                     return self._close_round(now)
                 return self.round_log.finish(self.model) if self.phase == "stopping" else []
             case OpCompleted(("rated", round_number), _, metrics):
-                return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
+                return self._on_evaluated(int(round_number), round_evaluation(metrics))
             case OpCompleted(("added", _, index, *_)) if self.tally.batches.mark_finished(int(index)):
                 return self._close_if_ready(now)
             # A tag without a slot belongs to an op that adds a batch of several updates.

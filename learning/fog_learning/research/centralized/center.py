@@ -36,7 +36,7 @@ from fog_common.runtime.machine import (
     Started,
     Waiting,
 )
-from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics
+from fog_learning.core.evaluation_sums import federated_metrics, round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
 from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult
@@ -176,7 +176,7 @@ class Center(Machine):
             case OpCompleted(("trained", round_number), refs, metrics) if round_number == self.round_log.round:
                 return self._on_trained(refs, metrics, now)
             case OpCompleted(("rated", round_number), _, metrics):
-                return self._on_evaluated(int(round_number), evaluation_metrics(metrics))
+                return self._on_evaluated(int(round_number), round_evaluation(metrics))
             case OpFailed((op_kind, *_), reason):
                 return self.round_log.fail(f"{op_kind} failed in round {self.round_log.round}: {reason}")
         return []

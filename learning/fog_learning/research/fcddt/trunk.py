@@ -46,7 +46,7 @@ from fog_common.runtime.machine import (
     Tag,
     Waiting,
 )
-from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics
+from fog_learning.core.evaluation_sums import federated_metrics, round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.step_sums import StepSums
@@ -230,7 +230,7 @@ class Trunk(Machine):
                 return self._on_applied(refs, now)
             case OpCompleted(("rated", round_number), _, metrics):
                 return self.round_log.record_evaluation(
-                    int(round_number), evaluation_metrics(metrics), Handle(f"whole{round_number}")
+                    int(round_number), round_evaluation(metrics), Handle(f"whole{round_number}")
                 )
             case OpCompleted(("joined",), refs):
                 self.weights = refs["weights"]

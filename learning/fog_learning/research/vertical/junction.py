@@ -72,7 +72,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import evaluation_metrics
+from fog_learning.core.evaluation_sums import round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.core.source_contributions import contribution_metrics
 from fog_learning.protocols.rounds.step_sums import StepSums
@@ -269,7 +269,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 return self._checkpoint_and_continue(now)
             case OpCompleted(("rated", round_number), _, metrics):
                 full_model = Handle(f"whole{round_number}") if self.round_log.keeps_models else None
-                round_metrics = {**evaluation_metrics(metrics), **contribution_metrics(metrics)}
+                round_metrics = {**round_evaluation(metrics), **contribution_metrics(metrics)}
                 return self._defer_unsafe_closes(
                     self.round_log.record_evaluation(int(round_number), round_metrics, full_model)
                 )

@@ -61,7 +61,7 @@ class DetectorBackend(NumpyModelBackend):
         update = round_to_grid(Arrays(weights))
         return {"weights": update}, {EXAMPLES: float(len(rows)), "loss": loss, "steps": float(steps)}
 
-    def _evaluate(self, received: Arrays, rows: ArrayExamples) -> Metrics:
+    def _evaluate(self, received: Arrays, rows: ArrayExamples, with_answers: bool = False) -> Metrics:
         require_matching_tensors(received, self.initial_arrays())
         if not len(rows):
             return {EXAMPLES: 0.0}

@@ -31,6 +31,7 @@ from fog_learning.data import NoData
 from fog_learning.data.merged_classes import needs_renumbering, renumbered_counts
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
+from fog_learning.training.answer_counts import counts_answers
 from fog_learning.training.backends.array_rows import ArrayExamples
 from fog_learning.training.backends.base_features import BaseHost
 from fog_learning.training.backends.data_checks import PreflightFindings, check_dataset, evaluates_centrally_here
@@ -121,10 +122,10 @@ class NumpyModelBackend(BackendDefaults, ABC):
         if op_spec.engine == "plain":
             return run_numpy_op(self, op_spec, task, {**inputs, **self._extra_inputs(op_spec)}, params)
         if op == "evaluate":
-            return {}, self._evaluate(inputs["weights"], self.rows.test())
+            return {}, self._evaluate(inputs["weights"], self.rows.test(), counts_answers(self.job, params))
         slot = int(params.get("slot", self._slots.get(task, 0)))
         if op == "evaluate_local":
-            return {}, self._evaluate(inputs["weights"], self.rows.held_out(slot))
+            return {}, self._evaluate(inputs["weights"], self.rows.held_out(slot), counts_answers(self.job, params))
         if op == "train":
             return self._train(inputs["weights"], slot, params)
         raise OpError(public(f"the model {self.job.model['name']} cannot run the op {op}"))
@@ -156,7 +157,7 @@ class NumpyModelBackend(BackendDefaults, ABC):
     def _train(self, received: Arrays, slot: int, params: Mapping[str, Any]) -> OpResult: ...
 
     @abstractmethod
-    def _evaluate(self, received: Arrays, rows: ArrayExamples) -> Metrics: ...
+    def _evaluate(self, received: Arrays, rows: ArrayExamples, with_answers: bool = False) -> Metrics: ...
 
     def _extra_inputs(self, op: Op) -> dict[str, Any]:
         """Return what an op that combines weights takes besides the inputs that its task gives it."""

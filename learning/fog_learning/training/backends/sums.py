@@ -71,8 +71,9 @@ class SumsBackend(NumpyModelBackend):
         require_matching_tensors(weights, Arrays(self._model.initial_weights()))
         return weights
 
-    def _evaluate(self, received: Arrays, rows: ArrayExamples) -> Metrics:
-        return evaluate_rows(self.job, self.spec, self._checked_weights(received), rows, self.rows.job_inputs)
+    def _evaluate(self, received: Arrays, rows: ArrayExamples, with_answers: bool = False) -> Metrics:
+        weights = self._checked_weights(received)
+        return evaluate_rows(self.job, self.spec, weights, rows, self.rows.job_inputs, with_answers)
 
     def _train(self, received: Arrays, slot: int, params: Mapping[str, Any]) -> OpResult:
         weights = self._checked_weights(received)

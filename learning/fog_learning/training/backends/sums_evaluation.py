@@ -15,6 +15,7 @@ from fog_learning.core.evaluation_sums import EXAMPLES, regression_partial_resul
 from fog_learning.job.sections import JobFile
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums_outputs import anomaly_scores, features_of, outputs_of
+from fog_learning.training.answer_counts import answer_counts
 from fog_learning.training.backends.array_rows import ArrayExamples
 from fog_learning.training.baselines import class_shares, forecast_errors
 from fog_learning.training.metrics import class_counts, to_op_metrics
@@ -23,11 +24,17 @@ Array = np.ndarray[Any, Any]
 
 
 def evaluate_rows(
-    job: JobFile, spec: ModelSpec, weights: Mapping[str, Array], rows: ArrayExamples, inputs: Inputs | None = None
+    job: JobFile,
+    spec: ModelSpec,
+    weights: Mapping[str, Array],
+    rows: ArrayExamples,
+    inputs: Inputs | None = None,
+    with_answers: bool = False,
 ) -> Metrics:
     """Return a partial result that `evaluation_sums` can combine with those of other nodes.
 
-    The baselines of a forecast need `inputs`, on which the nodes have agreed.
+    The baselines of a forecast need `inputs`, on which the nodes have agreed. `with_answers` adds a classifier's
+    counts for the model's report.
     """
     if not len(rows):
         return {EXAMPLES: 0.0}
@@ -56,6 +63,8 @@ def evaluate_rows(
             metrics |= to_op_metrics(class_counts(rows.y, predicted), training=False)
         else:
             metrics |= class_shares(job, rows.y, spec.classes)
+        if with_answers:
+            metrics |= answer_counts(rows.y, predicted, spec.classes)
     return metrics | {EXAMPLES: float(len(rows))}
 
 
