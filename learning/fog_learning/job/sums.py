@@ -40,6 +40,13 @@ class SumsParameters(Struct, frozen=True, forbid_unknown_fields=True):
     """Do not set this yourself. When the job is submitted, it records what `source` refers to."""
 
 
+class RidgeParameters(SumsParameters, frozen=True, forbid_unknown_fields=True):
+    random_features: Annotated[int, Meta(ge=0)] = 0
+    """The number of fixed, random combinations of the values that the model sees too. With them it can learn what is
+    not linear, such as a tolerance band or the shape of a digit. It uses them only if they clearly lower its error.
+    """
+
+
 def is_from_sums(model: Mapping[str, Any]) -> bool:
     return model.get("name") in SUMS_MODELS
 

@@ -27,7 +27,7 @@ from fog_common.wire.api.models import ModelReference
 from fog_common.wire.files.modules import pinned_module
 from fog_learning.job.detector import DetectorParameters
 from fog_learning.job.pretrained import DETECTOR, PRETRAINED, Pretrained, is_numpy_model, is_pretrained, pretrained_of
-from fog_learning.job.sums import KMEANS, RIDGE, SumsParameters
+from fog_learning.job.sums import KMEANS, RIDGE, RidgeParameters, SumsParameters
 from fog_learning.models.detector import detector_spec
 from fog_learning.models.exits import EXIT_KEYS, parse_exit_keys, with_exits
 from fog_learning.models.layers import Shape
@@ -79,7 +79,7 @@ MODELS: dict[str, ModelEntry] = {
 }
 
 NON_ZOO_MODELS: dict[str, ModelEntry] = {
-    RIDGE: ModelEntry("classes, numbers or forecasts in one round", SumsParameters, ridge_spec, (9, 128)),
+    RIDGE: ModelEntry("classes, numbers or forecasts in one round", RidgeParameters, ridge_spec, (9, 128)),
     KMEANS: ModelEntry("finds anomalies and defects", SumsParameters, kmeans_spec, (9, 128), reconstructs=True),
     DETECTOR: ModelEntry("finds and counts objects in photos", DetectorParameters, detector_spec),
     PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec),

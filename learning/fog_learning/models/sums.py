@@ -1,8 +1,8 @@
 """The architectures of the models that are fixed by sums. `sums_outputs.py` computes them.
 
-Both have one block, whose first layer turns an example into features. `ridge` then has a linear layer. `kmeans` gives
-the distance to the nearest centre: one for an example, or one for each patch of a photo. With a pretrained base, the
-spec describes only what follows the base.
+Both have one block, whose first layer turns an example into features. `ridge` then has a linear layer, before which a
+fixed layer may add random features. `kmeans` gives the distance to the nearest centre: one for an example, or one for
+each patch of a photo. With a pretrained base, the spec describes only what follows the base.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from typing import Final
 
 from fog_common.errors import ConfigError
 from fog_learning.job.pretrained import pinned_or_refuse
-from fog_learning.job.sums import KMEANS, RIDGE, SumsParameters
-from fog_learning.models.layers import Flatten, Linear, NearestCentre, Shape, Spectral
+from fog_learning.job.sums import KMEANS, RIDGE, RidgeParameters, SumsParameters
+from fog_learning.models.layers import Flatten, Linear, NearestCentre, Relu, Shape, Spectral
 from fog_learning.models.spec import Block, ModelSpec
 from fog_learning.models.spectral_layout import MIN_LENGTH
 
@@ -26,13 +26,32 @@ WORST_PATCHES: Final = 3
 
 LINEAR_WEIGHT, LINEAR_BIAS, CENTRES = "head.linear.weight", "head.linear.bias", "head.centres.weight"
 """The names of the tensors. In `kmeans`, the linear layer whitens the features, and the centres are whitened too."""
+RANDOM_WEIGHT, RANDOM_BIAS = "head.random.weight", "head.random.bias"
+"""The layer whose outputs, after a ReLU, are the values followed by the random features."""
 
 
-def ridge_spec(parameters: SumsParameters, input_shape: Shape, classes: int) -> ModelSpec:
+def ridge_spec(parameters: RidgeParameters, input_shape: Shape, classes: int) -> ModelSpec:
     if parameters.source:
         input_shape = (pinned_or_refuse(parameters.source, parameters.base).width,)
-    layers = (_feature_layer(parameters, input_shape), Linear("linear", classes))
+    features = _feature_layer(parameters, input_shape)
+    layers = (features, *_random_layers(parameters, features, input_shape), Linear("linear", classes))
     return ModelSpec(RIDGE, input_shape, classes, (Block("head", layers),))
+
+
+def _random_layers(parameters: RidgeParameters, features: Flatten | Spectral, shape: Shape) -> list[Linear | Relu]:
+    if not parameters.random_features:
+        return []
+    if parameters.source or isinstance(features, Spectral):
+        raise ConfigError(
+            "random_features combine plain values, and not spectral or pretrained features; remove the key"
+        )
+    width = prod(shape) + parameters.random_features
+    if width > MAX_FEATURES:
+        raise ConfigError(
+            f"{prod(shape)} values and {parameters.random_features} random_features are more than the {MAX_FEATURES} "
+            "features that a model from sums takes; lower random_features"
+        )
+    return [Linear("random", width), Relu()]
 
 
 def kmeans_spec(parameters: SumsParameters, input_shape: Shape, classes: int) -> ModelSpec:
@@ -72,4 +91,5 @@ def has_patches(spec: ModelSpec) -> bool:
 
 
 def feature_count(spec: ModelSpec) -> int:
-    return spec.input_shape[0] if has_patches(spec) else spec.blocks[0].layers[0].output(spec.input_shape)[0]
+    """Return the number of features that are summed, including the random ones."""
+    return spec.input_shape[0] if has_patches(spec) else spec.parameter_shapes()[LINEAR_WEIGHT][1]

@@ -10,7 +10,15 @@ import numpy as np
 from fog_learning.models.layers import Spectral
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.spectral import spectral_features
-from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT, WORST_PATCHES, has_patches
+from fog_learning.models.sums import (
+    CENTRES,
+    LINEAR_BIAS,
+    LINEAR_WEIGHT,
+    RANDOM_BIAS,
+    RANDOM_WEIGHT,
+    WORST_PATCHES,
+    has_patches,
+)
 
 Array = np.ndarray[Any, Any]
 
@@ -24,10 +32,17 @@ def features_of(spec: ModelSpec, x: Array) -> Array:
 
 def outputs_of(weights: Mapping[str, Array], features: Array) -> Array:
     """Return the model's (examples, outputs): class scores, scaled targets, or distances to the nearest centre."""
-    features = linear_outputs(weights, features)
+    features = linear_outputs(weights, with_random_features(weights, features))
     if CENTRES not in weights:
         return features
     return squared_distances(features, weights[CENTRES]).min(-1).reshape(len(features), -1)
+
+
+def with_random_features(weights: Mapping[str, Array], features: Array) -> Array:
+    """Return the features after the layer that adds random ones, or unchanged if the model has none."""
+    if RANDOM_WEIGHT not in weights:
+        return features
+    return np.asarray((features @ weights[RANDOM_WEIGHT].T + weights[RANDOM_BIAS]).clip(0))
 
 
 def linear_outputs(weights: Mapping[str, Array], features: Array) -> Array:

@@ -16,9 +16,11 @@ from fog_common.disclosure import public
 from fog_common.errors import OpError
 from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
-from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT
+from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT, RANDOM_BIAS, RANDOM_WEIGHT
+from fog_learning.models.sums_outputs import with_random_features
 from fog_learning.strategies.base import Arrays, Updates
 from fog_learning.sums.base import Batch, SumsModel, total_sums, upper_triangle
+from fog_learning.sums.random_features import random_layer, solve_with_or_without
 from fog_learning.sums.ridge_classes import class_layer
 from fog_learning.sums.ridge_moments import NOISE, SUM_SCALE, Scaling, moments_of
 from fog_learning.sums.ridge_solution import solve_ridge
@@ -31,6 +33,12 @@ class Ridge(SumsModel):
 
     `w` and `ww` are the sums of the examples' weights and of their squares. `xx` is the upper triangle of a matrix.
     """
+
+    def initial_weights(self) -> Arrays:
+        weights = super().initial_weights()
+        if RANDOM_WEIGHT in weights:
+            weights[RANDOM_WEIGHT], weights[RANDOM_BIAS] = random_layer(weights[RANDOM_WEIGHT].shape, self.seed)
+        return weights
 
     def extras(self, weights: Arrays, state: Arrays) -> Arrays:
         width, outputs = self.width, self.spec.classes
@@ -47,7 +55,8 @@ class Ridge(SumsModel):
     def local_sums(self, weights: Arrays, round_number: int, batches: Iterable[Batch], min_examples: int) -> Arrays:
         sums = self.extras(weights, {})
         products = np.zeros((self.width, self.width))
-        for x, targets, weight in batches:
+        for features, targets, weight in batches:
+            x = with_random_features(weights, features)
             y = targets if self.regression else (targets[:, None] == np.arange(self.spec.classes)).astype(np.float64)
             sums["w"] += weight * len(x)
             sums["ww"] += weight**2 * len(x)
@@ -70,14 +79,19 @@ class Ridge(SumsModel):
         moments = moments_of(sums, updates.examples, self._scaling)
         if not self.regression and self.spec.classes > 1 and (np.abs(moments.target_mean) > NOISE).sum() == 1:
             raise self._too_few_examples("the nodes have sent only one class, which the model would always answer")
-        solution = solve_ridge(moments)
+        random_weights = {name: weights[name] for name in (RANDOM_WEIGHT, RANDOM_BIAS) if name in weights}
+        if random_weights:
+            solution = solve_with_or_without(moments, value_count=weights[RANDOM_WEIGHT].shape[1])
+        else:
+            solution = solve_ridge(moments)
         if self.regression:
             weight, bias = solution.weight, moments.target_mean
         else:
             weight, bias = class_layer(moments, solution)
         # So far the layer takes standardised features.
         weight = weight * moments.inverse_scale[:, None]
-        return {LINEAR_WEIGHT: np.ascontiguousarray(weight.T), LINEAR_BIAS: bias - moments.mean @ weight}
+        linear_layer = {LINEAR_WEIGHT: np.ascontiguousarray(weight.T), LINEAR_BIAS: bias - moments.mean @ weight}
+        return random_weights | linear_layer
 
     def _too_few_examples(self, finding: str) -> OpError:
         hint = "" if self.regression else measurement_hint(self.spec.classes)

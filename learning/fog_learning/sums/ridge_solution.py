@@ -26,6 +26,8 @@ class Solution(NamedTuple):
     """For standardised features, with the shape (features, outputs)."""
     leverage: float
     """The mean over the examples."""
+    error: float
+    """The estimated squared error on new examples, summed over the outputs."""
 
 
 def solve_ridge(moments: Moments) -> Solution:
@@ -45,7 +47,8 @@ def solve_ridge(moments: Moments) -> Solution:
     likelihoods = (errors.min() / errors) ** (moments.examples / 2)
     penalty = float(np.exp(np.average(np.log(penalties), weights=likelihoods)))
     weight = directions @ (cross / (variances + penalty)[:, None])
-    return Solution(weight, _leverage(variances, penalty, moments.examples))
+    error = _held_out_error(moments, variances, cross, penalty)
+    return Solution(weight, _leverage(variances, penalty, moments.examples), error)
 
 
 def _candidate_penalties(variances: Array, count: float) -> Array:
