@@ -56,6 +56,7 @@ def list_models(core: Core, now: float, name: str) -> ModelList:
             exports=tuple(version.exports),
             uses=uses.get(version.ref, ()),
             parent=version.parent,
+            is_base=version.is_base,
             set_aside=version.set_aside or UNSET,
         )
         for version in sorted(versions, key=lambda version: (version.name, -version.number))

@@ -214,6 +214,7 @@ class ModelRow(Struct, frozen=True, kw_only=True):
     exports: tuple[Precision, ...]
     uses: tuple[ModelUse, ...]
     parent: str | UnsetType = UNSET
+    is_base: bool = False
     set_aside: str | UnsetType = UNSET
 
 

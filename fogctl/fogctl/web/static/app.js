@@ -6,6 +6,7 @@ import { Audit } from "./screens/audit.js";
 import { Fleet } from "./screens/fleet.js";
 import { Job } from "./screens/job.js";
 import { Compare, Jobs } from "./screens/jobs.js";
+import { Model } from "./screens/model.js";
 import { Models } from "./screens/models.js";
 import { Node } from "./screens/node.js";
 import { Submit } from "./screens/submit.js";
@@ -19,6 +20,7 @@ const ROUTES = new Map([
   ["jobs/", [Job, "Jobs"]],
   ["compare/", [Compare, "Jobs"]],
   ["models", [Models, "Models"]],
+  ["models/", [Model, "Models"]],
   ["submit", [Submit, "Submit"]],
   ["audit", [Audit, "Audit"]],
 ]);

@@ -1,5 +1,5 @@
-// The curves of one job or of several, drawn by uPlot.
-import { duration, figure, joules, short, size, title } from "./format.js";
+// The curves of jobs, and those of a served model over time, drawn by uPlot.
+import { duration, figure, joules, moment, short, size, title } from "./format.js";
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { Card, empty, select } from "./widgets.js";
 
@@ -8,6 +8,8 @@ const FONT = "12px Inter, system-ui, sans-serif";
 const colour = (name) => () => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
 const BINARY = Array.from({ length: 50 }, (_, power) => 2 ** power);
 const WHOLE = Array.from({ length: 30 }, (_, at) => [1, 2, 5][at % 3] * 10 ** Math.floor(at / 3));
+const CLOCK_STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880, 5760].map((minutes) => 60 * minutes);
+const LEAST_STEPS = 10; // a chart over time is at least this wide
 
 function axis(format, options) {
   const incrs = format === size ? { incrs: BINARY } : format === String ? { incrs: WHOLE } : {};
@@ -15,32 +17,22 @@ function axis(format, options) {
   return { font: FONT, stroke: colour("muted"), ticks: { show: false }, grid: { stroke: colour("line"), width: 1 }, values, ...incrs, ...options };
 }
 
-function Chart({ jobs, x, y, name, format, tick = format }) {
+/** Without the pointer, the legend shows the newest values. */
+const legend = (show) => (chart, value, series, at) => {
+  const shown = at == null ? chart.data?.[series]?.findLast((each) => each != null) : value;
+  return shown == null ? "–" : show(shown);
+};
+
+/** Draws `data` with uPlot's `options()`, which are read again when `kind` changes. `label` describes it to a screen reader. */
+function Plot({ name, label, kind, options, data }) {
   const box = useRef(),
     plot = useRef();
-  const [xName, xFormat] = AXES[x];
   useLayoutEffect(() => {
     const extent = () => ({ width: box.current.clientWidth, height: 170 });
-    // Without the pointer, the legend shows the newest values.
-    const legend = (show) => (chart, value, series, at) => {
-      const shown = at == null ? chart.data?.[series]?.findLast((each) => each != null) : value;
-      return shown == null ? "–" : show(shown);
-    };
-    const line = (job, at) => ({
-      label: job.job,
-      stroke: colour(`series-${at % 6}`),
-      fill: jobs.length === 1 ? colour("area") : null,
-      width: 2,
-      dash: at % 2 ? [8, 5] : [], // equal curves would hide each other
-      spanGaps: true,
-      points: { show: (chart) => chart.data[0].length < 4 },
-      value: legend(format),
-    });
-    const series = [{ label: xName, value: legend(xFormat) }, ...jobs.map(line)];
-    const axes = [axis(xFormat, { size: 28, space: x === "round" ? 50 : 90, grid: { show: false } }), axis(tick, { size: tick === size ? 72 : 56 })];
+    const chosen = options();
     const chart = new uPlot(
-      { ...extent(), series, axes, scales: { x: { time: false } }, cursor: { y: false, drag: { x: false } } },
-      series.map(() => []),
+      { ...extent(), cursor: { y: false, drag: { x: false } }, ...chosen },
+      chosen.series.map(() => []),
       box.current,
     );
     const resized = new ResizeObserver(() => chart.setSize(extent()));
@@ -53,14 +45,64 @@ function Chart({ jobs, x, y, name, format, tick = format }) {
       removeEventListener("theme", redraw);
       chart.destroy();
     };
-  }, [x]);
+  }, [kind]);
   useLayoutEffect(() => {
-    const points = jobs.map((job) => job.history.filter((round) => round[x] != null && round[y] != null));
-    plot.current.setData(uPlot.join(points.map((rounds) => [rounds.map((round) => round[x]), rounds.map((round) => round[y])])));
+    plot.current.setData(data);
     plot.current.setLegend({ idx: plot.current.cursor.idx });
-    box.current.ariaLabel = `${name} over ${points.map((rounds) => rounds.length).join(" and ")} rounds`;
-  }, [x, ...jobs]);
-  return html`<figure><figcaption>${name}</figcaption><div ref=${box} role="img" /></figure>`;
+  }, [kind, data]);
+  return html`<figure><figcaption>${name}</figcaption><div ref=${box} role="img" aria-label=${label} /></figure>`;
+}
+
+function Chart({ jobs, x, y, name, format, tick = format }) {
+  const [xName, xFormat] = AXES[x];
+  const line = (job, at) => ({
+    label: job.job,
+    stroke: colour(`series-${at % 6}`),
+    fill: jobs.length === 1 ? colour("area") : null,
+    width: 2,
+    dash: at % 2 ? [8, 5] : [], // equal curves would hide each other
+    spanGaps: true,
+    points: { show: (chart) => chart.data[0].length < 4 },
+    value: legend(format),
+  });
+  const options = () => ({
+    series: [{ label: xName, value: legend(xFormat) }, ...jobs.map(line)],
+    axes: [axis(xFormat, { size: 28, space: x === "round" ? 50 : 90, grid: { show: false } }), axis(tick, { size: tick === size ? 72 : 56 })],
+    scales: { x: { time: false } },
+  });
+  const points = jobs.map((job) => job.history.filter((round) => round[x] != null && round[y] != null));
+  const data = uPlot.join(points.map((rounds) => [rounds.map((round) => round[x]), rounds.map((round) => round[y])]));
+  const label = `${name} over ${points.map((rounds) => rounds.length).join(" and ")} rounds`;
+  return html`<${Plot} name=${name} label=${label} kind=${x} options=${options} data=${data} />`;
+}
+
+/** The indices of the values without a neighbour, which no line would show. */
+const lonePoints = (values) => values.flatMap((value, at) => (value != null && values[at - 1] == null && values[at + 1] == null ? [at] : []));
+
+/** lines: [name, a value or null for each of `times`, colour]. The lines have gaps where values are null. */
+export function TimeChart({ name, times, step, lines, format, most = Infinity }) {
+  const clock = (at) => moment(at).slice(11, 16);
+  const tick = (at) => (clock(at) === "00:00" ? moment(at).slice(5, 10) : clock(at));
+  const line = ([label, , tint], at) => ({
+    label,
+    stroke: colour(tint ?? `series-${at % 6}`),
+    fill: lines.length === 1 ? colour("area") : null,
+    width: 2,
+    points: { show: false, size: 6, fill: colour(tint ?? `series-${at % 6}`), filter: (chart, series) => lonePoints(chart.data[series]) },
+    value: legend(format),
+  });
+  const options = () => ({
+    series: [{ label: "Time", value: legend((at) => moment(at).slice(step < 3600 ? 11 : 5, 16)) }, ...lines.map(line)],
+    axes: [axis(tick, { size: 28, space: 70, grid: { show: false }, incrs: CLOCK_STEPS }), axis(format, { size: 62 })],
+    scales: {
+      x: { range: (chart) => [Math.min(chart.data[0][0], chart.data[0].at(-1) - LEAST_STEPS * step), chart.data[0].at(-1)] },
+      y: { range: (_, low, high) => [0, Math.min(most, 1.1 * high || 1)] },
+    },
+  });
+  const newest = lines.map(([label, values]) => `${label} ${legend(format)({ data: [values] }, null, 0)}`);
+  const kind = JSON.stringify([step, ...lines.map(([label]) => label)]);
+  const data = [times, ...lines.map(([, values]) => values)];
+  return html`<${Plot} name=${name} label="${name}: ${newest.join(", ")}" kind=${kind} options=${options} data=${data} />`;
 }
 
 export function Curves({ jobs }) {

@@ -2,7 +2,7 @@
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 
 const TONES = {
-  good: ["online", "finished", "answering", "helping", "done", "passed", "ready", "steady", "promoted", "live"],
+  good: ["online", "finished", "answering", "helping", "done", "passed", "ready", "steady", "promoted", "live", "served"],
   busy: ["running", "preparing", "starting", "exporting", "canary", "loading", "switching", "training", "gating", "connecting"],
   warn: ["waiting_nodes", "queued", "paused", "draining", "rolling_back", "rolled_back", "awaited", "not yet", "drifting", "rejected", "silent"],
   bad: ["offline", "failed", "refused", "revoked"],
@@ -13,13 +13,13 @@ export const chips = (texts) => texts.map((text) => html`<span class="chip">${te
 export const jobLink = (job) => html`<a href="#/jobs/${encodeURIComponent(job)}">${job}</a>`;
 export const modelLink = (name, text = name) => html`<a href="#/models/${encodeURIComponent(name)}">${text}</a>`;
 export const nodeLink = (node) => html`<a href="#/nodes/${encodeURIComponent(node)}">${node}</a>`;
-export const joined = (parts) => parts.flatMap((part, at) => (at ? [", ", part] : [part]));
+export const joined = (parts, separator = ", ") => parts.flatMap((part, at) => (at ? [separator, part] : [part]));
 export const meter = (ratio, text) => html`<span class="meter"><progress aria-hidden="true" value=${ratio || 0} />${text}</span>`;
 
 /** The coordinator's sentences quote commands in backticks. */
 export const sentence = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 export const notice = (text, kind = "warn") => text && html`<p class="notice ${kind}" role=${kind === "bad" ? "alert" : null}>${sentence(text)}</p>`;
-export const empty = (text) => html`<p class="empty">${sentence(text)}</p>`;
+export const empty = (text) => html`<p class="empty">${typeof text === "string" ? sentence(text) : text}</p>`;
 
 /** What stands in place of a poll's data until it has come. */
 export const pending = (poll) =>

@@ -1,7 +1,7 @@
 // Drift and labels of a serving job's nodes, and the loop that retrains its model.
 import { Action } from "../action.js";
 import { post } from "../api.js";
-import { count, figure, lineageText, moment, short } from "../format.js";
+import { capital, count, figure, lineageText, moment, short } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Table, badge, jobLink, nodeLink, notice, sentence } from "../widgets.js";
 
@@ -56,14 +56,27 @@ export function Drift({ job, serving }) {
   const hindered = rows.filter((row) => row.capture?.problem).slice(0, 3);
   const note = rows.some(drifts) && "Only labels tell whether the answers have suffered; see `fogctl docs drift`.";
   return html`
-    <${Card} name="Drift of ${serving.model}" note=${note}>
+    <${Card} name="Drift" note=${note}>
       ${hindered.map((row) => notice(`${row.node} captures nothing: ${row.capture.problem}`))}
       <${Table} rows=${rows} first=${12} id=${(row) => row.node} columns=${columns} />
     <//>`;
 }
 
-export function Loop({ loop }) {
-  const { model, state, cycles, privacy } = loop;
+function startLoop(model) {
+  const about = "Once enough new examples are labelled, the model is trained again with its own job. A new version that does better on them waits for you to promote it.";
+  return html`
+    <${Action} name="Start a loop" subject="for ${model}" about=${about} command=${() => ["loop", "start", model]}
+      run=${() => post("loop.begin", { model })} />`;
+}
+
+/** `loop` is missing if the model has never had one. Only a served model's loop can start. */
+export function Loop({ model, loop, canStart }) {
+  if (!loop) {
+    const text = "No loop retrains this model. A loop learns from the examples that you label, so the model keeps up when its inputs change.";
+    return canStart && html`<${Card} name="Loop" tools=${startLoop(model)}><div class="body"><p>${text}</p></div><//>`;
+  }
+  const { state, cycles, privacy, labels_needed: needed } = loop;
+  const isStopped = state === "stopped";
   const spent = privacy?.unit && [lineageText(privacy), `its own job spent ε ${short(privacy.epsilon_spent)} per ${privacy.unit}`];
   const stop = html`
     <${Action} name="Stop" subject="the loop of ${model}" about="A cycle that is under way ends. Serving and capture go on."
@@ -71,14 +84,15 @@ export function Loop({ loop }) {
   const columns = [
     ["Cycle", (row) => row.number],
     ["Began", (row) => moment(row.started_at)],
-    ["Why", (row) => row.reason],
+    ["Why", (row) => row.reason, "text"],
     ["Job", (row) => row.job && jobLink(row.job)],
-    ["Outcome", (row) => html`${badge(row.phase)} ${sentence(row.outcome)}`],
+    ["Outcome", (row) => html`${badge(row.phase)} ${sentence(row.outcome)}`, "text"],
   ];
   return html`
-    <${Card} name="Loop of ${model}" tools=${[badge(state), stop]}>
+    <${Card} name="Loop" tools=${[badge(state), isStopped ? canStart && startLoop(model) : stop]}>
       <div class="body">
-        <p>${sentence(loop.line)}</p>
+        <p>${sentence(capital(loop.line))}</p>
+        ${!isStopped && needed > 0 && html`<p><a href="#/label/${model}">Label about ${count(needed, "more example")}</a></p>`}
         ${spent && html`<p>Privacy of the served version: ${spent.filter(Boolean).join("; ")}.</p>`}
       </div>
       ${cycles.length > 0 && html`<${Table} rows=${[...cycles].reverse()} first=${5} id=${(row) => row.number} columns=${columns} />`}

@@ -1,4 +1,4 @@
-// A photo with a frame around each object in it, or around the place of its anomaly.
+// An uploaded photo, with a frame around each object in it or around the place of its anomaly.
 import { html } from "../preact.js";
 
 const WIDTH = 480;
@@ -19,7 +19,7 @@ async function isWebpWithExif(file) {
 
 /** Show the upright photo, and let `mark` draw on it with the context, the size shown, and the scale of the photo. */
 async function draw(canvas, file, mark) {
-  const photo = (await isWebpWithExif(file)) ? null : await createImageBitmap(file).catch(() => null);
+  const photo = mark && (await isWebpWithExif(file)) ? null : await createImageBitmap(file).catch(() => null);
   canvas.hidden = !photo; // browsers read fewer formats than the nodes do
   if (!photo) return;
   const scale = WIDTH / Math.max(photo.width, photo.height);
@@ -27,7 +27,7 @@ async function draw(canvas, file, mark) {
   Object.assign(canvas, { width, height });
   const context = canvas.getContext("2d");
   context.drawImage(photo, 0, 0, width, height);
-  mark(context, { width, height, scale });
+  mark?.(context, { width, height, scale });
 }
 
 function markObjects(context, { width, scale }, { boxes, counts }) {
@@ -59,12 +59,12 @@ function markAnomaly(context, { width, height }, { box: [left, top, right, botto
   }
 }
 
+/** The file as a photo, or nothing if it is none. */
 export function markedPhoto(file, { answers: [answer, ...others] }) {
-  if (others.length || !(answer?.boxes || (answer?.anomaly && answer.box))) return null;
-  const [label, mark] = answer.boxes ? [`The photo: ${answer.answer}`, markObjects] : [`The anomaly is ${boxText(answer.box)}`, markAnomaly];
-  const show = (canvas) => void (canvas && draw(canvas, file, (context, shown) => mark(context, shown, answer)));
-  return html`
-    <div class="body">
-      <canvas role="img" aria-label=${label} ref=${show} />
-    </div>`;
+  if (others.length || !answer || !(answer.boxes || answer.box || file.type.startsWith("image/"))) return null;
+  let [label, mark] = [`The photo ${file.name}`, null];
+  if (answer.boxes) [label, mark] = [`The photo: ${answer.answer}`, markObjects];
+  else if (answer.anomaly && answer.box) [label, mark] = [`The anomaly is ${boxText(answer.box)}`, markAnomaly];
+  const show = (canvas) => void (canvas && draw(canvas, file, mark && ((context, shown) => mark(context, shown, answer))));
+  return html`<canvas role="img" aria-label=${label} class=${mark ? "marked" : ""} ref=${show} />`;
 }

@@ -1,9 +1,9 @@
-// A serving job: its nodes, its rollout with the gates, and a trial with a file.
+// A serving job: its nodes, its errors, its rollout with the gates, and a trial with a file.
 import { Action } from "../action.js";
 import { get, post, upload } from "../api.js";
-import { commandLine, count, figure, hasEnded, short } from "../format.js";
+import { capital, commandLine, count, figure, hasEnded, short } from "../format.js";
 import { html, useState } from "../preact.js";
-import { Card, Table, badge, empty, meter, nodeLink, notice, pending, select, sentence, tiles } from "../widgets.js";
+import { Card, Table, badge, empty, meter, modelLink, nodeLink, notice, pending, select, sentence, tiles } from "../widgets.js";
 import { boxText, markedPhoto } from "./marked_photo.js";
 import { Sources } from "./sources.js";
 
@@ -14,8 +14,8 @@ const MAX_VALUES = 100;
 export const withRollout = async (job) =>
   job.serving && job.started_at != null && !hasEnded(job) ? { ...job, rollout: await get("rollout.status", { job: job.job }) } : job;
 
-export function Rollout({ rollout, name = "Rollout", children }) {
-  if (!rollout) return html`<${Card} name=${name}>${empty("The job does not serve yet.")}<//>`;
+export function Rollout({ rollout, children }) {
+  if (!rollout) return html`<${Card} name="Rollout">${empty("The job does not serve yet.")}<//>`;
   const { job, phase, model } = rollout;
   const steer = (text, action, about) => html`
     <${Action} name=${text} subject="${model}:${rollout.new}" about=${about} command=${() => ["rollout", "--job", job, `--${action}`]}
@@ -33,7 +33,7 @@ export function Rollout({ rollout, name = "Rollout", children }) {
     ["Result", (gate) => badge(gate.passed ? "passed" : phase === "canary" ? "not yet" : "not met")],
   ];
   return html`
-    <${Card} name=${name} tools=${tools} note=${rollout.advice}>
+    <${Card} name="Rollout" tools=${tools} note=${rollout.advice}>
       <div class="body">
         <p>${sentence(rollout.line)}</p>
         ${Object.entries(rollout.worse_nodes ?? {}).map(
@@ -70,29 +70,31 @@ function objectCounts({ counts }) {
   return html`<${Table} rows=${rows} first=${10} columns=${columns} none="No objects were found." />`;
 }
 
-function answers(found) {
+function answers(found, photo) {
   const outputs = Object.entries(found.outputs);
   const named = outputs.length > 1 && !("anomalies" in found) ? outputs : [];
   const probability = (row) => row.scores?.[row.answer];
   const columns = [
-    ["Sample", (row) => row.row],
+    !photo && ["Sample", (row) => row.row],
     (!named.length || "accuracy" in found) && ["Answer", (row) => values(row.answer)],
     found.answers.some((row) => probability(row) != null) && ["Probability", (row) => meter(probability(row), figure(probability(row)))],
     "anomalies" in found && ["Score", (row) => figure(row.score), "number"],
     found.answers.some((row) => row.box) && ["Where", (row) => (row.anomaly ? boxText(row.box) : ""), "text"],
     ...named.map(([name, all]) => [name, (row) => values(all.length === found.rows ? all[found.answers.indexOf(row)] : all), "text"]),
   ];
+  const table = found.counts ? objectCounts(found) : html`<${Table} rows=${found.answers} first=${10} columns=${columns} />`;
   const metrics = ["accuracy", "rmse"]
     .filter((key) => found[key] != null)
     .map((key) => `; ${key} ${figure(found[key])} on ${found.labelled} samples`);
   return html`
     ${found.notes.map((note) => notice(note))}
     ${found.column_order && notice(`The values have no names, and were taken in the order ${found.column_order.join(", ")}.`)}
-    ${found.counts ? objectCounts(found) : html`<${Table} rows=${found.answers} first=${10} columns=${columns} />`}
+    ${photo ? html`<div class="photo-answer">${photo}<div>${table}</div></div>` : table}
     <p class="note" role="status">Answered by ${found.model}:${found.version} on ${found.nodes.join(", ")}${metrics}</p>`;
 }
 
-function Trial({ model, nodes }) {
+export function Trial({ serving: { model, nodes: all } }) {
+  const nodes = all.filter((each) => each.state === "answering");
   const [node, setNode] = useState("");
   const [{ name = "FILE", busy, found, sent, error }, setState] = useState({});
   async function send({ target }) {
@@ -113,13 +115,11 @@ function Trial({ model, nodes }) {
         <label>An image, a WAV file, a table, an array or a text file<input type="file" onChange=${send} /></label>
         <pre class="command">${commandLine(["infer", model, name, ...(node ? ["--node", node] : [])])}</pre>
       </div>
-      ${busy && pending({})}${notice(error, "bad")}${found && answers(found)}${found && markedPhoto(sent, found)}
+      ${busy && pending({})}${notice(error, "bad")}${found && answers(found, markedPhoto(sent, found))}
     <//>`;
 }
 
-export function Serving({ status }) {
-  const { serving } = status;
-  const answering = serving.nodes.filter((node) => node.state === "answering");
+export function ServingNodes({ serving }) {
   const columns = [
     ["Node", (node) => nodeLink(node.node)],
     ["State", (node) => badge(node.state)],
@@ -127,22 +127,41 @@ export function Serving({ status }) {
     ["Requests", (node) => node.requests, "number"],
     ["Errors", (node) => node.errors, "number"],
     ["Runs on", (node) => node.cut?.taken || node.provider],
-    ["Address on the node", (node) => [node.url, " ", sentence(node.note)], "text"],
+    ["Address on the node", (node) => (node.url || node.note) && [node.url, " ", sentence(node.note)], "text"],
   ];
+  const rows = [...serving.nodes].sort((one, other) => (one.state === "answering") - (other.state === "answering"));
+  return html`
+    <${Card} name="Nodes"><${Table} rows=${rows} first=${20} id=${(node) => node.node} columns=${columns} none="No node serves this job." /><//>`;
+}
+
+export function Errors({ serving: { error_causes: causes, errors, requests } }) {
+  if (!causes) return null;
+  const columns = [
+    ["Cause", (cause) => capital(cause.text), "text"],
+    ["Requests", (cause) => cause.count, "number"],
+  ];
+  const note = `${errors} of ${count(requests, "request")} failed since the job began. The reply to each one told its sender the details.`;
+  return html`<${Card} name="Errors" note=${note}><${Table} rows=${causes} id=${(cause) => cause.reason} columns=${columns} /><//>`;
+}
+
+export function Serving({ status }) {
+  const { serving } = status;
+  const answering = serving.nodes.filter((node) => node.state === "answering");
   return html`
     ${tiles([
-      ["Model", `${serving.model}:${serving.version}`, serving.precision],
+      ["Model", modelLink(serving.model, `${serving.model}:${serving.version}`), `${serving.precision}; its page has charts and versions`],
       ["Answering", count(answering.length, "node"), `of ${serving.nodes.length} selected`],
       ["Requests", serving.requests, count(serving.errors, "error")],
     ])}
+    <${Errors} serving=${serving} />
     <${Sources} serving=${serving} />
     ${
       !hasEnded(status) &&
       html`
       <div class="beside">
-        <${Trial} model=${serving.model} nodes=${answering} />
-        <${Rollout} rollout=${status.rollout}><a href="#/models">Roll out another version</a><//>
+        <${Trial} serving=${serving} />
+        <${Rollout} rollout=${status.rollout}>${modelLink(serving.model, "Roll out another version")}<//>
       </div>`
     }
-    <${Card} name="Nodes"><${Table} rows=${serving.nodes} id=${(node) => node.node} columns=${columns} none="No node serves this job." /><//>`;
+    <${ServingNodes} serving=${serving} />`;
 }

@@ -1,0 +1,87 @@
+// The versions of one model, and the buttons that serve them and roll them out.
+import { Action } from "../action.js";
+import { post } from "../api.js";
+import { items, metric, moment, size } from "../format.js";
+import { html } from "../preact.js";
+import { Card, Table, chips, jobLink } from "../widgets.js";
+
+const EXPORTING = "The version is exported for serving first, unless it has been.";
+const STATE_TONES = { served: "good", waiting: "busy", rejected: "warn", cancelled: "warn" };
+
+export const nameOf = (row) => row.model.split(":")[0];
+export const canServe = (row) => row.format !== "py" && !row.is_base;
+export const stateBadge = (state) => state && html`<span class="badge ${STATE_TONES[state] ?? ""}">${state}</span>`;
+export const mainMetric = ({ metrics }) => Object.keys(metrics).slice(0, 1).map((name) => `${name} ${metric(metrics, { name })}`);
+
+/** One word on what a version is or does now, or "". */
+export function stateOf(row) {
+  const purposes = row.uses.map((use) => use.purpose);
+  if (purposes.includes("deployed")) return "served";
+  if (purposes.includes("candidate")) return "waiting";
+  if (!canServe(row)) return row.is_base ? "pretrained base" : "code";
+  return row.skipped ?? "";
+}
+
+/** Of a model's versions, the newest first: the one that is served, or else the one that `fogctl serve NAME` takes. */
+export const mainVersion = (rows) => rows.find((row) => stateOf(row) === "served") ?? rows.find((row) => canServe(row) && !row.skipped) ?? rows[0];
+
+export function serve(model, kind, onServed) {
+  const fields = {
+    on: { label: "Nodes, one condition on each line", lines: 3, placeholder: "tier=edge\nsite=hall-2\nlabel.line=3" },
+    precision: { label: "Precision", options: ["float32", "float16", "int8"] },
+    sources: { label: "Cameras or sensors that feed it, by their names in agent.yaml", placeholder: "belt, pump" },
+    events: { label: "Broker for their events, by its name in agent.yaml", placeholder: "plant" },
+    hold: { label: "Seconds that a change must last; empty for every answer", type: "number", min: 0, step: "any" },
+  };
+  const names = (text) => text.split(/[\s,]+/).filter(Boolean);
+  const run = async ({ on, precision, sources, events, hold }) => {
+    const feeding = { sources: names(sources), events: events.trim(), hold: hold === "" ? null : Number(hold) };
+    await post("serve", { model, on: items(on), precision, ...feeding });
+    onServed?.();
+  };
+  const command = ({ on, precision, sources, events, hold }) => [
+    ...["serve", model, ...items(on).flatMap((each) => ["--on", each]), "--precision", precision],
+    ...names(sources).flatMap((each) => ["--source", each]),
+    ...(events.trim() ? ["--events", events.trim()] : []),
+    ...(hold === "" ? [] : ["--hold", hold]),
+  ];
+  const about = "Without a condition, all nodes of the tiers thing and edge serve it, or all that have one of the cameras or sensors.";
+  return html`<${Action} name="Serve" kind=${kind} subject=${model} about=${about} fields=${fields} run=${run} command=${command} wait=${EXPORTING} />`;
+}
+
+function rollOut(model, jobs) {
+  const share = { type: "number", required: true, min: 0, max: 100, step: "any" };
+  const fields = {
+    job: { label: "Serving job", options: jobs },
+    canary: { label: "Canaries, in % of the nodes", value: "10", ...share },
+    requests: { label: "Requests before the gates decide", value: "200", type: "number", required: true, min: 1 },
+    agreement: { label: "Answers that must agree, in %", value: "98", ...share },
+  };
+  const command = ({ job, canary, requests, agreement }) =>
+    `rollout ${model} --job ${job} --canary ${canary}% --min-requests ${requests} --min-agreement ${agreement}%`.split(" ");
+  const run = ({ job, canary, requests, agreement }) =>
+    post("rollout", { job, model, policy: { canary: canary / 100, min_requests: Number(requests), min_agreement: agreement / 100 } });
+  return html`
+    <${Action} name="Roll out" subject=${model} fields=${fields} command=${command} run=${run} wait=${EXPORTING}
+      about="Canary nodes run real requests through both versions. If the gates pass, all nodes switch." />`;
+}
+
+/** `jobs` are those that serve the model. */
+export function Versions({ versions, jobs }) {
+  function action(row) {
+    if (!canServe(row) || stateOf(row) === "waiting") return null;
+    if (!jobs.length) return serve(row.model);
+    const others = jobs.filter(({ serving }) => `${serving.model}:${serving.version}` !== row.model).map((job) => job.job);
+    return others.length > 0 && rollOut(row.model, others);
+  }
+  const columns = [
+    ["Version", (row) => html`<b>${row.model}</b> ${stateBadge(stateOf(row))} ${chips(row.tags)}`],
+    ["Test result", mainMetric],
+    ["From", (row) => (row.job ? [jobLink(row.job), row.parent && `, after ${row.parent}`] : `a .${row.format} file`)],
+    ["Size", (row) => size(row.source.size_bytes), "number"],
+    ["Exports", (row) => chips(row.exports)],
+    ["Created", (row) => moment(row.created_at).slice(0, -3)],
+    ["", action, "number"],
+  ];
+  return html`<${Card} name="Versions"><${Table} rows=${versions} first=${10} id=${(row) => row.model} columns=${columns} /><//>`;
+}
