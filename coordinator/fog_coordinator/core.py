@@ -41,6 +41,7 @@ from fog_coordinator.jobs.watchdog import CANCELLED_BY_USER, Watchdog
 from fog_coordinator.registry.projects import project_digests
 from fog_coordinator.registry.registrar import Registrar
 from fog_coordinator.registry.result_files import ResultFiles
+from fog_coordinator.registry.set_aside import mark_earlier_versions, mark_result
 from fog_coordinator.restart.adoption import Adoption
 from fog_coordinator.restart.unreadable_rows import drop_unreadable_rows
 from fog_coordinator.security.audit import AuditTrail
@@ -63,6 +64,7 @@ from fog_coordinator.state.problem_texts import add_node_names
 from fog_coordinator.state.retraining import LoopTable
 from fog_coordinator.state.timeouts import Rules
 from fog_coordinator.state.wall_clock import WallClock
+from fog_coordinator.telemetry.example_relay import ExampleRelay
 from fog_coordinator.telemetry.heartbeats import HeartbeatHandler
 from fog_coordinator.telemetry.log_relay import LogRelay
 from fog_coordinator.telemetry.missing_updates import fail_if_quorum_missed
@@ -192,6 +194,7 @@ class Core:
         # A project is an archive of a user's code that a job or a model needs.
         self.files.claims.append(lambda: project_digests(self.job_table, self.models))
         self.loops = LoopTable(readable_tables, fleet_state.effects)
+        mark_earlier_versions(self.models, self.job_table.jobs, self.loops.by_model.values())
         """The retraining loops, each of which retrains a served model as labels arrive."""
         self.files.claims.append(self.loops.digests)
         self._reconciler = Reconciler(fleet_state)
@@ -202,6 +205,7 @@ class Core:
         self.adoption = Adoption(fleet_state)
         self.log_relay = LogRelay(nonce, fleet_state.effects)
         self.recording_relay = RecordingRelay(fleet_state.effects)
+        self.example_relay = ExampleRelay(fleet_state.effects, self.audit)
         self.stats_relay = StatsRelay(fleet_state.effects)
         self.ingress = InferenceAccess(fleet_state, self.operators)
         """Lets operators send inference requests to serving jobs."""
@@ -417,6 +421,7 @@ class Core:
             add_node_names(reason, finished_job.owners) or finished_job.stop_reason,
         )
         fail_if_quorum_missed(now, entry, self._fleet_state)
+        mark_result(self.models, finished_job)
         self._fleet_state.send_changed_desired(now)
         return True
 

@@ -18,6 +18,7 @@ from fog_agent.daemon.assignments import AssignmentTracker, StoredAssignments, i
 from fog_agent.daemon.effects import (
     AnswerRecordingQuery,
     Effect,
+    ForwardExampleQuery,
     Log,
     MeasureDataset,
     RenewCertificate,
@@ -59,6 +60,7 @@ from fog_common.wire.control.messages import (
 from fog_common.wire.control.table_delta import expand_table
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
+from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.data.recordings import RecordingQuery
 from fog_common.wire.security.enrolment import Renewal
 from fog_common.wire.security.privacy import PrivacyLedgerState
@@ -427,6 +429,8 @@ class AgentCore:
             self.stats_queries.on_query(message, self._stats_refusal(message))
         elif isinstance(message, RecordingQuery):
             self._effects.append(AnswerRecordingQuery(message))
+        elif isinstance(message, ExampleQuery):
+            self._effects.append(self._answer_example_query(message))
         elif isinstance(message, Renewal):
             self._effects.append(RenewCertificate(message.certificate))
 
@@ -772,6 +776,17 @@ class AgentCore:
             return SendControl(LogChunk(self.node, query.request_id, refusal=PRIVATE_LOG_REFUSAL))
         is_running = query.job in self.jobs and self.jobs[query.job].running
         return SendLog(query, is_running)
+
+    def _answer_example_query(self, query: ExampleQuery) -> Effect:
+        order = query.order
+        refusal = self._supervisor.limits.policy.labeller_refusal(query.user)
+        if not refusal and not (order.job in self.jobs and self.jobs[order.job].running):
+            refusal = f"it does not serve the model at present; `fogctl job status {order.job}` says why"
+        if not refusal and order.action not in ("open", "label") and self.link.traffic_counter.refusal:
+            refusal = "it has used its monthly limit of bytes; raise `policy.month.bytes` in its agent.yaml"
+        if refusal:
+            return SendControl(ExampleAnswer(self.node, order.ticket, refusal=printable(refusal, 500)))
+        return ForwardExampleQuery(query)
 
     def _stats_refusal(self, query: StatsQuery) -> str | None:
         limits = self._supervisor.limits

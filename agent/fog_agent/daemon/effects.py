@@ -12,6 +12,7 @@ from fog_common.wire.control.logs import LogQuery
 from fog_common.wire.control.messages import ControlMessage, DesiredJob, Presence, Probe
 from fog_common.wire.control.retained_jobs import JobEnd
 from fog_common.wire.data.data_stats import StatsQuery
+from fog_common.wire.data.examples import ExampleQuery
 from fog_common.wire.data.recordings import RecordingQuery
 
 
@@ -132,6 +133,12 @@ class AnswerRecordingQuery(Struct, frozen=True, tag=True):
     query: RecordingQuery
 
 
+class ForwardExampleQuery(Struct, frozen=True, tag=True):
+    """Pass a query for examples or events to the worker that serves the model, and its answer to the coordinator."""
+
+    query: ExampleQuery
+
+
 class RenewCertificate(Struct, frozen=True, tag=True):
     """Check a certificate that the coordinator has sent, and use it from the next connection on."""
 
@@ -167,6 +174,7 @@ Effect = (
     | SendLog
     | MeasureDataset
     | AnswerRecordingQuery
+    | ForwardExampleQuery
     | RenewCertificate
     | Log
     | Exit

@@ -47,6 +47,7 @@ from fog_common.system.systemd_notify import WatchdogNotifier, notify
 from fog_common.wire.control.messages import Heartbeat, Profile
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import StatsAnswer
+from fog_common.wire.data.examples import ExampleAnswer
 from fog_common.wire.data.recordings import RecordingAnswer
 
 if TYPE_CHECKING:
@@ -211,7 +212,7 @@ class Daemon:
                 self._announce_contents(now)
             case RecordedDatasets():
                 self._on_recorded_datasets(event, now)
-            case RecordingAnswer():
+            case RecordingAnswer() | ExampleAnswer():
                 self._publish(do.SendControl(event))
             case StatsAnswer():
                 self._core.stats_queries.on_measured(event)
@@ -418,6 +419,8 @@ class Daemon:
                         measure_in_background(self._recorded.added_to(self._config), stats_query, self._inbox.put)
                     case do.AnswerRecordingQuery(recording_query):
                         self._recording_manager().submit(recording_query)
+                    case do.ForwardExampleQuery(example_query):
+                        self._workers.forward(example_query)
                     case do.RenewCertificate(certificate):
                         self._renewer.start_renewal(certificate)
                     case do.Log(text, warning):

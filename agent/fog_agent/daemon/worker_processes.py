@@ -57,6 +57,7 @@ from fog_common.system.logs import without_timestamp
 from fog_common.system.memory import machine_memory
 from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import DesiredJob, WorkerState
+from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.text import printable
 
 log = logging.getLogger(__name__)
@@ -109,6 +110,8 @@ class WarmSpawner:
 
 EXIT_GRACE_S: Final = 10.0
 """How long a worker that has closed its socket may take to exit before it is killed."""
+MAX_PENDING_QUERIES: Final = 32
+"""So many queries for examples wait for a worker that does not read. The coordinator repeats those that are dropped."""
 LOG_TAIL_LINES: Final = 3
 """How many log lines are reported for a worker that a signal has killed. Native libraries print there why they abort.
 """
@@ -139,7 +142,7 @@ class WorkerExited(Struct, frozen=True):
     hint: str = ""
 
 
-WorkerEvent = WorkerReported | WorkerExited
+WorkerEvent = WorkerReported | WorkerExited | ExampleAnswer
 
 
 class Process(Protocol):
@@ -258,6 +261,10 @@ class WorkerProcesses:
         if worker := self._running.get(job):
             worker.assign(desired)
 
+    def forward(self, query: ExampleQuery) -> None:
+        if worker := self._running.get(query.order.job):
+            worker.forward(query)
+
     def stop(self, job: str) -> None:
         if worker := self._running.get(job):
             worker.stop()
@@ -308,6 +315,7 @@ class _WorkerProcess:
         self._pending_throttle: deque[Throttle] = deque(maxlen=1)
         self._pending_link_limits: deque[LinkLimits] = deque(maxlen=1)
         self._pending_other_workers: deque[OtherWorkers] = deque(maxlen=1)
+        self._pending_queries: deque[ExampleQuery] = deque(maxlen=MAX_PENDING_QUERIES)
         self._other_workers = OtherWorkers()
         self._writer_wakeups: queue.SimpleQueue[bool] = queue.SimpleQueue()
         """Wakes the `write` thread with True after each change, and ends it with False."""
@@ -349,6 +357,10 @@ class _WorkerProcess:
             self._other_workers = others
             self._pending_other_workers.append(others)
             self._writer_wakeups.put(True)
+
+    def forward(self, query: ExampleQuery) -> None:
+        self._pending_queries.append(query)
+        self._writer_wakeups.put(True)
 
     def pids(self) -> list[int]:
         """Return the worker's process and its children, or nothing if it is not running."""
@@ -462,6 +474,8 @@ class _WorkerProcess:
                 break
             if isinstance(frame, StateReport):
                 self._on_event(WorkerReported(self._setup.job, frame.state, frame.urgent, frame.link, frame.transfers))
+            elif isinstance(frame, ExampleAnswer):
+                self._on_event(frame)
         if not self._exited.wait(EXIT_GRACE_S):
             process.kill()
 
@@ -481,6 +495,8 @@ class _WorkerProcess:
                     pipe.send(self._daemon_socket, self._pending_other_workers.popleft())
                 while self._pending_assignment and not self._stop_requested:
                     pipe.send(self._daemon_socket, Assign(self._pending_assignment.popleft()))
+                while self._pending_queries:
+                    pipe.send(self._daemon_socket, self._pending_queries.popleft())
                 if self._stop_requested:
                     pipe.send(self._daemon_socket, Stop())
                     return

@@ -183,6 +183,38 @@ class CaptureStore:
             )
             return [CapturedRow(*row) for row in cursor]
 
+    def rows_to_show(self, limit: int, skipped: Iterable[str], only_mistakes: bool = False) -> list[CapturedRow]:
+        """Return the newest rows that need a label, or else those whose label differs from the model's answer.
+
+        The keys in `skipped` are left out. So is a row that would need no label once the rows before it and the skipped
+        ones had theirs, and a mistake that is the copy of another.
+        """
+        selection = f"{_IS_LABELLED} AND answer != label" if only_mistakes else _SELECTIONS["unlabelled"]
+        rows: list[CapturedRow] = []
+        with self._open_placed(every_row=True) as database:
+            covered = database.execute(
+                "SELECT digest, stretch, side FROM rows CROSS JOIN holdout USING (seq) "
+                "WHERE key IN (SELECT value FROM json_each(?))",
+                (msgspec.json.encode(list(skipped)).decode(),),
+            ).fetchall()
+            digests = {digest for digest, _, _ in covered}
+            stretches = {stretch for _, stretch, side in covered if side == "held_out"}
+            cursor = database.execute(
+                f"SELECT digest, stretch, side, {_PRESENT_COLUMNS} FROM rows CROSS JOIN holdout USING (seq) "
+                f"WHERE {selection} ORDER BY seq DESC"
+            )
+            with closing(cursor):
+                for digest, stretch, side, *fields in cursor:
+                    if len(rows) == limit:
+                        break
+                    is_one_vote = side == "held_out" and not only_mistakes
+                    if digest not in digests and not (is_one_vote and stretch in stretches):
+                        rows.append(CapturedRow(*fields))
+                        digests.add(digest)
+                        if is_one_vote:
+                            stretches.add(stretch)
+        return rows
+
     def held_out_labels(self) -> Mapping[str, str]:
         """Return the labels of the newest independent held-out examples, by the key of a row.
 

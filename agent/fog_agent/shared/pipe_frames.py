@@ -1,7 +1,7 @@
 """The frames (messages) between a node's daemon and a worker, the process that it starts for one job.
 
-They travel over a Unix socket; see `pipe` for the encoding. The worker sends `StateReport`, and the daemon sends all
-others.
+They travel over a Unix socket; see `pipe` for the encoding. The worker sends `StateReport` and `ExampleAnswer`, and
+the daemon sends all others.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.data.consent import RowPolicies, Statistic
+from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 
 METERED_KEEPALIVE_S: Final = 60
 EXIT_NEEDS_FULL_WORKER: Final = 4
@@ -142,4 +143,4 @@ class StateReport(Struct, frozen=True, tag="state"):
     transfers: tuple[TransferState, ...] = ()
 
 
-Frame = WorkerSetup | Assign | Throttle | LinkLimits | OtherWorkers | Stop | StateReport
+Frame = WorkerSetup | Assign | Throttle | LinkLimits | OtherWorkers | Stop | StateReport | ExampleQuery | ExampleAnswer

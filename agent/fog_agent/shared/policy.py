@@ -188,6 +188,24 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             return f"this node withholds data_stats ({CONFIG_HINT})"
         return self._name_refusal(user, "stats", "stats")
 
+    def labeller_refusal(self, user: str) -> str | None:
+        """Return why the user may not see or label this node's examples, nor see its events, or None if the user may.
+
+        Any privacy budget forbids it, since a captured example may be of the data that the budget protects.
+        """
+        if self.privacy_budgets:
+            return (
+                f"it has a privacy budget for {_format_names((*self.privacy_budgets,))}, so no example or event leaves "
+                "it; label on its own page (`fogctl docs label`)"
+            )
+        if user not in self.capture.labellers:
+            name = printable(user or "unknown", 64)
+            return (
+                f"it does not show its data to {name}; add `{name}` to `policy.capture.labellers` in its agent.yaml "
+                "and restart its agent"
+            )
+        return None
+
     def operator_refusal(self, user: str) -> str | None:
         """Return why the node does nothing for this user, or None if it may."""
         if self.operators is None or user in self.operators:

@@ -95,6 +95,7 @@ from fog_common.wire import topics
 from fog_common.wire.byte_counters import DISK_WRITTEN_COUNTER
 from fog_common.wire.control.link_report import LINK_RECEIVED_COUNTER, LINK_SENT_COUNTER, TransferState
 from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.serving.deployment import Deployment
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import METHODS, plan_of
@@ -107,6 +108,7 @@ if TYPE_CHECKING:
 
     from fog_agent.worker.events.feeds import Feeds
     from fog_agent.worker.http.startup import HttpFrontend
+    from fog_agent.worker.labelling.service import LabellingService
     from fog_agent.worker.monitor.monitor import Monitor
     from fog_learning.privacy.guard import PrivacyGuard
 
@@ -203,6 +205,7 @@ class Worker:
         self._http: HttpFrontend | None = None
         self._feeds: Feeds | None = None
         """In a serving job with sources, passes their frames and readings to the model, and publishes its answers."""
+        self._labelling: LabellingService | None = None
         self._privacy_guard: PrivacyGuard | None = None
         """Wraps the backend of a job with privacy settings, and enforces them on its ops."""
         self._ended = threading.Event()
@@ -313,6 +316,8 @@ class Worker:
             case LinkLimits():
                 self._link_limits = item
                 self._apply_link_limits()
+            case ExampleQuery():
+                self._submit_example_query(item)
             case OtherWorkers(pids):
                 set_memory_limit(self._setup.memory_bytes, pids)
             case FeedbackReply(device, reply):
@@ -574,6 +579,31 @@ class Worker:
 
             self._feeds = Feeds(self, self._setup, deployment.model, serving_settings)
             self._feeds.start()
+
+    def _submit_example_query(self, query: ExampleQuery) -> None:
+        """Pass on an operator's query for examples or events. Most workers never get one, so the service starts here."""
+        deployment = self.core.desired.deployment if self.core.desired else None
+        if self.monitor is None or deployment is None:
+            refusal = "it takes no requests for the model at present"
+            with contextlib.suppress(OSError):
+                pipe.send(self._sock, ExampleAnswer(self._setup.node, query.order.ticket, refusal=refusal))
+            return
+        if self._labelling is None:
+            from fog_agent.worker.labelling.service import LabellingService
+
+            self._labelling = LabellingService(
+                self._setup,
+                deployment.model,
+                self.monitor.require_store,
+                lambda: self._feeds.recent_events() if self._feeds else (0, []),
+                self._send_example_answer,
+            )
+            self._labelling.start()
+        self._labelling.submit(query)
+
+    def _send_example_answer(self, answer: ExampleAnswer) -> None:
+        with self._core_lock, contextlib.suppress(OSError):  # the lock keeps it from mingling with a report
+            pipe.send(self._sock, answer)
 
     def _submit_labels(self, device: str, payload: bytes) -> None:
         assert self.monitor is not None

@@ -124,18 +124,26 @@ class Keyring:
         return True
 
     def wrap(self, secret: bytes, recipient: CertificateHolder, context: bytes) -> bytes:
-        ephemeral = generate_key()
-        point = encode_public_key(ephemeral.public_key())
-        cipher = _wrapping_cipher(ephemeral, recipient.public_key, point + recipient.public_key)
-        return point + cipher.encrypt(_ZERO_NONCE, secret, context)
+        return wrap_secret(secret, recipient.public_key, context)
 
     def unwrap(self, wrapped: bytes, context: bytes) -> bytes:
-        point = wrapped[:POINT_BYTES]
-        try:
-            cipher = _wrapping_cipher(self._key, point, point + self.local_holder.public_key)
-            return cipher.decrypt(_ZERO_NONCE, wrapped[POINT_BYTES:], context)
-        except InvalidTag:
-            raise WireError("the secret was wrapped for another key or purpose, or altered", "wrong_seal") from None
+        return unwrap_secret(wrapped, self._key, context)
+
+
+def wrap_secret(secret: bytes, public_key: bytes, context: bytes) -> bytes:
+    """Encrypt a secret for the holder of a public key, as `IdentityKeys.wrap` does."""
+    ephemeral = generate_key()
+    point = encode_public_key(ephemeral.public_key())
+    return point + _wrapping_cipher(ephemeral, public_key, point + public_key).encrypt(_ZERO_NONCE, secret, context)
+
+
+def unwrap_secret(wrapped: bytes, key: PrivateKey, context: bytes) -> bytes:
+    point = wrapped[:POINT_BYTES]
+    try:
+        cipher = _wrapping_cipher(key, point, point + encode_public_key(key.public_key()))
+        return cipher.decrypt(_ZERO_NONCE, wrapped[POINT_BYTES:], context)
+    except InvalidTag:
+        raise WireError("the secret was wrapped for another key or purpose, or altered", "wrong_seal") from None
 
 
 def _wrapping_cipher(key: PrivateKey, peer_public_key: bytes, both_public_keys: bytes) -> ChaCha20Poly1305:

@@ -37,6 +37,7 @@ from fog_common.wire.control.messages import (
     Request,
 )
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
+from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.data.recordings import RecordingAnswer, RecordingQuery
 from fog_common.wire.files.chunks import ChunkQuery, ChunkRefusal
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
@@ -114,6 +115,16 @@ RULES: Final = (
     ),
     MessageRule(
         RecordingAnswer, "node", "that was asked", "coordinator", "the names and counts go to the operator who asked"
+    ),
+    MessageRule(
+        ExampleQuery,
+        "coordinator",
+        "",
+        "node",
+        "the node encrypts examples or events for an operator whom its policy names, or stores that operator's labels",
+    ),
+    MessageRule(
+        ExampleAnswer, "node", "that was asked", "coordinator", "the encrypted answer goes to the operator who asked"
     ),
     MessageRule(
         EnrolRequest,

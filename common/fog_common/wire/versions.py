@@ -25,10 +25,14 @@ MIN_VERSION_FOR_DRIFT_ACCEPTANCE: Final = "0.3.0"
 """The oldest agent that knows `Deployment.drift_acceptance`. An older one would refuse a sealed job that has it."""
 MIN_VERSION_FOR_DISTINCT_EXAMPLES: Final = "0.3.0"
 """The oldest agent that counts the copies of an input once for the gate on labels."""
+MIN_VERSION_FOR_OUTLINES: Final = "0.3.0"
+"""The oldest agent that knows `StatsRequest.outline`."""
 MIN_VERSION_FOR_SUMS: Final = "0.3.0"
 """The oldest agent that knows the models `ridge` and `kmeans`."""
 MIN_VERSION_FOR_DETECTORS: Final = "0.3.0"
 """The oldest agent that answers photos with boxes, and limits the memory of a graph that has its own NMS."""
+MIN_VERSION_FOR_LABELLING: Final = "0.3.0"
+"""The oldest agent that shows its examples and events on the fleet's page."""
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 
@@ -107,6 +111,16 @@ def drift_acceptance_refusal(agent_version: str) -> str | None:
         return (
             f"{_describe_versions(agent_version)}; accepting drift needs {MIN_VERSION_FOR_DRIFT_ACCEPTANCE} or later: "
             "upgrade the node, or stop the job and serve the model again"
+        )
+    return None
+
+
+def labelling_refusal(agent_version: str) -> str | None:
+    """Return why an agent of that version cannot show examples and events, or None if it can."""
+    if is_before(agent_version, MIN_VERSION_FOR_LABELLING):
+        return (
+            f"{_describe_versions(agent_version)}; showing examples needs {MIN_VERSION_FOR_LABELLING} or later: "
+            "upgrade the node"
         )
     return None
 

@@ -38,6 +38,7 @@ from fog_common.wire.control.messages import (
     Request,
 )
 from fog_common.wire.data.data_stats import StatsAnswer
+from fog_common.wire.data.examples import ExampleAnswer
 from fog_common.wire.data.recordings import RecordingAnswer
 from fog_common.wire.security.enrolment import EnrolRequest
 from fog_coordinator.core import Core
@@ -442,7 +443,8 @@ class Exchange:
             elif isinstance(message, Heartbeat) and len(payload) <= heartbeat_delta.MAX_KEYFRAME_BYTES:
                 node.keyframe = bytes(payload)
         if isinstance(
-            message, Presence | Announce | Heartbeat | Goodbye | LogChunk | StatsAnswer | RecordingAnswer
+            message,
+            Presence | Announce | Heartbeat | Goodbye | LogChunk | StatsAnswer | RecordingAnswer | ExampleAnswer,
         ) and (message.node != route.sender or message.node == COORDINATOR):
             raise WireError(f"{type(message).__name__} of {message.node!r} came from {route.sender!r}", "wrong_sender")
         if (
@@ -475,6 +477,8 @@ class Exchange:
                 core.log_relay.on_chunk(message)
             case StatsAnswer() if route.kind == topics.CONTROL:
                 core.stats_relay.on_answer(now, message)
+            case ExampleAnswer() if route.kind == topics.CONTROL:
+                core.example_relay.on_answer(now, message)
             case RecordingAnswer() if route.kind == topics.CONTROL:
                 core.recording_relay.on_answer(message)
             case EnrolRequest() if route.kind == topics.ENROL:

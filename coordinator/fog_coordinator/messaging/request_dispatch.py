@@ -41,7 +41,9 @@ from fog_common.wire.api.requests import (
     PushModule,
     PushWeights,
     PutFile,
+    ReadAttention,
     ReadAudit,
+    ReadContents,
     ReadDataStats,
     ReadJob,
     ReadLog,
@@ -57,6 +59,7 @@ from fog_common.wire.api.requests import (
     ReadTree,
     ReadUpload,
     ReadWorkerLog,
+    RelayExamples,
     RemoveJob,
     RemoveModel,
     RemoveNode,
@@ -75,6 +78,7 @@ from fog_common.wire.api.states import CANCELLED, ENDED_STATES
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.api import devices, job_commands, job_status, models, node_commands, plans
+from fog_coordinator.api.datasets import announced_contents
 from fog_coordinator.api.drift import accept_drift
 from fog_coordinator.api.job_results import job_result
 from fog_coordinator.api.job_status import require_job
@@ -84,6 +88,7 @@ from fog_coordinator.api.overview import overview, ping
 from fog_coordinator.api.rollouts import control_rollout, read_rollout, start_rollout
 from fog_coordinator.api.serving_history import serving_history
 from fog_coordinator.api.topology import read_tree
+from fog_coordinator.attention.fleet import read_attention
 from fog_coordinator.core import Core
 from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.retraining.commands import read_loops, start_loop, stop_loop
@@ -201,7 +206,9 @@ def _authorise(core: Core, user: str, request: Request) -> None:
 def _audit_subject(request: Request) -> str:
     """Return what a request is about, for the audit log, such as 'digits' or 'pi-1 tier=fog'."""
     arguments = {
-        name: value for name, value in request.arguments.items() if value and name not in ("spec", "token", "session")
+        name: value
+        for name, value in request.arguments.items()
+        if value and name not in ("spec", "token", "session", "order")
     }
     if isinstance(module := arguments.pop("module", None), dict):
         arguments |= {name: module.get(name) for name in ("file", "factory")}
@@ -274,8 +281,14 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             return worker_log(
                 core, now, user, require_job(core, request.job), require_node(core, request.node), request
             )
+        case ReadContents():
+            return announced_contents(core.node_table, request.name)
         case ReadDataStats():
             return core.stats_relay.fetch(now, user, require_node(core, request.node), request.ask)
+        case RelayExamples():
+            if not core.disk_status.writable:  # the audit log could not record it
+                raise Refused(f"examples and events are not passed on: {core.disk_status.problem}")
+            return core.example_relay.fetch(now, user, require_node(core, request.node), request.order)
         case ReadRecordings() | ChangeRecording():
             return core.recording_relay.fetch(now, user, core.operators.role(user) == "admin", core.node_table, request)
         case FetchResult():
@@ -313,6 +326,8 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             return NodeList(now=now, nodes=tuple(node_summary(core, now, node) for node in core.node_table))
         case ReadTop():  # the overview that `fogctl top` shows
             return overview(core, now)
+        case ReadAttention():
+            return read_attention(core, now)
         case ReadNode():
             return node_details(core, now, require_node(core, request.node))
         case DrainNode():

@@ -84,6 +84,7 @@ def start_web_server(
     server_info: About,
     listen_options: ListenOptions | None = None,
     open_browser: bool = True,
+    screen: str = "",
 ) -> Iterator[WebServer]:
     """Run the web server, by default on a free port, and open a browser if the user is at a desktop.
 
@@ -98,6 +99,7 @@ def start_web_server(
         server_info,
         listen_options or ListenOptions(),
         lambda link: session.out.note(f"a browser has signed in; the next link is {link}"),
+        screen,
     ) as server:
         has_desktop = sys.platform == "darwin" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
         if open_browser and has_desktop and sys.stdout.isatty() and not session.out.json:

@@ -98,7 +98,7 @@ class WebApp:
     """Serves the page's static files and the operations of the API.
 
     Every request must have an allowed host and origin. Every operation except `login` also needs the token, and one
-    that changes the fleet needs a server that was started with --write.
+    that changes the fleet needs a server that was started with --write. One from `fogctl label` takes labels too.
     """
 
     def __init__(self, gateway: Gateway, server_info: About, access: AccessControl) -> None:
@@ -160,7 +160,10 @@ class WebApp:
             raise HttpError(
                 405, f"{name} takes {' or '.join(operation.methods)}", {"Allow": ", ".join(operation.methods)}
             )
-        if operation.writes and not self._server_info.write:
+        is_allowed = self._server_info.write or (self._server_info.label and name == "examples.label")
+        if operation.writes and not is_allowed:
+            if self._server_info.label:
+                raise HttpError(403, f"this server only takes labels; `fogctl ui --write` allows {name}")
             raise HttpError(403, f"this server is read-only; start it with --write to allow {name}")
         arguments = await _parse_arguments(request, operation)
         return await self._run_operation(name, operation, arguments, request, cleanup_stack)

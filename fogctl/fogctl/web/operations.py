@@ -15,7 +15,7 @@ from typing import Any, Final, get_type_hints
 from msgspec import Struct
 
 from fog_common.wire.api import requests
-from fogctl.web import training, workflows
+from fogctl.web import labelling, training, workflows
 from fogctl.web.workflows import NoArguments, OperationContext
 
 API_PREFIX: Final = "/api/v1/"
@@ -28,6 +28,7 @@ UNEXPOSED_REQUESTS: Final = (
     requests.OpenFile,
     requests.PutFile,
     requests.ReadUpload,
+    requests.RelayExamples,
 )
 """Requests that the API does not offer, because their replies hold secret keys or belong to one MQTT session."""
 _POST_ONLY_REQUESTS: Final = (requests.PlanJob, requests.ReadPush)
@@ -45,6 +46,8 @@ class About(Struct, frozen=True):
     """The operator as whom every request is made."""
     write: bool = False
     simulated: bool = False
+    label: bool = False
+    """It takes labels even without `write`."""
 
 
 class Login(Struct, frozen=True, forbid_unknown_fields=True):
@@ -120,6 +123,9 @@ OPERATIONS: Final = {
     "train.submit": _workflow_operation(training.submit, writes=True),
     "serve": _workflow_operation(workflows.serve, writes=True),
     "rollout": _workflow_operation(workflows.roll_out, writes=True),
+    "examples.list": _workflow_operation(labelling.list_examples),
+    "examples.label": _workflow_operation(labelling.label_examples, writes=True),
+    "events.recent": _workflow_operation(labelling.recent_events, "GET"),
     "infer": _workflow_operation(workflows.infer, max_upload_bytes=MAX_SAMPLES_BYTES),
     "file.store": _workflow_operation(workflows.store_file, writes=True, max_upload_bytes=MAX_FILE_BYTES),
     "file.download": _workflow_operation(workflows.download_file, "GET"),

@@ -55,12 +55,14 @@ class WebServer:
         server_info: About,
         listen_options: ListenOptions = ListenOptions(),
         on_link: Callable[[str], None] = lambda link: None,
+        screen: str = "",
     ) -> None:
         """Bind the socket. Raises ConfigError if a file is invalid or the port is taken.
 
         `gateway` is the connection to the coordinator. A login link holds a one-time code, so `on_link` is called with
-        a new link whenever the previous one has been used.
+        a new link whenever the previous one has been used. It leads to `screen`, such as `label/washers`.
         """
+        self._screen = screen
         host_names = certificate_names(listen_options.tls_cert) if listen_options.tls_cert else [listen_options.host]
         self.access = AccessControl(
             read_token(listen_options.token_file) if listen_options.token_file else "",
@@ -113,7 +115,9 @@ class WebServer:
     @property
     def link(self) -> str:
         """The login link for a browser. The code is in the URL's fragment, so that it reaches no log."""
-        return f"{self.url}/#code={self.access.login_code}" if self.access.login_code else f"{self.url}/"
+        if not self.access.login_code:
+            return f"{self.url}/#/{self._screen}" if self._screen else f"{self.url}/"
+        return f"{self.url}/#code={self.access.login_code}" + (f"&/{self._screen}" if self._screen else "")
 
     def __enter__(self) -> Self:
         threading.Thread(target=self._run, name="web", daemon=True).start()

@@ -27,10 +27,12 @@ from fog_agent.sources.base import Example, Source
 from fog_agent.worker.events.messages import object_counts
 from fog_agent.worker.events.objects import object_fields
 from fog_agent.worker.events.publisher import Answer, EventPublisher
+from fog_agent.worker.events.status import STARTING
 from fog_agent.worker.events.throughput import Throughput
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_common.errors import ConfigError
 from fog_common.system.log_throttle import LogThrottle
+from fog_common.wire.data.examples import MAX_EVENTS
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import (
     MAX_PROBLEM_CHARS,
@@ -108,6 +110,7 @@ class Feed:
         self._reports_counts = reports_counts
         self._counts: dict[str, int] | None = None
         """Those of a detector's newest answer."""
+        self._recent_events: tuple[int, tuple[Answer, ...]] = (0, ())
         self._source: Source | None = None
         self._publisher: EventPublisher | None = None
         self._opening_problem: str | None = None
@@ -149,6 +152,14 @@ class Feed:
             events=self._publisher.delivery() if self._publisher is not None else None,
             counts=UNSET if counts is None else reported_counts(counts),
         )
+
+    def recent_events(self) -> tuple[int, list[tuple[str, Answer]]]:
+        """Return the number of events so far, and the latest with this source's name, newest first.
+
+        If the job publishes no events, each answer counts as one.
+        """
+        count, latest = self._recent_events
+        return count, [(self._name, event) for event in reversed(latest)]
 
     def _run(self) -> None:
         while not self._closed.is_set():
@@ -212,8 +223,10 @@ class Feed:
         if answers:
             self._counts = object_counts(answers[-1].fields)
             self._throughput.add(now, len(answers), lag_s=now - answers[0].arrived_at)
-            if self._publisher is not None:
-                self._publisher.add(answers)
+            events = answers if self._publisher is None else self._publisher.add(answers)
+            if events:
+                count, latest = self._recent_events
+                self._recent_events = (count + len(events), (*latest, *events[-MAX_EVENTS:])[-MAX_EVENTS:])
         example_s = (now - started_at) / len(examples)
         self._max_examples = self._batch_limit(example_s, tensor_bytes(examples[0].inputs), shares_requests)
         if shares_requests and len(examples) < self._max_examples:
@@ -318,10 +331,12 @@ class Feed:
         self._next_status_at = now + TICK_S
         self._log_change(self._health())
         if self._publisher is not None:
+            has_tried_loading = self._worker.served_versions.loading_finished  # read first, since loading goes on
             version, signature = self._served_version()
-            problem = (
-                "the model is not loaded" if signature is None else self._mismatch(signature) or self._model_problem
-            )
+            if signature is not None:
+                problem = self._mismatch(signature) or self._model_problem
+            else:
+                problem = "the model is not loaded" if has_tried_loading else STARTING.reason
             self._publisher.set_status(self._source_health(), problem and _short(problem), version, signature)
 
     def _log_change(self, health: SourceHealth) -> None:

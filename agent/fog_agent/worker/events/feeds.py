@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.sources.opening import open_source
 from fog_agent.worker.events.feed import Feed, FeedPlan
-from fog_agent.worker.events.publisher import EventPublisher
+from fog_agent.worker.events.publisher import Answer, EventPublisher
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_common.errors import ConfigError
 
@@ -46,6 +46,11 @@ class Feeds:
             feed.close()
         for feed in self._feeds:
             feed.join(CLOSE_TIMEOUT_S)
+
+    def recent_events(self) -> tuple[int, list[tuple[str, Answer]]]:
+        """Return the number of events so far, and the latest of each source with the source's name."""
+        by_feed = [feed.recent_events() for feed in self._feeds]
+        return sum(count for count, _ in by_feed), [event for _, events in by_feed for event in events]
 
     def add_to_report(self, report: StateReport, metered: bool) -> StateReport:
         """Add the sources' states. A change makes the report urgent, unless the link is paid by the byte."""

@@ -155,19 +155,21 @@ class EventPublisher:
         with self._lock:
             self._queue.close()
 
-    def add(self, answers: Sequence[Answer]) -> None:
-        """Queue the events that these answers make. They are on disk when this returns, and it never raises."""
+    def add(self, answers: Sequence[Answer]) -> list[Answer]:
+        """Queue and return the events that these answers make. They are on disk by then, and this never raises."""
         with self._lock:
-            payloads = []
+            events, payloads = [], []
             for answer in answers:
                 try:
                     if event := self._filter.event(answer):
                         payloads.append(event_payload(self._topics, event))
+                        events.append(event)
                 except (TypeError, ValueError) as error:
                     self._unusable += 1
                     self._warn(f"dropped an answer that JSON cannot hold ({type(error).__name__})")
             self._queue.append(payloads)
             self._send()
+        return events
 
     def set_status(
         self, health: SourceHealth, model_problem: str | None, version: int, signature: Signature | None

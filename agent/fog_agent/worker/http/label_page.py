@@ -17,17 +17,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import numpy as np
-from starlette.responses import Response
 
 from fog_agent.worker.request_errors import HttpError
 from fog_common.errors import FogError
 from fog_common.wire.data.media import DeclaredImage, SoundInput
-from fog_common.wire.serving.deployment import ServedColumn
+from fog_common.wire.serving.deployment import ServedColumn, Signature
 from fog_learning.data.requests.served_columns import column_inputs
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.media import unscaled_pixels
+from fog_learning.serving.inference.messages import InferTensors
 
 if TYPE_CHECKING:
+    from starlette.responses import Response
+
     from fog_agent.shared.capture_store import CaptureStore
 
 MAX_SHOWN_VALUES: Final = 1000
@@ -37,6 +39,8 @@ MAX_SHOWN_CURVES: Final = 16
 
 def label_page() -> Response:
     """Return the page, with a content security policy that allows only its own inline script and style."""
+    from starlette.responses import Response  # a node without an HTTP server renders rows too
+
     text = Path(__file__).with_name("label_page.html").read_text(encoding="utf-8")
     csp_rules = [
         "default-src 'none'",
@@ -70,14 +74,18 @@ def next_example(store: CaptureStore, body: bytes) -> bytes:
         raise HttpError("not_ready", str(error)) from None
     reply: dict[str, Any] = {"model": store.model, "rows": state.rows, "labelled": state.labelled}
     if inputs_by_key and signature is not None:
-        columns = {spec.name: served_columns for spec, served_columns in column_inputs(signature)}
-        row_by_input = {tensor.name: tensor_array(tensor)[0, ...] for tensor in inputs_by_key[keys[0]]}
-        if signature.declared_input:  # the model's author has declared how an image or a sound is scaled
-            inputs = [_render_declared_media(row, signature.declared_input) for row in row_by_input.values()]
-        else:
-            inputs = [_render_input(row, columns.get(name, ())) for name, row in row_by_input.items()]
+        inputs = render_inputs(inputs_by_key[keys[0]], signature)
         reply |= {"key": keys[0], "classes": signature.classes, "inputs": inputs}
     return msgspec.json.encode(reply)
+
+
+def render_inputs(tensors: InferTensors, signature: Signature) -> list[dict[str, Any]]:
+    """Render each input of a captured row, as `rgb` with `height` and `width`, `wav`, `curves` or `values`."""
+    row_by_input = {tensor.name: tensor_array(tensor)[0, ...] for tensor in tensors}
+    if signature.declared_input:  # the model's author has declared how an image or a sound is scaled
+        return [_render_declared_media(row, signature.declared_input) for row in row_by_input.values()]
+    columns = {spec.name: served_columns for spec, served_columns in column_inputs(signature)}
+    return [_render_input(row, columns.get(name, ())) for name, row in row_by_input.items()]
 
 
 def _render_declared_media(row: np.ndarray[Any, Any], declared: DeclaredImage | SoundInput) -> dict[str, Any]:

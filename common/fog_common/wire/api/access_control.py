@@ -121,7 +121,7 @@ class AuditEntry(Struct, frozen=True):
     outcome: str
     """'done', or the error."""
     times: int = 1
-    """The number of refusals in this entry. Those of one user and command within an hour are merged."""
+    """The number of refusals, looks at examples, or labels in this entry, into which like ones are merged."""
 
 
 class AuditLog(Struct, frozen=True, kw_only=True):

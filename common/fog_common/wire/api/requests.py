@@ -29,6 +29,7 @@ from fog_common.wire.api.access_control import (
 )
 from fog_common.wire.api.attention import AttentionList
 from fog_common.wire.api.data_stats import RelayedStats
+from fog_common.wire.api.datasets import AnnouncedContents
 from fog_common.wire.api.devices import DeviceList
 from fog_common.wire.api.enrolment import EnrolmentTokenList
 from fog_common.wire.api.files import UploadState
@@ -54,6 +55,7 @@ from fog_common.wire.api.serving_history import HistorySpan, ServingHistory
 from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.control.logs import LineCount, LogCursor
 from fog_common.wire.data.data_stats import StatsRequest
+from fog_common.wire.data.examples import ExampleOrder, RelayedExamples
 from fog_common.wire.data.recordings import RecordingDuration, RecordingOrder
 from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.serving.deployment import Precision, StoredFile
@@ -180,6 +182,25 @@ class ReadDataStats(ApiRequest[RelayedStats], frozen=True):
     node: str
     ask: StatsRequest
     """What the node is to measure."""
+
+
+class ReadContents(ApiRequest[AnnouncedContents], frozen=True):
+    """Read what all nodes have announced about their data sets."""
+
+    command, reply_type = "data.contents", AnnouncedContents
+    name: str = ""
+    """Only this data set."""
+
+
+class RelayExamples(ApiRequest[RelayedExamples], frozen=True):
+    """Pass an encrypted order for examples, labels or events to one node. Repeat the request until it is answered.
+
+    It needs only the role `read`, because the node's policy decides who may see and label its examples.
+    """
+
+    command, reply_type = "examples.relay", RelayedExamples
+    node: str
+    order: ExampleOrder
 
 
 class ReadRecordings(ApiRequest[RecordingReport], frozen=True):
@@ -372,7 +393,7 @@ class StartRollout(ApiRequest[RolloutStatus], frozen=True):
     command, reply_type, required_role = "rollout.start", RolloutStatus, "submit"
     job: str
     model: str
-    """NAME:N or NAME:TAG."""
+    """NAME:N, NAME:TAG, or NAME for the newest version that is not set aside."""
     policy: dict[str, Any] = {}
     """Fields of RolloutPolicy."""
 

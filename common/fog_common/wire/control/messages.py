@@ -21,6 +21,7 @@ it. `field(name=…)` gives a field's name on the wire, which must not change.
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -40,6 +41,7 @@ from fog_common.wire.control.usage import Usage
 from fog_common.wire.data.consent import RowPolicies, RowTerms
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
+from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_common.wire.data.recordings import RecordingAnswer, RecordingQuery
 from fog_common.wire.facts import NodeFacts
@@ -556,6 +558,8 @@ ControlMessage = (
     | StatsAnswer
     | RecordingQuery
     | RecordingAnswer
+    | ExampleQuery
+    | ExampleAnswer
     | Request
     | Reply
     | MessagePart
@@ -563,15 +567,22 @@ ControlMessage = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[ControlMessage] = msgspec.msgpack.Decoder(ControlMessage)
+
+
+@cache
+def _decoder(replies_only: bool) -> msgspec.msgpack.Decoder[ControlMessage]:
+    """Make a decoder on first use, since that of all messages takes longer than a short command of fogctl."""
+    return msgspec.msgpack.Decoder(Reply | MessagePart if replies_only else ControlMessage)
 
 
 def encode(message: ControlMessage) -> bytes:
     return _encoder.encode(message)
 
 
-def decode(payload: bytes | bytearray | memoryview, limit_bytes: int = MAX_CONTROL_BYTES) -> ControlMessage:
-    """Decode a control message.
+def decode(
+    payload: bytes | bytearray | memoryview, limit_bytes: int = MAX_CONTROL_BYTES, replies_only: bool = False
+) -> ControlMessage:
+    """Decode a control message. With `replies_only`, only a `Reply` and its parts are known.
 
     Raises:
         WireError: The payload is malformed, has an unknown tag, or is longer than `limit_bytes`.
@@ -579,7 +590,7 @@ def decode(payload: bytes | bytearray | memoryview, limit_bytes: int = MAX_CONTR
     if len(payload) > limit_bytes:
         raise TooLarge(len(payload), limit_bytes, "control message")
     try:
-        return _decoder.decode(payload)
+        return _decoder(replies_only).decode(payload)
     except msgspec.ValidationError as error:
         raise WireError(f"control message: {error}", _classify_validation_error(str(error))) from None
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
