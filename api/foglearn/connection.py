@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from fog_common.config import convert
 from fog_common.errors import ConfigError
 from fog_common.wire.api.data_stats import DataStats
+from fog_common.wire.api.datasets import FleetDataset
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.requests import ListJobs, ListNodes, Ping, ReadLoops, StopLoop
@@ -123,7 +124,7 @@ class Fleet:
         Raises:
             ConfigError: The job is wrong.
         """
-        return submission.plan(self._client, self._checked_spec(job, name, changes))
+        return submission.plan(self._client, self._checked_spec(job, name, changes), submission.print_note)
 
     def sweep(
         self,
@@ -173,6 +174,12 @@ class Fleet:
         `datasets`.
         """
         return list(self._client.ask(ListNodes()).nodes)
+
+    def datasets(self) -> list[FleetDataset]:
+        """List the data sets on the nodes by name, with the fields of `fogctl data list --json`."""
+        from foglearn.datasets import list_datasets
+
+        return list(list_datasets(self._client).datasets)
 
     def data_stats(
         self,
@@ -226,7 +233,8 @@ class Fleet:
         """Serve a model from the registry, and wait until the nodes answer. `Job.stop` ends the serving job.
 
         Args:
-            model: NAME:N for version number N, NAME:TAG for a tagged version, or NAME for the newest.
+            model: NAME:N for version number N, NAME:TAG for a tagged version, or NAME for the newest version that
+                was not cancelled or rejected. Skipping one causes a UserWarning.
             tier: The tiers whose nodes serve; by default thing and edge, or all if there are `sources`.
             site: Only nodes of these sites.
             nodes: The nodes by name, in place of `tier`.
@@ -267,21 +275,42 @@ class Fleet:
             job["nodes"] = {"select": select}
         job["model"]["precision"] = precision
         submitted = submission.start_serving(self._client, self._checked_spec(job, name, changes), timeout_s=timeout)
+        if submitted.note:
+            warnings.warn(submitted.note, stacklevel=2)
         serving_job = Job(self._client, submitted.job, serves=True).wait(timeout=timeout)
         if source_names:
             for text in source_warnings(brief_status(self._client, submitted.job)):
                 warnings.warn(text, stacklevel=2)
         return serving_job
 
+    def stop_serving(self, model: str) -> Job:
+        """Stop the job that serves a model, whatever it is called, and return that job.
+
+        Raises:
+            ConfigError: No job serves the model.
+        """
+        from foglearn.serving_jobs import find_serving_job
+
+        job = Job(self._client, find_serving_job(self._client, model).job, serves=True)
+        job.stop()
+        return job
+
     def start_loop(
-        self, loop: JobSource, *, key: str | os.PathLike[str] | None = None, unsigned: bool = False
+        self,
+        loop: JobSource,
+        *,
+        changes: Mapping[str, Any] | None = None,
+        key: str | os.PathLike[str] | None = None,
+        unsigned: bool = False,
     ) -> LoopStatus:
         """Start a retraining loop, in which the coordinator retrains a served model as labels arrive.
 
         If the model has a loop already, its settings are replaced.
 
         Args:
-            loop: A YAML file with the loop's settings, or the same keys as a dict.
+            loop: The name of a served model, whose own job is then reused. Or else a YAML file with the loop's
+                settings, or the same keys as a dict.
+            changes: Values that replace the loop's, by dotted key, such as `{"gate.promote": "auto"}`.
             key: As in `submit`.
             unsigned: As in `submit`.
 
@@ -290,11 +319,14 @@ class Fleet:
 
         Raises:
             ConfigError: The file is wrong; the message names the key.
-            Refused: The model is not served, or cannot be labelled.
+            Refused: The model is not served or cannot be retrained, or no node captures its requests.
         """
-        from foglearn.loops import read_loop, submit_loop
+        from foglearn.loops import names_model, read_loop, start_loop_of, submit_loop, with_changes
 
-        return submit_loop(self._client, read_loop(document_of(loop)), Path(key) if key else None, unsigned)
+        key_path = Path(key) if key else None
+        if isinstance(loop, str) and names_model(loop):
+            return start_loop_of(self._client, loop, changes or {}, key=key_path, unsigned=unsigned)
+        return submit_loop(self._client, read_loop(with_changes(document_of(loop), changes or {})), key_path, unsigned)
 
     def loops(self) -> dict[str, LoopStatus]:
         """Return the loops by model name, each with its last cycles. A cycle is one retraining with its rollout."""

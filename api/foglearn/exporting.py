@@ -10,14 +10,16 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.api.requests import ListNodes, PlanJob, ReadJob, ReadModel, SubmitJob
+from fog_common.wire.api.requests import ListNodes, PlanJob, ReadJob, ReadModel, ReadRollout, StartRollout, SubmitJob
+from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, RolloutStatus
 from fog_common.wire.api.states import ENDED_STATES, FINISHED, ONLINE
 from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import mask_paths_and_numbers, printable
@@ -26,6 +28,7 @@ from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_torch_to_export
 from fog_learning.validation.job_reader import job_from
 from foglearn.job_polling import brief_status, poll
+from foglearn.serving_jobs import choose_version
 
 if TYPE_CHECKING:
     from foglearn.client import Client
@@ -62,6 +65,26 @@ def ensure_export(
                 f"`fogctl model export {version.ref} --precision {precision}` lets you choose the node and the data"
             ) from None
     return version.ref
+
+
+def roll_out(
+    client: Client,
+    request: StartRollout,
+    log: Callable[[str], None] = lambda text: None,
+    timeout_s: float | None = None,
+) -> RolloutStatus:
+    """Have a node export a version if that is necessary, and start its rollout.
+
+    A model's name alone skips the versions that are set aside, and the reply's `note` says so.
+    """
+    serving = brief_status(client, request.job).serving
+    if serving is None:
+        return client.ask(request)  # for the coordinator's refusal
+    last_rollout = client.ask(ReadRollout(request.job))
+    in_use = {serving.version} | ({last_rollout.new} if last_rollout.phase not in ENDED_ROLLOUT_PHASES else set())
+    choice = choose_version(client, request.model, in_use)
+    ref = ensure_export(client, choice.ref, cast(Precision, serving.precision), log, timeout_s)
+    return replace(client.ask(replace(request, model=ref)), note=choice.note or UNSET)
 
 
 def export_job(

@@ -1,31 +1,179 @@
-"""Reads and submits the YAML file of a loop, in which the coordinator retrains a served model as labels arrive.
+"""Starts a loop, in which the coordinator retrains a served model as labels arrive.
 
-The file holds a training job under the key `job`. The coordinator runs that job once in each cycle (one retraining with
-its rollout), on the request rows that the serving nodes have captured (stored).
+A loop's YAML file holds a training job under the key `job`. Without a file, the model's own job is reused. The
+coordinator runs that job once in each cycle (one retraining with its rollout), on the request rows that the serving
+nodes have captured (stored).
 """
 
 from __future__ import annotations
 
+import os
 import warnings
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common import config
-from fog_common.errors import ConfigError
-from fog_common.wire.api.requests import StartLoop
+from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.jobs import JobStatus
+from fog_common.wire.api.label_advice import labelling_setup
+from fog_common.wire.api.models import ModelVersion, split_reference
+from fog_common.wire.api.requests import ListNodes, ReadModel, ReadRollout, StartLoop
 from fog_common.wire.api.retraining import LoopFile, LoopStatus
+from fog_common.wire.api.serving import ServingInfo
+from fog_common.wire.text import format_list
 from fog_learning.core.registry import method_of
 from fog_learning.features.retraining import check_can_train_on_captured
-from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.validation.job_reader import job_from_document
+from fog_learning.job.sections import JobFile
+from fog_learning.job.sums import is_from_sums
+from fog_learning.serving.inference.checks import labelling_problem
+from fog_learning.validation.job_reader import job_from_document, stated_spec
 from fog_learning.validation.job_warnings import collect_warnings
 from foglearn.client import Client
-from foglearn.pretrained import with_pretrained_base
+from foglearn.job_polling import brief_status, poll_brief_status
+from foglearn.jobfile import to_yaml_types
 from foglearn.projects import Log, ship_projects
+from foglearn.submission import prepare, print_note
+
+TRIGGER_LABELS: Final = 100
+"""The new labels that a cycle needs in a loop without a file. That is fewer than the gate's first test takes, so the
+gate alone decides when the first cycle begins.
+"""
+FIRST_REPORT_TIMEOUT_S: Final = 15.0
+"""How long after the start of a serving job its nodes may take to report that they capture."""
+_PREPARED_KEYS: Final = ("job.model", "job.data", "job.learner", "job.strategy")
+"""The keys for which this machine may have to prepare and upload files."""
+
+
+def names_model(text: str) -> bool:
+    """Whether the text is a model rather than a loop file. A folder of that name, such as its photos, is no file."""
+    try:
+        split_reference(text)
+    except ConfigError:
+        return False
+    return not os.path.isfile(text)
+
+
+def with_changes(document: config.Document, changes: Mapping[str, Any], option: str = "changes") -> config.Document:
+    """Return a loop file with other values, by dotted key. Errors about them will name `option`."""
+    for key, value in to_yaml_types(changes, (option,)).items():
+        document = document.with_override(option, key, value)
+    return document
+
+
+def start_loop_of(
+    client: Client,
+    model: str,
+    changes: Mapping[str, Any] = {},
+    *,
+    option: str = "changes",
+    key: Path | None = None,
+    unsigned: bool = False,
+    log: Log = warnings.warn,
+) -> LoopStatus:
+    """Start the loop of a served model, with the job that has trained the served version.
+
+    `changes` and `option` are as in `with_changes`, and the other arguments as in `submit_loop`.
+
+    Raises:
+        ConfigError: No job serves the model, or a change is wrong.
+        Refused: The model cannot be retrained, or no node captures its requests.
+    """
+    name, separator, _ = model.partition(":")
+    if separator:
+        raise ConfigError(f"a loop retrains whichever version is served; leave it out: `fogctl loop start {name}`")
+    serving_job = client.ask(ReadRollout(model=model)).job
+    serving = brief_status(client, serving_job).serving
+    assert serving is not None
+    if serving.signature is not None and (reason := labelling_problem(serving.signature)):
+        raise Refused(f"a loop cannot retrain {model}: {reason}; for a new version, run `fogctl train` on new data")
+    version = client.ask(ReadModel(f"{model}:{serving.version}")).version
+    job = _job_of(client, version)
+    nodes = _capturing_nodes(client, serving_job, model)
+    settings = _loop_settings(client, model, job, nodes, log)
+    try:
+        file = read_loop(with_changes(config.Document(settings, ""), changes, option), lambda text: None)
+    except ConfigError as error:
+        if changes:
+            raise
+        raise Refused(f"a loop cannot reuse the job of {version.ref}: {error}; see `fogctl docs loop`") from None
+    if any(changed == "job" or changed.startswith(_PREPARED_KEYS) for changed in changes):
+        return submit_loop(client, file, key, unsigned, log)
+    return client.ask(StartLoop(model, msgspec.to_builtins(file)))  # the coordinator has the job's files already
+
+
+def _job_of(client: Client, version: ModelVersion) -> dict[str, Any]:
+    """Return the job that has trained a version, or raise Refused."""
+    if not version.job or version.card is None:
+        raise Refused(f"a loop cannot retrain {version.ref}, because it was pushed, and no job has trained it")
+    try:
+        status = brief_status(client, version.job)
+    except ConfigError:
+        status = None
+    if status is not None and status.version == version.ref:
+        return status.spec
+    # The version's record has all that matters to a model from sums, unless the job had privacy.
+    card = version.card
+    if not (is_from_sums(card.model) and version.data and not card.privacy):
+        raise Refused(
+            f"the job {version.job}, which has trained {version.ref}, was removed; "
+            "write its keys into a loop file (see `fogctl docs loop`), or train and serve the model again"
+        )
+    return {
+        "method": {"name": "fedavg"},
+        "model": card.model,
+        "data": {**version.data_keys, "name": version.data, "scale": card.scale},
+        "evaluation": {"where": "none"},
+        "seed": version.seed,
+    }
+
+
+def _capturing_nodes(client: Client, serving_job: str, model: str) -> list[str]:
+    """Return the nodes that capture the model's requests, or raise Refused if there are none."""
+
+    def nodes_of(serving: ServingInfo | None) -> list[str]:
+        return [server.node for server in (serving.nodes if serving else ()) if server.capture]
+
+    def is_known(status: JobStatus) -> bool:
+        has_just_started = status.now - (status.started_at or 0.0) < FIRST_REPORT_TIMEOUT_S
+        return bool(nodes_of(status.serving)) or not has_just_started
+
+    serving = poll_brief_status(client, serving_job, is_known).serving
+    if nodes := nodes_of(serving):
+        return nodes
+    if serving is None or not any(server.state == "answering" for server in serving.nodes):
+        raise Refused(f"no node answers with {model} now; see `fogctl job status {serving_job}`")
+    raise Refused(f"no node captures the requests to {model}, so none can be labelled; {labelling_setup(model, ())}")
+
+
+def _loop_settings(client: Client, model: str, job: dict[str, Any], nodes: list[str], log: Log) -> dict[str, Any]:
+    """Return the loop file that runs a job again. `nodes` are those that capture."""
+    settings: dict[str, Any] = {"model": model, "trigger": {"labels": TRIGGER_LABELS}}
+    job = dict(job)
+    select = job.get("nodes", {}).get("select", {})
+    if retrain := job.pop("retrain", None):
+        settings["old_rows"] = retrain["old_rows"]
+        select = {}  # a cycle names the nodes that were there at its time
+    elif select.get("names"):
+        select = {"names": sorted({*select["names"], *nodes})}
+    data = job.get("data", {})
+    if data.get("local") and not job.get("learner") and settings.get("old_rows") != 0:
+        name = data["name"]
+        holders = {node.node for node in client.ask(ListNodes()).nodes if name in node.datasets}
+        lacking = [node for node in nodes if node not in holders]
+        if lacking == nodes:
+            log(f"no node that captures has the data set {name}, so new versions learn from the labels alone")
+            settings["old_rows"] = 0.0
+            job["evaluation"] = {"where": "none"}
+        elif lacking:
+            log(f"the data set {name} is not on {format_list(lacking)}, so labels from there only test new versions")
+            select = {"names": sorted(holders.intersection(select.get("names") or holders))}
+    job["nodes"] = {**job.get("nodes", {}), "select": select}
+    return {**settings, "job": job}
 
 
 def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
@@ -60,7 +208,7 @@ def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
     for text in collect_warnings(section, job, is_flat_fleet=False):
         warn(text)
     # `retrain` was added only for the validation.
-    return replace(file, job=job_spec(replace(job, retrain=UNSET)))
+    return replace(file, job=stated_spec(section, replace(job, retrain=UNSET)))
 
 
 def _require_captured(section: config.Document) -> None:
@@ -80,13 +228,13 @@ def _require_captured(section: config.Document) -> None:
 
 
 def submit_loop(
-    client: Client, file: LoopFile, key: Path | None = None, unsigned: bool = False, log: Log = warnings.warn
+    client: Client, file: LoopFile, key: Path | None = None, unsigned: bool = False, log: Log | None = None
 ) -> LoopStatus:
     """Upload the code folders and the pretrained model that a validated loop needs, and start the loop.
 
     `key` is the private key that signs the code, unless `unsigned` is set. Raises the errors of
     `foglearn.submission.submit`.
     """
-    job = with_pretrained_base(file.job, client, push=True, log=log)
-    job = ship_projects(client, job, key, unsigned, log)
+    job = prepare(client, file.job, log or print_note, push=True)
+    job = ship_projects(client, job, key, unsigned, log or warnings.warn)
     return client.ask(StartLoop(file.model, msgspec.to_builtins(replace(file, job=job))))

@@ -6,10 +6,14 @@ A `spec` is a validated job file as a plain dict.
 from __future__ import annotations
 
 import secrets
+import sys
 import warnings
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from fog_common.errors import FogError, Refused
 from fog_common.wire.api.jobs import JobSubmitted
@@ -18,6 +22,7 @@ from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.requests import PlanJob, ReadJob, SubmitJob
 from foglearn.client import Client
 from foglearn.projects import Log, ship_projects
+from foglearn.serving_jobs import choose_version
 
 
 def submit(
@@ -27,28 +32,41 @@ def submit(
     *,
     key: Path | None = None,
     unsigned: bool = False,
-    log: Log = warnings.warn,
+    log: Log | None = None,
     warn: Log = warnings.warn,
 ) -> JobSubmitted:
-    """Upload the code folders and the pretrained model that a validated job needs, and submit the job.
+    """Complete a validated job from the nodes' data, upload its code folders and pretrained model, and submit it.
 
     `token` is an idempotency token, so repeating it submits no second job. `warn` receives a message for each key that
     has no effect on the nodes that the job was given. The code is signed with the private key in the file `key` (by
-    default the client's), unless `unsigned` is set. `log` receives notes on the uploads, such as files that are left
-    out. The errors are those of `ship_projects`, which uploads the code.
+    default the client's), unless `unsigned` is set. `log` receives notes on what was filled in and on the uploads.
+    Without it, progress goes to standard error, and a file that is left out is a warning. The errors are those of
+    `complete_job` and of `ship_projects`, which uploads the code.
     """
-    spec = _with_pretrained_base(client, spec, push=True, log=log)
-    shipped_spec = ship_projects(client, spec, key, unsigned, log)
+    spec = prepare(client, spec, log or print_note, push=True)
+    shipped_spec = ship_projects(client, spec, key, unsigned, log or warnings.warn)
     submitted = client.ask(SubmitJob(shipped_spec, token or secrets.token_hex(16)))
+    if submitted.note:
+        warn(submitted.note)
     for text in _ineffective_key_warnings(client, spec, submitted.job):
         warn(text)
     return submitted
 
 
-def _with_pretrained_base(client: Client, spec: dict[str, Any], **options: Any) -> dict[str, Any]:
+def prepare(client: Client, spec: dict[str, Any], log: Log, push: bool = False) -> dict[str, Any]:
+    """Fill in what the nodes know, and then the pretrained base, so that a mistake shows before a slow download."""
+    from foglearn.job_completion import complete_job
     from foglearn.pretrained import with_pretrained_base
 
-    return with_pretrained_base(spec, client, **options)
+    return with_pretrained_base(complete_job(client, spec, log), client, push=push, log=log)
+
+
+def print_note(text: str) -> None:
+    """Show a note to a user of the Python API: a warning as a UserWarning, and progress on standard error."""
+    if text.startswith("warning: "):
+        warnings.warn(text.removeprefix("warning: "), stacklevel=2)
+    else:
+        sys.stderr.write(f"{text}\n")
 
 
 def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -> list[str]:
@@ -71,13 +89,15 @@ def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -
 
 def plan(client: Client, spec: dict[str, Any], log: Log = lambda text: None) -> DryRun:
     """Ask the coordinator where a validated job would run now, without submitting it."""
-    return client.ask(PlanJob(_with_pretrained_base(client, spec, log=log)))
+    return client.ask(PlanJob(prepare(client, spec, log)))
 
 
 def start_serving(
     client: Client, spec: dict[str, Any], log: Log = lambda text: None, timeout_s: float | None = None
 ) -> JobSubmitted:
     """Submit a validated serving job, after having a node convert the model to ONNX if that is necessary.
+
+    A model's name alone skips the versions that are set aside, and the reply's `note` says so.
 
     Raises Refused if no node could take the job now, and ConfigError if none has one of its sources.
     """
@@ -87,10 +107,11 @@ def start_serving(
     if spec["method"].get("sources"):
         with suppress(Refused):  # a misspelt source is reported before the slow export, which may end other refusals
             plan(client, spec)
-    version_reference = ensure_export(client, model["registry"], model.get("precision", "float32"), log, timeout_s)
+    choice = choose_version(client, model["registry"])
+    version_reference = ensure_export(client, choice.ref, model.get("precision", "float32"), log, timeout_s)
     spec = {**spec, "model": {**model, "registry": version_reference}}
     plan(client, spec)  # only for its refusal, since a submitted job would wait for nodes
-    return submit(client, spec)
+    return replace(submit(client, spec), note=choice.note or UNSET)
 
 
 def serving_job(model: str, *, has_sources: bool = False) -> dict[str, Any]:

@@ -6,6 +6,7 @@ parser.py builds the parser from the table.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
@@ -16,6 +17,7 @@ DESCRIPTION: Final = "Train and serve models on edge machines over MQTT."
 EXIT_CODES: Final = (
     "Exit codes: 0 ok, 1 failed, 2 bad input, 3 broker or coordinator not reachable, 4 refused, 5 timed out."
 )
+OBJECTS_PER_COLLECTION: Final = 100_000
 
 
 class Command(NamedTuple):
@@ -26,7 +28,7 @@ class Command(NamedTuple):
     """`module:name` in fogctl.commands: a function, or a typer.Typer with subcommands. A function's help ends with the
     module's `EPILOG`, if there is one."""
     summary: str
-    """Its line in `fogctl --help`, of at most 66 characters."""
+    """Its line in `fogctl --help`, of at most 63 characters."""
     connects: bool = True
     """Whether a function gets the options for connecting to the coordinator."""
     more_subcommands: tuple[str, ...] = ()
@@ -38,6 +40,7 @@ SECTIONS: Final = {
     "First steps": (
         Command("demo", "demo:demo", "Try foglearn with a small fleet on this machine.", connects=False),
         Command("serve", "serving:serve", "Run a trained model on the nodes."),
+        Command("status", "status:status", "Show what needs attention, the nodes and the served models."),
         Command("ui", "ui:ui", "Show the fleet in a browser."),
         Command("docs", "docs:docs", "Search and read the manual.", connects=False),
     ),
@@ -46,6 +49,7 @@ SECTIONS: Final = {
         Command("infer", "infer:infer", "Send files to a served model, and show its answers."),
         Command("model", "registry:app", "List, tag, export and delete trained models."),
         Command("loop", "loop:app", "Retrain a served model on examples that people label."),
+        Command("label", "label:label", "Label a served model's examples in a browser."),
         Command("rollout", "rollout:rollout", "Replace a served version step by step, or roll back."),
         Command("drift", "drift:drift", "Show where the inputs of a served model have changed."),
     ),
@@ -54,7 +58,7 @@ SECTIONS: Final = {
         Command("data", "data:app", "List, record and inspect the data sets on the nodes."),
         Command("job", "jobs:app", "Watch and manage jobs, and fetch their results.", more_subcommands=_JOB_RECORDS),
         Command("top", "top:top", "Show nodes, jobs and traffic live."),
-        Command("doctor", "doctor:doctor", "Check this machine, the broker and the fleet, and suggest fixes."),
+        Command("doctor", "doctor:doctor", "Check this machine and the fleet, and suggest fixes."),
         Command("broker", "broker:app", "Set up an MQTT broker for a local network."),
         Command("enroll", "enroll:enroll", "Add nodes: print a command to run on each machine."),
         Command("device", "devices:app", "Manage devices that ask served models by MQTT."),
@@ -63,7 +67,7 @@ SECTIONS: Final = {
     "Write your own jobs": (
         Command("examples", "examples:examples", "Write the example jobs and dashboards to a folder.", connects=False),
         Command("new", "new:new", "Create a project for your own training code.", connects=False),
-        Command("models", "model_zoo:app", "List and describe the built-in model architectures."),
+        Command("architectures", "model_zoo:app", "List and describe the built-in kinds of model."),
         Command("methods", "methods:app", "List and describe the learning methods."),
         Command("validate", "validate:validate", "Check a job file.", connects=False),
         Command("plan", "plan:plan", "Show where a job's tasks would run, without submitting it."),
@@ -79,6 +83,8 @@ SECTIONS: Final = {
 }
 """The commands under their headings in `fogctl --help`."""
 COMMANDS: Final = {command.name: command for section in SECTIONS.values() for command in section}
+ALIASES: Final = {"models": "architectures"}
+"""Other spellings of commands, which work but are not shown."""
 _OPTIONS: Final = """Options:
   --install-completion  Let the Tab key complete commands and names.
   --show-completion     Print the script that does so.
@@ -99,7 +105,14 @@ def overview() -> str:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run one command and exit with its code."""
     standard_streams.ensure_usable()
-    sys.exit(run(sys.argv[1:] if arguments is None else list(arguments)))
+    if arguments is not None:
+        sys.exit(run(list(arguments)))
+    # Imports make many objects and no garbage. Searching them for some, also at the exit, slows a short command.
+    gc.set_threshold(OBJECTS_PER_COLLECTION)
+    try:
+        sys.exit(run(sys.argv[1:]))
+    finally:
+        gc.freeze()
 
 
 def run(arguments: list[str]) -> int:

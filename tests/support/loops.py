@@ -120,6 +120,7 @@ class LoopWorld(ServingWorld):
             labels_total=rows_per_node,
             judged=min(200, rows_per_node),
             accuracy=accuracy,
+            has_labellers=True,
         )
         self.report(capture=capture)
 

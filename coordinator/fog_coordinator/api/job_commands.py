@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 import msgspec
+from msgspec import UNSET
 
 from fog_common.errors import ConfigError, Refused
 from fog_common.sealing.vocabulary import vocabulary_of
@@ -28,6 +29,7 @@ from fog_coordinator.registry.projects import check_files
 from fog_coordinator.serving.lifecycle import check_serving_job
 from fog_coordinator.state.jobs.job import Job, new_job
 from fog_learning.job.flower import without_added_strategy
+from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import job_spec
 
 _MAX_JOB_ID_CHARS: Final = 32
@@ -60,6 +62,8 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
             if earlier_spec != new_spec:
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
             return JobSubmitted(job=job.id, state=job_status.displayed_state(core, job), repeated=True)
+    served_model = registered_model(job_file) if method.serves else None
+    note = core.models.choose_for_serving(served_model.registry).note if served_model else ""
     # Replace references to the model registry, such as tags, by fixed version numbers.
     job_file, files_for_workers = pin_versions(job_file, method, core.models)
     check_files(job_spec(job_file), core.files)
@@ -109,7 +113,8 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     if replaced_entry is not None:
         core.remove_job(now, replaced_entry.job)
     core.add_job(now, job)
-    return JobSubmitted(job=job.id, state=job.state, repeated=False, replaced=replaced_entry is not None)
+    is_replacement = replaced_entry is not None
+    return JobSubmitted(job=job.id, state=job.state, repeated=False, replaced=is_replacement, note=note or UNSET)
 
 
 def _free_id(core: Core, name: str, user: str) -> str:

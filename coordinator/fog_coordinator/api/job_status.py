@@ -35,7 +35,7 @@ from fog_common.wire.api.jobs import (
     WaitInfo,
 )
 from fog_common.wire.api.plans import StepBytes
-from fog_common.wire.api.states import ENDED_STATES, FAILED, PAUSED, PLACED_STATES, QUEUED, RUNNING, WAITING
+from fog_common.wire.api.states import ENDED_STATES, FAILED, OFFLINE, PAUSED, PLACED_STATES, QUEUED, RUNNING, WAITING
 from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER_BY_USE
 from fog_common.wire.control.messages import WorkerState
 from fog_coordinator.api import plans
@@ -401,9 +401,17 @@ def task_info(core: Core, job: Job, assignment: Assignment, last_round: int) -> 
         round=state.round if state is not None and state.round else last_round,
         labels=state.checkpoint_labels if state is not None else (),
         note=state.status_note if state is not None else "",
-        phase=worker.phase if worker is not None else "",
+        phase=_worker_phase(core, assignment.node, worker),
         rss_bytes=worker.gauges.get("rss_bytes") if worker is not None else None,
     )
+
+
+def _worker_phase(core: Core, name: str, worker: WorkerState | None) -> str:
+    """Return the phase of a worker. What a node has reported before it went offline is no longer true."""
+    node = core.node_table.get(name)
+    if worker is None or node is None:
+        return ""
+    return OFFLINE if node.state == OFFLINE else worker.phase
 
 
 def _first_page(rounds: list[ClosedRound]) -> list[ClosedRound]:

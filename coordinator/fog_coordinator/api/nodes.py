@@ -104,7 +104,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         workers.append(
             WorkerInfo(
                 job=worker.job,
-                phase=worker.phase,
+                phase=OFFLINE if node.state == OFFLINE else worker.phase,
                 incarnation=worker.incarnation,
                 view=worker.view,
                 problems=worker.problems,

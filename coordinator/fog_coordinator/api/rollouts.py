@@ -37,9 +37,16 @@ def read_rollout(core: Core, now: float, request: ReadRollout) -> RolloutStatus:
 def start_rollout(core: Core, now: float, user: str, request_id: str, request: StartRollout) -> RolloutStatus:
     """Start a rollout or update the one in progress, and return its status. `request_id` identifies a repetition."""
     job = _require_serving_job(core, request.job)
+    note = ""
     if not _was_started_by(job, request_id):
-        _start_or_update(core, now, user, request_id, job, request)
-    return _rollout_status(core, now, job, unchanged=not _was_started_by(job, request_id))
+        serving = _require_serving_state(job)
+        in_use = {serving.active.version}
+        if serving.rollout is not None and not serving.rollout.settled:
+            in_use.add(serving.rollout.new_version)
+        ref, note = core.models.choose_for_serving(request.model, in_use)
+        _start_or_update(core, now, user, request_id, job, replace(request, model=ref))
+    status = _rollout_status(core, now, job, unchanged=not _was_started_by(job, request_id))
+    return replace(status, note=note or UNSET)
 
 
 def control_rollout(core: Core, now: float, user: str, request_id: str, request: ControlRollout) -> RolloutStatus:

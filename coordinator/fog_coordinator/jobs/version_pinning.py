@@ -47,6 +47,8 @@ def pin_versions(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
         ConfigError: A model or version is unknown, or does not suit the job.
     """
     file = _pin_parent(file, models)
+    if method.serves and (requested := registered_model(file)) is not None:
+        file = replace(file, model={**file.model, "registry": models.choose_for_serving(requested.registry).ref})
     parent_files = [file.retrain.source] if file.retrain and file.retrain.source else []
     module = _shipped_module(file, method, models)
     file, version_files = _pin_version(file, method, models)

@@ -8,7 +8,7 @@ queue of effects that the caller carries out.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from msgspec import UNSET, Struct
@@ -19,6 +19,7 @@ from fog_common.compat.formats import FormatError
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.models import LATEST, ModelVersion, split_reference
+from fog_common.wire.api.version_choice import VersionChoice, choose_newest_usable
 from fog_common.wire.serving.deployment import Export, Precision
 from fog_coordinator.registry.export_queue import CheckQueue
 from fog_coordinator.registry.version_records import VersionRecord, load_records, record_row
@@ -136,6 +137,14 @@ class ModelRegistry:
             f"model {name!r} has no {'version' if isinstance(selector, int) else 'tag'} {selector}; it has {available}"
         )
 
+    def choose_for_serving(self, reference: str, in_use: Collection[int] = ()) -> VersionChoice:
+        """Resolve a reference as `resolve` does, but let a name alone skip the versions that are set aside."""
+        version = self.resolve(reference)
+        if split_reference(reference)[1] != LATEST:
+            return VersionChoice(version.ref)
+        reasons = {other.number: other.set_aside or "" for other in self.versions(version.name)}
+        return choose_newest_usable(version.name, reasons, in_use)
+
     def export(self, version: ModelVersion, precision: Precision, start: bool = True) -> Export | MissingExport:
         """Return the version's export, or why there is none. With `start`, a missing float32 export is queued."""
         if precision in version.exports:
@@ -190,6 +199,12 @@ class ModelRegistry:
 
     def set_tags(self, version: ModelVersion, tags: tuple[str, ...]) -> None:
         self._write_record(version.name, version.number, replace(version, tags=tags))
+
+    def set_aside(self, name: str, number: int, reason: str | None) -> None:
+        """Record why a name alone skips the version, or with None that it no longer does. It may have been removed."""
+        version = self.get(name, number)
+        if version is not None and (version.set_aside or None) != reason:
+            self._write_record(name, number, replace(version, set_aside=reason or ""))
 
     def set_export(
         self, version: ModelVersion, precision: Precision, outcome: Export | str, card: ModelCard | None = None

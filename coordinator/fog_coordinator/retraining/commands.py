@@ -24,7 +24,7 @@ from fog_coordinator.jobs.version_pinning import pin_versions
 from fog_coordinator.registry.lineage import version_privacy
 from fog_coordinator.registry.projects import check_files
 from fog_coordinator.retraining.controller import end_cycle, serving_job_of, step_loop
-from fog_coordinator.retraining.labels import FleetLabels
+from fog_coordinator.retraining.labels import FleetLabels, labels_for_next_cycle
 from fog_coordinator.serving.rollout_candidate import check_label_gate
 from fog_coordinator.state.retraining import Loop
 from fog_learning.features.retraining import check_can_train_on_captured
@@ -103,14 +103,19 @@ def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
     state: Any
     if loop.stopped:
         state = "stopped"
-        activity_text = "`fogctl loop start FILE` lets it go on"
+        activity_text = f"`fogctl loop start {model}`, or the same with its file, lets it go on"
     else:
         state = loop.current_cycle.phase if loop.current_cycle else "watching"
         activity_text = core.loops.wait_reasons.get(model, "the coordinator has just started")
     version = rollout = None
+    labels_needed = 0
     if serving_job and serving_job.serving:
         rollout = serving_job.serving.rollout if state == "gating" else None
         version = core.models.get(model, serving_job.serving.active.version)
+    if rollout and rollout.awaits_labels:
+        labels_needed = rollout.labels_needed
+    elif state == "watching" and node_label_reports.captures:
+        labels_needed = labels_for_next_cycle(loop, node_label_reports)
     return LoopStatus(
         now=now,
         model=model,
@@ -125,5 +130,5 @@ def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
         gate=loop.file.gate,
         cycles=tuple(loop.cycles),
         privacy=version_privacy(version, core.models) if version else UNSET,  # the privacy budget spent
-        labels_needed=rollout.labels_needed if rollout and rollout.awaits_labels else UNSET,
+        labels_needed=labels_needed or UNSET,
     )

@@ -45,6 +45,7 @@ from fog_coordinator.api.models import check_owner
 from fog_coordinator.api.rollouts import start_rollout
 from fog_coordinator.core import Core
 from fog_coordinator.placement import node_selection
+from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.registry.registry import MissingExport, needs_torch
 from fog_coordinator.retraining.labels import FleetLabels, check_triggers
 from fog_coordinator.serving.rollout_candidate import check_label_gate
@@ -58,6 +59,7 @@ from fog_coordinator.state.serving.rollout_gates import format_accuracies
 from fog_coordinator.state.serving.rollout_labels import LARGE_GAIN, is_gain_ruled_out
 from fog_learning.job.export_job import export_job_spec
 from fog_learning.job.sections import Nodes
+from fog_learning.job.sums import is_from_sums
 
 STEP_INTERVAL_S: Final = 0.5
 
@@ -170,7 +172,18 @@ def _training_nodes(core: Core, file: LoopFile, labels: FleetLabels) -> list[str
     else:
         names = [node.node for node in node_selection.matching_nodes(nodes, core.node_table) if node.node in captures]
     labelled = [name for name in names if captures[name].labelled > captures[name].held_out]
-    return names if labelled and file.old_rows else labelled
+    if not (labelled and file.old_rows):
+        return labelled
+    data = file.job.get("data", {})
+    if not (is_from_sums(file.job.get("model", {})) and data.get("local")):
+        return names
+    # A model from sums is fitted afresh, so it would forget the data of the nodes that do not serve it.
+    holders = [
+        node.node
+        for node in node_selection.matching_nodes(nodes, core.node_table)
+        if is_available(node) and not node.exclusion_reason and data.get("name") in node.profile.datasets
+    ]
+    return sorted({*names, *holders})
 
 
 def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:

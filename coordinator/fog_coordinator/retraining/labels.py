@@ -9,21 +9,22 @@ served version.
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Mapping
 from typing import Final
 
 from msgspec import UNSET, Struct
 
+from fog_common.wire.api.label_advice import example_noun, labelling_order, labelling_setup
 from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, CaptureState
 from fog_common.wire.text import format_list
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.placement.eligible import is_available
-from fog_coordinator.serving.rollout_text import format_more_labels
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.retraining import Loop
-from fog_coordinator.state.serving.rollout_labels import held_out_share, labels_for
+from fog_coordinator.state.serving.rollout_labels import DEFAULT_HELD_OUT_SHARE, held_out_share, labels_for
 
 RETRY_S: Final = 60.0
 """The delay after a failed cycle. It doubles with each further failure, up to MAX_RETRY_S."""
@@ -40,6 +41,8 @@ class FleetLabels(Struct, frozen=True):
 
     captures: dict[str, CaptureState] = {}
     drifting: tuple[str, ...] = ()
+    noun: str = "example"
+    """What a person calls one input of the model."""
 
     @classmethod
     def from_reports(cls, job: Job, node_table: NodeTable) -> FleetLabels:
@@ -57,7 +60,20 @@ class FleetLabels(Struct, frozen=True):
         drifting = tuple(
             name for name, monitor in monitors.items() if monitor.drift and monitor.drift.state == "drifting"
         )
-        return cls({name: monitor.capture for name, monitor in monitors.items() if monitor.capture}, drifting)
+        captures = {name: monitor.capture for name, monitor in monitors.items() if monitor.capture}
+        return cls(captures, drifting, example_noun(job.serving.active.export.signature if job.serving else None))
+
+    @property
+    def held_out_share(self) -> float:
+        """How many held-out examples a further label is expected to yield.
+
+        Nodes hold out a fixed share of independent examples, so an estimate from few labels would only add noise. The
+        measured share counts once it is too low to be chance, as with copies or the frames of a slow scene.
+        """
+        labelled = sum(capture.labelled for capture in self.captures.values())
+        measured = held_out_share(self.captures.values())
+        standard_error = math.sqrt(DEFAULT_HELD_OUT_SHARE * (1 - DEFAULT_HELD_OUT_SHARE) / max(1, labelled))
+        return measured if measured < DEFAULT_HELD_OUT_SHARE - 2.5 * standard_error else DEFAULT_HELD_OUT_SHARE
 
     @property
     def scored_count(self) -> int:
@@ -82,6 +98,15 @@ class FleetLabels(Struct, frozen=True):
         return min(MAX_SAFE_INTEGER, sum(new_counts))
 
 
+def labels_for_next_cycle(loop: Loop, labels: FleetLabels) -> int:
+    """Return about how many more labels the next cycle needs, for its trigger and for the first test of its gate."""
+    for_trigger = loop.file.trigger.labels - labels.count_new_since(loop.used_label_counts)
+    held_out = sum(min(MAX_COMPARED_ROWS, capture.held_out) for capture in labels.captures.values())
+    missing = loop.file.gate.min_labels - held_out
+    for_gate = labels_for(missing, labels.held_out_share) if missing > 0 else 0
+    return max(for_trigger, for_gate)
+
+
 def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, str]:
     """Return whether a cycle should begin, and a sentence that gives the reason.
 
@@ -95,22 +120,14 @@ def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, s
     last_cycle = loop.cycles[-1] if loop.cycles else None
     drift_suffix = f"; drift on {format_list(labels.drifting)}" if labels.drifting else ""
     if not labels.captures:
-        return False, f"no node reports that it captures {settings.model}; check policy.capture.models of their agents"
-    held_out = sum(min(MAX_COMPARED_ROWS, capture.held_out) for capture in labels.captures.values())
+        return False, f"no node reports that it captures {settings.model}; {labelling_setup(settings.model, ())}"
     if (capacity := MAX_COMPARED_ROWS * len(labels.captures)) < settings.gate.min_labels:
         return False, (
             f"gate.min_labels is {settings.gate.min_labels}, but the nodes that capture now compare at most "
             f"{capacity} examples ({MAX_COMPARED_ROWS} each)"
         )
-    if (missing := settings.gate.min_labels - held_out) > 0:
-        labels_needed = labels_for(missing, held_out_share(labels.captures.values()))
-        if labels_needed > trigger.labels - new_labels:
-            return False, (
-                f"waits for {format_more_labels(labels_needed)}: the gate needs {settings.gate.min_labels} examples "
-                f"that are held out from training, and has {held_out}{drift_suffix}"
-            )
-    if new_labels < trigger.labels:
-        return False, f"waits for labels: {new_labels} of {trigger.labels} new ones{drift_suffix}"
+    if needed := labels_for_next_cycle(loop, labels):
+        return False, labelling_order(settings.model, needed, labels.noun, labels.captures.values()) + drift_suffix
     failures = len(list(itertools.takewhile(lambda cycle: cycle.phase == "failed", reversed(loop.cycles))))
     retry_delay_s = min(MAX_RETRY_S, RETRY_S * 2 ** (failures - 1)) if failures else 0.0
     pause_s = max(trigger.rest_s, retry_delay_s)

@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from fog_common.errors import FogError, Refused
-from fog_common.wire.api.states import FAILED, PREPARING, QUEUED, RUNNING, WAITING
+from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.states import FAILED, PAUSED, PREPARING, QUEUED, RUNNING, WAITING
 from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement import node_selection
@@ -47,8 +48,7 @@ def check_serving_job(
     """
     version = models.resolve(file.model["registry"])
     if (other := job_table.serving_entry(version.name)) is not None:
-        advice = f"`fogctl rollout {version.ref}` changes its version, `fogctl job stop {other.job.id}` ends it"
-        raise Refused(f"job {other.job.id} serves {version.name} already; {advice}")
+        raise Refused(_already_served_message(other.job, version))
     check_source_names(file, job_spec(file)["method"].get("sources", ()), node_table)
     # The model card says whether each node scaled its training inputs by its own statistics.
     if version.card is not None and version.card.scale == "per_node":
@@ -64,6 +64,19 @@ def check_serving_job(
                 f"none of these is {node_selection.describe_selector(file.nodes)}"
             )
     return _new_serving_state(file, models, start=False)
+
+
+def _already_served_message(job: Job, version: ModelVersion) -> str:
+    assert job.pinned_model is not None
+    number = job.serving.active.version if job.serving is not None else job.pinned_model[1]
+    if job.state == PAUSED:
+        advice = f"it is paused, and `fogctl job resume {job.id}` resumes it"
+    elif number == version.number:
+        advice = "`fogctl status` shows how it does"
+    else:
+        advice = f"`fogctl rollout {version.ref}` changes its version from {number} to {version.number}"
+    restart = f"to serve it with other options, first run `fogctl serve --stop {version.name}`"
+    return f"job {job.id} serves {version.name} already; {advice}; {restart}"
 
 
 def admit_serving_jobs(now: float, fleet_state: FleetState) -> Iterator[tuple[Job, str]]:

@@ -21,6 +21,7 @@ from fog_common.wire.text import format_list
 from fog_common.wire.versions import MIN_VERSION_FOR_DISTINCT_EXAMPLES, is_before
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.eligible import NOT_SEEN_YET, absence_refusal
+from fog_coordinator.registry.set_aside import mark_rollback, mark_switch
 from fog_coordinator.serving.batch_memory import corrected_memory
 from fog_coordinator.serving.rollout_candidate import validate_candidate
 from fog_coordinator.serving.rollout_text import rollout_line
@@ -29,7 +30,7 @@ from fog_coordinator.state.jobs.serving_reports import failed_on_helpers, failed
 from fog_coordinator.state.jobs.worker_reports import REFUSED, worker_of
 from fog_coordinator.state.nodes.node import STOPPED, Node
 from fog_coordinator.state.problem_texts import merge_problems, truncate_text
-from fog_coordinator.state.serving.rollout import MAX_CRASHES, NodeReport, Rollout
+from fog_coordinator.state.serving.rollout import FORWARD_PHASES, MAX_CRASHES, NodeReport, Rollout
 from fog_coordinator.state.serving.served import ServingJobState
 
 NODES_PER_S: Final = 1000
@@ -166,6 +167,9 @@ class RolloutController:
         if rollout.stable_version != old_stable_version:
             # Send every node the new view, so that a coordinator with an outdated journal can be detected.
             fleet_state.desired_state.forget_tables(job)
+            mark_switch(fleet_state.models, serving.model, old_stable_version, rollout.stable_version)
+        if rollout.phase in ("rolling_back", "rolled_back") and old_phase in (*FORWARD_PHASES, "done"):
+            mark_rollback(fleet_state.models, serving.model, rollout)
         if (rollout.phase, rollout.attempt, rollout.label_gate_passed) != old_stage:
             fleet_state.raise_view(now, job, rollout_line(serving.model, rollout))
         elif lines or changed_nodes:

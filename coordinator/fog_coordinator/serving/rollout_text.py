@@ -77,6 +77,7 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
         )
     if rollout.awaits_labels:
         return (
+            f"label them with `fogctl label {model}`; "
             f"{model}:{rollout.old_version} answers meanwhile, and the gate goes on by itself as labels arrive; "
             f"`fogctl rollout {model} --promote` switches without proof, `--abort` drops the new version"
         )

@@ -6,6 +6,7 @@ the serving nodes to the new version. The decisions are made in `fog_coordinator
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 import msgspec
@@ -21,6 +22,7 @@ from fog_coordinator.state.effects import EffectQueue, JournalRow, JournalTables
 
 LOOP_FORMAT: Final = 1
 MAX_KEPT_CYCLES: Final = 20
+_CYCLE_JOB_TOKEN: Final = re.compile(r"[^/]*/loop-[0-9a-f]{24}")
 
 
 class Loop(Struct):
@@ -54,6 +56,11 @@ class Loop(Struct):
         """
         cycle = self.cycles[-1]
         return "loop-" + blake3(repr((self.file.model, cycle.number, cycle.started_at, step)).encode()).hexdigest(12)
+
+
+def is_cycle_job(job_token: str) -> bool:
+    """Whether a loop has submitted the job that has this token, which is `USER/` followed by `Loop.token`."""
+    return _CYCLE_JOB_TOKEN.fullmatch(job_token) is not None
 
 
 def decode_loop(body: bytes) -> Loop:

@@ -24,6 +24,7 @@ from fog_common.wire.control.fragments import payload_limit_warning
 from fog_common.wire.text import format_list, group_nodes_by_text, mask_paths_and_numbers
 from fogctl.clocks import compare_clocks
 from fogctl.session import Session
+from fogctl.show.attention import attention_text, read_attention
 from fogctl.show.drift_states import describe_drift, drift_remedy
 from fogctl.show.source_states import Finding, describe_events, source_findings
 
@@ -46,6 +47,8 @@ MAX_SOURCE_CHECKS: Final = 8
 """The most problems that are shown for the sources of one job."""
 MAX_DRIFT_CHECKS: Final = 3
 """The most drift alarms that are shown for one job."""
+CHECKED_IN_DETAIL: Final = ("coordinator", "node", "source", "events")
+"""The kinds of items that need attention for which there are checks of their own."""
 GRACE_PERIOD_S: Final = 0.5
 """How much longer to wait for a forged or overtaken message before concluding that the broker dropped it."""
 
@@ -79,7 +82,7 @@ class Unwell(FogError):
 
 
 def doctor(session: Session) -> None:
-    """Check this machine, the broker, its access rules and the coordinator, and suggest fixes."""
+    """Check this machine, the broker, its access rules and the fleet, and suggest fixes."""
     checks = [*check_machine(), *check_fleet(session)]
     lines = []
     for check in checks:
@@ -351,7 +354,23 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
     yield from (Check("node", "warning", problem) for problem in node_problems)
     if reply.jobs_active:
         yield from check_sources(client)
+    yield from check_attention(client)
+
+
+def check_attention(client: RequestClient) -> Iterator[Check]:
+    """Turn what needs attention into warnings, which leave the exit code alone."""
+    try:
+        attention = read_attention(client)
+    except FogError as error:
+        yield Check("attention", "skipped", str(error))
+        return
+    if attention is None:
         yield from check_drift(client)
+        return
+    for item in attention.items:
+        if item.kind not in CHECKED_IN_DETAIL:
+            remedy = f"{item.next_step} Run `{item.command}`." if item.command else item.next_step
+            yield Check(item.kind, "warning", attention_text(item, attention.now), remedy)
 
 
 def check_sources(client: RequestClient) -> Iterator[Check]:
@@ -370,7 +389,7 @@ def check_sources(client: RequestClient) -> Iterator[Check]:
 
 
 def check_drift(client: RequestClient) -> Iterator[Check]:
-    """Warn of the nodes on which the inputs of a served model have changed, or a camera or sensor has a fault."""
+    """Warn of changed inputs and of faulty cameras and sensors, if the coordinator is too old to list them itself."""
     from foglearn.job_polling import brief_status
 
     try:

@@ -35,6 +35,7 @@ from fogctl.show.output import (
 from fogctl.show.servers import example_request_lines, server_lines
 from fogctl.show.source_states import event_lines
 from foglearn.job_polling import brief_status, require_finished, training_status, wait_until_ended, wait_until_serving
+from foglearn.serving_jobs import current_job_id
 
 if TYPE_CHECKING:
     from foglearn.client import Client
@@ -113,7 +114,8 @@ def submit(
         if reply.replaced:
             remark += " (it replaces an attempt that ended before its first round)"
         if not wait:
-            session.out.result(reply, [f"{reply.job}: {reply.state}{remark}"])
+            next_step = f"To follow it: fogctl job watch {reply.job}"
+            session.out.result(reply, [f"{reply.job}: {reply.state}{remark}", next_step])
             return
         session.out.note(f"{reply.job}: submitted{remark}")
         if METHODS[spec["method"]["name"]].serves:
@@ -170,6 +172,7 @@ def watch(session: Session, job: JobArgument, at_most: AtMostOption = None, deta
 def stop(session: Session, job: JobArgument, at_most: AtMostOption = None, details: DetailsOption = False) -> None:
     """Finish a job now with its current model, or stop a serving job."""
     with session.client() as client:
+        job = current_job_id(client, job)
         current = brief_status(client, job)
         client.ask(StopJob(job))
         _follow_to_end(session, client, job, at_most, current, details)
@@ -232,7 +235,9 @@ def pause(session: Session, job: JobArgument) -> None:
 
     Its checkpoints stay on the nodes, and the pause does not count against its budgets. Work since the last checkpoint is repeated later.
     """
-    reply = session.ask(PauseJob(job))
+    with session.client() as client:
+        job = current_job_id(client, job)
+        reply = client.ask(PauseJob(job))
     session.out.result(reply, [f"{job}: paused; `fogctl job resume {job}` resumes it"])
 
 
@@ -246,6 +251,7 @@ def resume(
 ) -> None:
     """Resume a paused job as soon as its nodes are free."""
     with session.client() as client:
+        job = current_job_id(client, job)
         previous_status = brief_status(client, job)
         reply = client.ask(ResumeJob(job))
         if wait and previous_status.serving is not None:
@@ -352,7 +358,9 @@ def show_serving_progress(session: Session, client: Client, job: str, timeout_s:
         ) from None
     serving = status.serving
     assert serving is not None
-    heading = f"{serving.model}:{serving.version} ({serving.precision}) answers until `fogctl job stop {job}`"
+    heading = (
+        f"{serving.model}:{serving.version} ({serving.precision}) answers until `fogctl serve --stop {serving.model}`"
+    )
     session.out.result(status, [heading, *server_lines(serving, "  ")])
     if not session.out.json:
         for warning in status.warnings:

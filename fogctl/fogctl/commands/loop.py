@@ -1,7 +1,8 @@
 """`fogctl loop` starts, shows and stops the loops in which the coordinator retrains a served model.
 
 Serving nodes capture the examples that they are asked about, and people label them. A "cycle" of the loop is one
-training on those labels, followed by the rollout of the new version. A YAML file, the loop file, configures this.
+training on those labels, followed by the rollout of the new version. It reuses the job that has trained the
+model, unless a YAML file, the loop file, names another.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Annotated, Final
 
 import typer
 
+from fog_common import config
 from fog_common.cli.extras import require_extra
 from fog_common.wire.api.requests import ReadLoops, StopLoop
 from fog_common.wire.api.retraining import LoopStatus
@@ -29,19 +31,35 @@ MAX_CYCLES_SHOWN: Final = 5
 @command(app, "start")
 def start(
     session: Session,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The loop file; see `fogctl docs loop`.")],
+    model: Annotated[
+        str, typer.Argument(metavar="MODEL|FILE", help="A served model, or a loop file (see `fogctl docs loop`).")
+    ],
+    sets: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="KEY=VALUE", help="Set a key of the loop, as in gate.promote=auto. Repeatable."),
+    ] = None,
     key: KeyOption = None,
     unsigned: Annotated[bool, typer.Option("--unsigned", help="Do not sign the Learner's project.")] = False,
 ) -> None:
-    """Start a model's loop, or replace its file from the next cycle on."""
+    """Retrain a served model as labels arrive, with the job that has trained it. A second start changes its loop."""
     from foglearn.jobfile import read_document
-    from foglearn.loops import read_loop, submit_loop
+    from foglearn.loops import names_model, read_loop, start_loop_of, submit_loop, with_changes
 
     session.allow_plugin_methods()
-    loop = read_loop(read_document(file), lambda text: write_note(f"warning: {text}"))
-    with session.client() as client:
-        reply = submit_loop(client, loop, key, unsigned, session.out.note)
-    session.out.result(reply, _loop_status_lines(reply))
+    changes = dict(config.parse_assignment(text, "--set") for text in sets or ())
+
+    def warn(text: str) -> None:
+        write_note(f"warning: {text}")
+
+    if names_model(model):
+        with session.client() as client:
+            reply = start_loop_of(client, model, changes, option="--set", key=key, unsigned=unsigned, log=warn)
+    else:
+        loop = read_loop(with_changes(read_document(Path(model)), changes, "--set"), warn)
+        with session.client() as client:
+            reply = submit_loop(client, loop, key, unsigned, session.out.note)
+    next_command = f"fogctl label {reply.model}" if reply.labels_needed else "fogctl status"
+    session.out.result(reply, [*_loop_status_lines(reply), f"Next: `{next_command}`"])
 
 
 @command(app, "status")
@@ -51,7 +69,7 @@ def status(
     """Show what each loop does or waits for, and its last cycles."""
     reply = session.ask(ReadLoops(model))
     lines = [line for loop in reply.loops for line in _loop_status_lines(loop)]
-    session.out.result(reply, lines or ["no model has a loop; see `fogctl docs loop`"])
+    session.out.result(reply, lines or ["no model has a loop; `fogctl loop start MODEL` starts one"])
 
 
 @command(app, "stop")

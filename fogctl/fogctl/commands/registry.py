@@ -19,12 +19,13 @@ from fog_common.config import parse_assignment
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import ListModels, ReadModel, RemoveModel
 from fog_common.wire.serving.deployment import Precision
-from fog_common.wire.text import printable
+from fog_common.wire.text import format_list, printable
 from fogctl.commands.exporting import COMMAND_NAME, export
 from fogctl.commands.key import KeyOption, key_
 from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, parse_v1_options
 from fogctl.completion import model_names, node_names
 from fogctl.session import Session, command
+from fogctl.show.output import write_wrapped
 from fogctl.show.versions import VERSION_COLUMNS, version_cells, version_lines
 
 if TYPE_CHECKING:
@@ -309,6 +310,9 @@ def list_(
     session.out.table(
         reply, VERSION_COLUMNS, [*map(version_cells, reply.versions)], empty_text, ("digest", "size", "exports", "from")
     )
+    set_aside = [f"{row.model} ({row.set_aside})" for row in reply.versions if row.set_aside]
+    if set_aside and not session.out.json:
+        write_wrapped(f"set aside, so served only by number or tag: {format_list(set_aside)}")
 
 
 @command(app, "show")

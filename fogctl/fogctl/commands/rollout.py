@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import time
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -17,13 +17,12 @@ from fog_common import config
 from fog_common.errors import ConfigError, JobFailed, TimedOut
 from fog_common.wire.api.requests import ControlRollout, ReadRollout, StartRollout
 from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, LabelGate, RolloutPolicy, RolloutStatus
-from fog_common.wire.serving.deployment import Precision
 from fogctl.completion import job_names
 from fogctl.session import Session
 from fogctl.show.layout import wrap_line
-from fogctl.show.output import Output, format_table, screen_width
+from fogctl.show.output import Output, format_table, screen_width, write_note
 from foglearn import job_polling
-from foglearn.job_polling import RequestClient, brief_status
+from foglearn.job_polling import RequestClient
 
 EPILOG: Final = (
     "Exit codes: 0 done, 1 rolled back automatically or incomplete, "
@@ -49,7 +48,9 @@ def rollout(
     model: Annotated[
         str,
         typer.Argument(
-            metavar="NAME[:N|:TAG]", help="With a version, roll it out. Without one, show the last rollout."
+            metavar="NAME[:N|:TAG]",
+            help="With a version or a gate's option, roll it out. `latest`, or NAME alone, is the newest version that "
+            "was not cancelled or rejected. Otherwise show the last rollout.",
         ),
     ] = "",
     job: Annotated[
@@ -145,7 +146,7 @@ def rollout(
     ] = None,
 ) -> None:
     """Replace a served version, first on canary nodes and then on all, or roll back."""
-    from foglearn.exporting import ensure_export
+    from foglearn.exporting import roll_out
 
     options = {
         "canary": _parse_percent("--canary", "0" if breaking and canary is None else canary),
@@ -160,7 +161,8 @@ def rollout(
     policy = _with_gate(gate, _without_none(options), _without_none(label_options))
     config.convert(policy, RolloutPolicy)  # only to validate it
     name, separator, _ = model.partition(":")
-    has_version = bool(separator)
+    is_steering = promote or abort or rollback
+    has_version = bool(separator) or bool(name and policy and not is_steering)
     action_count = [has_version, promote, abort, rollback].count(True)
     if action_count > 1:
         raise ConfigError(
@@ -172,9 +174,9 @@ def rollout(
     with session.client(watching=True) as client:  # `watching` prints a note if the coordinator goes silent
         status = client.ask(ReadRollout(job, name))
         if has_version:
-            if (serving := brief_status(client, status.job).serving) is not None:
-                ensure_export(client, model, cast(Precision, serving.precision), session.out.note, at_most)
-            status = client.ask(StartRollout(status.job, model, policy))
+            status = roll_out(client, StartRollout(status.job, model, policy), session.out.note, at_most)
+            if status.note:
+                write_note(f"warning: {status.note}")
         elif promote:
             status = client.ask(ControlRollout(status.job, "promote"))
         elif abort:

@@ -11,10 +11,15 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from fog_common.wire.api.serving import ServingInfo
 from fogctl.commands.jobs import AtMostOption, show_serving_progress
+from fogctl.commands.jobs import stop as stop_job
 from fogctl.jobfile import SetOption
 from fogctl.serving_job import serving_spec
 from fogctl.session import Session
+from fogctl.show.output import write_note, write_wrapped
+from foglearn.job_polling import brief_status
+from foglearn.serving_jobs import find_serving_job
 
 COMMAND_NAME: Final = "serve"
 """The name of the command, and also of the method in the job that it submits."""
@@ -25,7 +30,8 @@ def serve(
     model: Annotated[
         str,
         typer.Argument(
-            metavar="NAME[:N]", help="A version that `fogctl model list` shows. NAME alone means the latest."
+            metavar="NAME[:N]",
+            help="A version that `fogctl model list` shows. NAME alone is the newest that was not cancelled or rejected.",
         ),
     ],
     on: Annotated[
@@ -118,16 +124,22 @@ def serve(
     name: Annotated[
         str | None, typer.Option("--name", metavar="NAME", help=f"Name of the job (default: {COMMAND_NAME}-NAME).")
     ] = None,
+    stop: Annotated[bool, typer.Option("--stop", help="Stop serving the model, whatever its job is called.")] = False,
     sets: SetOption = None,
     at_most: AtMostOption = None,
 ) -> None:
-    """Serve a model on nodes until `fogctl job stop` ends the job.
+    """Serve a model on nodes until `fogctl serve --stop NAME`.
 
     The command exports the model if it has to, waits until the nodes are ready, and then prints how to send requests.
     With --source, the nodes read a camera or a sensor themselves, and the command prints where the events appear.
     """
     from foglearn.submission import start_serving
 
+    if stop:
+        with session.client() as client:
+            job = find_serving_job(client, model).job
+        stop_job(session, job, at_most)
+        return
     method_keys: dict[str, Any] = {"cut": cut, "activations": activations, "exits": exits, "exit_loss": exit_loss}
     spec = serving_spec(
         model,
@@ -146,4 +158,21 @@ def serve(
     )
     with session.client() as client:
         reply = start_serving(client, spec, session.out.note, at_most)
+        if reply.note:
+            write_note(f"warning: {reply.note}")
         show_serving_progress(session, client, reply.job, at_most)
+        if not session.out.json and (serving := brief_status(client, reply.job).serving) is not None:
+            write_wrapped(_next_step(serving))
+
+
+def _next_step(serving: ServingInfo) -> str:
+    from fog_learning.serving.inference.checks import labelling_problem
+
+    can_label = serving.signature is not None and labelling_problem(serving.signature) is None
+    is_split = bool(serving.exits) or any(server.cut for server in serving.nodes)
+    if can_label and not is_split:
+        return (
+            f"Next: `fogctl loop start {serving.model}` improves it as you label its answers, "
+            "and `fogctl status` shows what needs attention."
+        )
+    return "Next: `fogctl status` shows what needs attention."

@@ -48,8 +48,10 @@ def drift_remedy(model: str, server: ServingNodeInfo) -> str:
     assert drift is not None
     if drift.cause in _CHECKS:
         return _CHECKS[drift.cause]
-    how = "label some examples to see" if server.capture else "check"  # only captured examples can be labelled
-    check = f"{how} whether its answers are still right"
+    can_label = server.capture is not None and server.capture.has_labellers
+    check = (
+        f"check its answers with `fogctl label {model}`" if can_label else "check whether its answers are still right"
+    )
     if drift.score is None:  # its agent is too old to accept anything
         return check
     return f"{check}, or run `fogctl drift {model} --accept --on node={server.node}` if the change is normal"

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from msgspec import UNSET
 
 from fog_common.wire.api.serving import ServingInfo
+from fog_common.wire.serving.source_problems import CHECK_SOURCE, broker_remedy, delivery_problem, state_text
 from fog_common.wire.serving.sources import MAX_REPORTED_CLASSES, EventDelivery, SourceState
 from fog_common.wire.text import format_list, group_nodes_by_text
 from fogctl.show.output import format_table
@@ -16,8 +17,6 @@ from fogctl.show.output import format_table
 MIN_FREQUENT_FAULTS: Final = 10
 MIN_FAULT_SHARE: Final = 0.01
 """Faults are frequent if there are MIN_FREQUENT_FAULTS, and this many for each frame or message that has arrived."""
-MIN_BACKLOG_EVENTS: Final = 100
-"""On a working connection, fewer queued events are just on their way."""
 
 
 class Finding(NamedTuple):
@@ -66,7 +65,7 @@ def source_summary(source: SourceState) -> str:
 def source_notes(source: SourceState) -> Iterator[str]:
     """Yield what the figures of a source cannot say."""
     if source.state != "live":
-        yield f"{source.name} {_state_text(source)}"
+        yield f"{source.name} {state_text(source)}"
     if source.counts is not UNSET:
         yield f"{source.name} sees {_counts_text(source.counts)}"
     if any(source.faults.values()):
@@ -85,11 +84,6 @@ def _delivery_facts(events: EventDelivery) -> Iterator[str]:
         yield f"not connected to {events.broker}"
     if events.problem:
         yield events.problem
-
-
-def _state_text(source: SourceState) -> str:
-    state = {"connecting": "has delivered nothing yet", "silent": "is silent", "failed": "has failed"}[source.state]
-    return f"{state}: {source.problem}" if source.problem else state
 
 
 def _counts_text(counts: dict[str, int]) -> str:
@@ -115,32 +109,22 @@ def source_findings(job: str, serving: ServingInfo) -> Iterator[Finding]:
 
 def _problems(source: SourceState) -> Iterator[tuple[str, str]]:
     """Yield each problem of a source with its remedy."""
-    check = "`fog-agent check` on the node opens the source, and shows what arrives"
     if source.state != "live":
-        yield _state_text(source), check
+        yield state_text(source), CHECK_SOURCE
     if sum(source.faults.values()) >= max(MIN_FREQUENT_FAULTS, MIN_FAULT_SHARE * source.received):
-        yield _faults_text(source), check
+        yield _faults_text(source), CHECK_SOURCE
     # A camera's newest frame always wins, so dropped frames are normal.
     if source.dropped and source.kind in ("mqtt", "folder"):
         text = f"delivers faster than the model answers ({source.dropped} dropped)"
         yield text, "send less often, or serve a faster model"
     if (events := source.events) is None:
         return
-    reason = f": {events.problem}" if events.problem else ""
-    check_broker = f"check the broker, its access list, and `brokers.{events.broker}` in the node's agent.yaml"
-    if not events.connected:
-        yield (
-            f"is not connected to the broker {events.broker} ({events.queued} events wait on disk){reason}",
-            check_broker,
-        )
-    elif events.queued >= MIN_BACKLOG_EVENTS:
-        text = f"has {events.queued} events that wait for the broker {events.broker}{reason}"
-        yield text, "if their number does not fall, publish only changes: `fogctl serve --hold SECONDS`"
-    elif events.problem:
-        yield f"has a problem with its events{reason}", check_broker
+    if problem := delivery_problem(events):
+        yield problem
     if events.dropped:
         text = f"has lost {events.dropped} of its events since its worker started"
-        yield text, f"{check_broker}; with `fogctl serve --hold SECONDS` the queue lasts through a longer outage"
+        longer = "with `fogctl serve --hold SECONDS` the queue lasts through a longer outage"
+        yield text, f"{broker_remedy(events)}; {longer}"
 
 
 def event_lines(serving: ServingInfo) -> list[str]:

@@ -49,7 +49,7 @@ def version_cells(row: ModelRow) -> tuple[str, ...]:
         origin = "push"
     return (
         row.model,
-        ",".join(row.tags) or "-",
+        ",".join([*row.tags, *(["(set aside)"] if row.set_aside else [])]) or "-",
         origin,
         next(iter(format_named_metrics(row.metrics)), "-"),
         format_bytes(row.source.size_bytes),
@@ -68,6 +68,8 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
     if details.report:
         yield from (f"  {line}" if line else "" for line in report_lines(details.report, details=True))
         yield ""
+    if version.set_aside:
+        yield f"  set aside, because {version.set_aside}; `serve` and `rollout` take it only by number or tag"
     uses = [
         ("in use", use.text + (f"; answers on {_format_names(use.nodes)}" if use.nodes else "")) for use in details.uses
     ]

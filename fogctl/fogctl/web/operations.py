@@ -28,9 +28,12 @@ UNEXPOSED_REQUESTS: Final = (
     requests.OpenFile,
     requests.PutFile,
     requests.ReadUpload,
+    requests.ReadContents,
     requests.RelayExamples,
 )
-"""Requests that the API does not offer, because their replies hold secret keys or belong to one MQTT session."""
+"""Requests that the API does not offer, because their replies hold secret keys or belong to one MQTT session.
+`data.list` takes the place of `ReadContents`.
+"""
 _POST_ONLY_REQUESTS: Final = (requests.PlanJob, requests.ReadPush)
 """Requests that change nothing, but whose arguments do not fit into a query string.
 
@@ -116,6 +119,7 @@ OPERATIONS: Final = {
         for name, request_type in requests.API_REQUESTS.items()
         if request_type not in UNEXPOSED_REQUESTS
     },
+    "data.list": _workflow_operation(workflows.list_data, "GET"),
     "jobfile.check": _workflow_operation(workflows.check_job),
     "jobfile.submit": _workflow_operation(workflows.submit_job, writes=True),
     # Choosing makes the nodes read their tables, as `ReadDataStats` does.
@@ -126,6 +130,7 @@ OPERATIONS: Final = {
     "examples.list": _workflow_operation(labelling.list_examples),
     "examples.label": _workflow_operation(labelling.label_examples, writes=True),
     "events.recent": _workflow_operation(labelling.recent_events, "GET"),
+    "loop.begin": _workflow_operation(workflows.begin_loop, writes=True),
     "infer": _workflow_operation(workflows.infer, max_upload_bytes=MAX_SAMPLES_BYTES),
     "file.store": _workflow_operation(workflows.store_file, writes=True, max_upload_bytes=MAX_FILE_BYTES),
     "file.download": _workflow_operation(workflows.download_file, "GET"),

@@ -10,35 +10,44 @@ document. Each must have a parameter named `arguments`, whose annotation is the 
 from __future__ import annotations
 
 import re
+import threading
 import zipfile
+from contextlib import nullcontext
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any, Final, cast
+from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
+from fog_common.ids import Id
+from fog_common.wire.api.datasets import DatasetList
 from fog_common.wire.api.jobs import JobSubmitted
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.requests import FetchResult, OpenFile, StartRollout
+from fog_common.wire.api.retraining import LoopStatus
 from fog_common.wire.api.rollouts import RolloutPolicy, RolloutStatus
 from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_common.wire.types import Hash
-from fog_learning.job.sections import job_spec
-from fog_learning.validation.job_reader import job_from_document
+from fog_learning.job.pretrained import is_pretrained, pretrained_of
+from fog_learning.validation.job_reader import job_from_document, stated_spec
 from fog_learning.validation.job_warnings import collect_warnings
 from fogctl.serving_job import serving_spec
 from fogctl.web.gateway import Gateway
-from foglearn import files, submission
-from foglearn.exporting import ensure_export
-from foglearn.job_polling import brief_status
+from foglearn import exporting, files, loops, submission
+from foglearn.datasets import list_datasets
+from foglearn.job_completion import JobCompleter, complete_job
 
 EXPORT_TIMEOUT_S: Final = 240.0
 """How long to wait for a node's export. Browsers abandon a request after five minutes."""
 DOCUMENT_NAME: Final = "job file"
 """Takes the place of the file's name in error messages, which begin with NAME:LINE:COLUMN."""
+HUB_MODELS: Final = ("facebook/dinov2-small", "microsoft/resnet-50")
+"""The pretrained models that a job file from the page may have this machine download: those that foglearn chooses."""
+_PREPARING_BASE: Final = threading.Lock()
+"""Held while a job with a pretrained model is submitted. Torch cannot export in two threads at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +57,8 @@ class OperationContext:
     gateway: Gateway
     folder: Path = Path()
     """For an operation that handles files, a temporary folder that is deleted after the response."""
+    may_write: bool = False
+    """Whether the server was started with --write. Only then may a check make the nodes read their data."""
 
     @property
     def upload_path(self) -> Path:
@@ -75,12 +86,30 @@ class JobCheck(Struct, frozen=True, kw_only=True):
     """Why a correct file has no plan on the present fleet."""
 
 
+class AllData(Struct, frozen=True, forbid_unknown_fields=True):
+    """The arguments of `data.list`, which has none."""
+
+
+def list_data(context: OperationContext, arguments: AllData) -> DatasetList:
+    """List the data sets on the nodes, with their kind, examples, classes and problems."""
+    with context.gateway.client() as client:
+        return list_datasets(client)
+
+
 def check_job(context: OperationContext, arguments: JobText) -> JobCheck:
     """Check a job file and plan it. A mistake in the file is part of the answer, with its line."""
     with context.gateway.client() as client:
         try:
             spec, warnings = _parse_job(arguments.text)
+            notes: list[str] = []
+            spec = JobCompleter(client, notes.append, asks_nodes=context.may_write).complete(spec)
+            warnings += tuple(note.removeprefix("warning: ") for note in notes)
             try:
+                # A plan needs the prepared model, and a read-only viewer must not make this machine fetch or export it.
+                if source := _hub_model(spec):
+                    complete_job(client, spec)  # only for its errors
+                    waits = f"The job file is correct. It has no plan yet, since {source} is prepared when you submit."
+                    return JobCheck(warnings=warnings, waits=waits)
                 return JobCheck(warnings=warnings, plan=submission.plan(client, spec))
             except Refused as error:
                 return JobCheck(warnings=warnings, waits=str(error))
@@ -93,10 +122,22 @@ def check_job(context: OperationContext, arguments: JobText) -> JobCheck:
 
 
 def submit_job(context: OperationContext, arguments: JobText) -> JobSubmitted:
-    """Submit a job file."""
+    """Submit a job file. The first job with a pretrained model takes a minute or more, while that is prepared."""
     spec, _ = _parse_job(arguments.text)
-    with context.gateway.client() as client:
-        return submission.submit(client, spec, arguments.token, log=lambda text: None, warn=lambda text: None)
+    return submit_spec(context, spec, arguments.token)
+
+
+def submit_spec(context: OperationContext, spec: dict[str, Any], token: str) -> JobSubmitted:
+    """Submit a validated job. A request that is repeated while its pretrained model is prepared waits for the first."""
+    with _PREPARING_BASE if _hub_model(spec) else nullcontext(), context.gateway.client() as client:
+        return submission.submit(client, spec, token, log=lambda text: None, warn=lambda text: None)
+
+
+def _hub_model(spec: dict[str, Any]) -> str | None:
+    """Return the pretrained model that this machine must fetch for the job, or None if there is none to fetch."""
+    model = spec.get("model", {})
+    section = pretrained_of(model) if is_pretrained(model) else None
+    return None if section is None or section.in_registry else section.source
 
 
 def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
@@ -107,7 +148,7 @@ def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
     document = config.compose(text, DOCUMENT_NAME)  # parsed YAML that remembers the line of each key
     _reject_local_references(document, document.root)
     job = job_from_document(document, require_startable=True)
-    spec = job_spec(job)
+    spec = stated_spec(document, job)
     # Check again, because parsing may have filled in a project folder that it found in the working directory.
     _reject_local_references(document, spec)
     # The nodes are not known here, so do not assume a flat fleet, in which all have the same tier and site.
@@ -116,21 +157,36 @@ def _parse_job(text: str) -> tuple[dict[str, Any], tuple[str, ...]]:
 
 
 def _reject_local_references(document: config.Document, job: dict[str, Any]) -> None:
-    """Refuse a job that names a local project folder, or a model to download.
+    """Refuse a job that names a local folder, or a model of the hub that is not among HUB_MODELS.
 
     A project holds the user's code for training (`learner`) or aggregation (`strategy`). Without this check, anyone
-    with the API's bearer token could have this machine's folders signed and uploaded, or make it download files.
+    with the API's bearer token could have this machine's folders signed and uploaded. They could also fill its disk
+    with models, or have it fetch private ones with its own HF_TOKEN and then download them from the registry.
     """
-    for section, key in (("learner", "project"), ("strategy", "project"), ("model", "source")):
-        reference = job[section].get(key) if isinstance(job.get(section), dict) else None
-        if not reference:
-            continue
-        # A model that is already in the coordinator's registry is written NAME:VERSION, and needs no download.
-        is_in_registry = key == "source" and re.fullmatch(r"[a-z0-9-]+:[a-z0-9-]+", str(reference))
-        if not is_in_registry:
+
+    def value_of(section: str, key: str) -> Any:
+        return job[section].get(key) if isinstance(job.get(section), dict) else None
+
+    for section in ("learner", "strategy"):
+        if value_of(section, "project"):
             raise document.error(
-                (section, key), "the web page ships no folder and downloads no model; use `fogctl submit` for this job"
+                (section, "project"), "the web page ships no folder with code; use `fogctl submit` for this job"
             )
+    source = value_of("model", "source")
+    # A model that is already in the coordinator's registry is written NAME:VERSION, and needs no download.
+    if not source or re.fullmatch(r"[a-z0-9-]+:[a-z0-9-]+", str(source)):
+        return
+    if source not in HUB_MODELS:
+        raise document.error(
+            ("model", "source"),
+            f"the web page reads no folder, and downloads only {' and '.join(HUB_MODELS)}; "
+            "use `fogctl submit` for this job, or name a base that is listed under Models, as NAME:NUMBER",
+        )
+    if Path(source).is_dir():  # such a folder would be read in place of the hub
+        raise document.error(
+            ("model", "source"),
+            f"{source} is a folder where `fogctl ui` runs, and the web page reads none; use `fogctl submit` for this job",
+        )
 
 
 class ServeModel(Struct, frozen=True, forbid_unknown_fields=True):
@@ -167,9 +223,18 @@ def roll_out(context: OperationContext, arguments: StartRollout) -> RolloutStatu
     """Export a version if it has to, and start its rollout."""
     config.convert(arguments.policy, RolloutPolicy, key="policy")  # refuse a bad policy before the slow export
     with context.gateway.client() as client:
-        if (serving := brief_status(client, arguments.job).serving) is not None:
-            ensure_export(client, arguments.model, cast(Precision, serving.precision), timeout_s=EXPORT_TIMEOUT_S)
-        return client.ask(arguments)
+        return exporting.roll_out(client, arguments, timeout_s=EXPORT_TIMEOUT_S)
+
+
+class BeginLoop(Struct, frozen=True, forbid_unknown_fields=True):
+    model: Id
+    """The name of the served model."""
+
+
+def begin_loop(context: OperationContext, arguments: BeginLoop) -> LoopStatus:
+    """Start the loop that retrains a served model as labels arrive, with the job that has trained it."""
+    with context.gateway.client() as client:
+        return loops.start_loop_of(client, arguments.model, log=lambda text: None)
 
 
 class Samples(Struct, frozen=True, forbid_unknown_fields=True):

@@ -176,6 +176,8 @@ class Monitor:
             capture = replace(self._capture_state, judged=0, accuracy=None)
         else:
             capture = self._capture_state
+        if self._setup.capture.labellers:
+            capture = replace(capture, has_labellers=True)
         label_counts = comparison.counts if comparison is not None and comparison.attempt == serving.attempt else None
         return MonitorState(
             drift, capture if self._counted_version >= 0 else None, LabelCounts() if withheld else label_counts

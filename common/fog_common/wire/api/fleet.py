@@ -85,7 +85,9 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
 
     job: str
     phase: str
-    """One of `queued`, `starting`, `ready` (its checks have passed), `refused` (see `problems`) and `exited`."""
+    """One of `queued`, `starting`, `ready` (its checks have passed), `refused` (see `problems`) and `exited`, or
+    `offline` while its node is.
+    """
     incarnation: int
     """The sequence number of the process, which rises with each restart."""
     view: int

@@ -391,6 +391,8 @@ class JobSubmitted(Struct, frozen=True, kw_only=True):
     """A job was already submitted with the request's idempotency token, so no new one was created."""
     replaced: bool = False
     """An earlier attempt had this name, and was removed."""
+    note: str | UnsetType = UNSET
+    """For a job that serves a model by its name alone, which newer versions were skipped and why."""
 
 
 class JobList(Struct, frozen=True, kw_only=True):

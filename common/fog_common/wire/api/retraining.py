@@ -102,7 +102,9 @@ class LoopStatus(Struct, frozen=True, kw_only=True):
     privacy: JobPrivacy | UnsetType = UNSET
     """The served version's privacy, if it was trained with secure aggregation or differential privacy."""
     labels_needed: int | UnsetType = UNSET
-    """While the cycle's version is undecided, about how many more labels the gate needs."""
+    """About how many more labels people must give, on all nodes together: for the next cycle and the first test of its
+    gate, or for a decision on an undecided version. It is absent if none are needed now.
+    """
 
 
 class LoopList(Struct, frozen=True, kw_only=True):

@@ -102,3 +102,5 @@ class RolloutStatus(Struct, frozen=True, kw_only=True):
     """While the gate waits for labels, about how many more people must give, on all nodes together."""
     worse_nodes: dict[str, LabelCounts] | UnsetType = UNSET
     """The nodes on which the new version was clearly worse in the last test on labels, with their counts."""
+    note: str | UnsetType = UNSET
+    """In the reply to a rollout that was started without a number or tag, which newer versions were skipped and why."""

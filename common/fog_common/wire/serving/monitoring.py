@@ -81,6 +81,8 @@ class CaptureState(Struct, frozen=True):
     """The accuracy on the `judged` rows, or null if there are none."""
     problem: Annotated[str, Meta(max_length=500)] = ""
     """Why nothing is captured now."""
+    has_labellers: bool | UnsetType = UNSET
+    """It is true if the node's policy names an operator who may label on the fleet's page, and otherwise absent."""
 
 
 class LabelCounts(Struct, frozen=True):

@@ -12,6 +12,7 @@ from fog_common.wire.control.messages import WorkerState
 
 MAX_STALLED_CONNECTIONS: Final = 3
 """After this many consecutive connections without progress, a node is no longer worth a long wait."""
+MAX_REMEMBERED_OUTAGES: Final = 10
 
 
 class OutageTracker(Struct):
@@ -21,15 +22,23 @@ class OutageTracker(Struct):
     """Whether the coordinator was connected throughout the last outage, so that the node's link was at fault."""
     stalled_connections: int = field(default=0, name="fruitless")
     _reconnections: int = 0
+    _ended_at: tuple[float, ...] = ()
+    """When the last outages ended for which the node's link was at fault."""
     _progress: object = None
     """The rounds of the node's tasks and the bytes of its transfers when it last went offline."""
 
     def on_report(self, now: float, link: LinkReport, listening_since: float) -> None:
         """Handle a heartbeat's link report. `listening_since` is when the coordinator last connected to the broker."""
         if link.reconnections != self._reconnections:
+            has_reconnected = link.reconnections > self._reconnections  # the count falls if the agent restarts
             self._reconnections = link.reconnections
             # The outage has just ended, so it began about `recent_outage_s` ago.
             self.node_at_fault = now - (link.recent_outage_s or 0.0) > listening_since
+            if has_reconnected and self.node_at_fault and link.recent_outage_s is not None:
+                self._ended_at = (*self._ended_at, now)[-MAX_REMEMBERED_OUTAGES:]
+
+    def count_in_last_hour(self, now: float) -> int:
+        return sum(now - ended_at < 3600.0 for ended_at in self._ended_at)
 
     def on_offline(self, link: LinkReport, workers: Iterable[WorkerState]) -> None:
         """Count the connection as stalled if the node's last report equals that before its previous outage.

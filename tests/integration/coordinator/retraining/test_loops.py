@@ -30,7 +30,8 @@ def test_drift_starts_nothing_and_labels_start_one_cycle(world):
     world.start_loop(trigger={"labels": 300, "accuracy_below": 0.9, "rest_s": 0})
     world.wait(15)
     assert (
-        world.loop.line == "waits for labels: 0 of 300 new ones; drift on node-2"
+        world.loop.line.startswith("label about 300 more examples; for `fogctl label m`, first add `labellers: ")
+        and world.loop.line.endswith("; drift on node-2")
         and "drift on node-2" in world.status("s")["line"]
     )
     world.report_labels(100, accuracy=0.95)
@@ -105,9 +106,7 @@ def test_the_loop_says_how_many_labels_the_gate_lacks(world):
     world.report_labels(35)
     world.start_loop(trigger={"labels": 200})
     world.wait(15)
-    assert world.loop.line == (
-        "waits for about 150 more labels: the gate needs 50 examples that are held out from training, and has 21"
-    )
+    assert (world.loop.line, world.loop.labels_needed) == ("label about 150 more examples with `fogctl label m`", 150)
     assert "compare at most 1500 examples" in world.start_loop(gate={"min_labels": 2000}).line
 
 
@@ -115,7 +114,7 @@ def test_an_undecided_version_outlasts_a_restart_and_the_trigger_and_then_passes
     world.report(label_counts=LabelCounts(20, 14, 1, 2))
     world.report_labels(100)
     world.start_loop(timeout_s=100)
-    world.wait_until(lambda: world.loop.labels_needed)
+    world.wait_until(lambda: world.loop.state == "gating" and world.loop.labels_needed)
     world.inject_fault("kill_coordinator")
     world.report(label_counts=LabelCounts(30, 21, 2, 4))
     world.report_labels(200)
@@ -135,7 +134,7 @@ def test_a_version_of_little_promise_makes_way_once_the_trigger_fires_again(worl
     world.report_labels(600)
     world.wait(15)
     world.start_loop()
-    world.wait_until(lambda: world.loop.labels_needed)
+    world.wait_until(lambda: world.loop.state == "gating" and world.loop.labels_needed)
     world.wait(30)
     assert world.loop.state == "gating"
     world.report_labels(700)

@@ -1,0 +1,264 @@
+"""Finds what needs attention about a served model: its answers, inputs and events, its new version and its loop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from fog_common.wire.api.attention import AttentionItem, Severity
+from fog_common.wire.api.label_advice import example_noun, format_more_examples, labelling_setup
+from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
+from fog_common.wire.serving.source_problems import CHECK_SOURCE, delivery_problem, state_text
+from fog_common.wire.text import printable
+from fog_coordinator.api.serving_status import serving_info
+from fog_coordinator.attention.accuracy import find_low_accuracy
+from fog_coordinator.attention.wording import NextStep, capitalised, names, percent, sentence
+from fog_coordinator.core import Core
+from fog_coordinator.retraining.labels import FleetLabels, labels_for_next_cycle
+from fog_coordinator.serving.rollout_text import rollout_advice, rollout_line
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.problem_texts import group_similar
+from fog_coordinator.state.serving.activity import STEPS
+from fog_coordinator.state.serving.rollout import Rollout
+from fog_coordinator.state.serving.served import ServingJobState
+from fog_learning.serving.inference.checks import labelling_problem
+
+ERROR_WINDOW_S: Final = 900.0
+MIN_ERRORS: Final = 10
+MIN_ERROR_SHARE: Final = 0.05
+"""A model has many errors if MIN_ERRORS, and this share of its requests, have failed within ERROR_WINDOW_S."""
+START_GRACE_S: Final = 60.0
+"""How long after the start of a job its sources may take to connect."""
+_DEVICE_FAULTS: Final = {
+    "black": ("The camera of {nodes} gives black frames", "Check the camera, its lens and the light."),
+    "frozen": ("The camera's picture on {nodes} is frozen", "Check the camera and its connection."),
+    "stuck": ("A reading on {nodes} is stuck at one value", "Check the sensor and its cable."),
+}
+
+
+class ServedModel:
+    """A running serving job, as its nodes report it now."""
+
+    def __init__(self, core: Core, now: float, job: Job) -> None:
+        info = serving_info(core, job, now)
+        assert info is not None and job.serving is not None
+        self._core = core
+        self._now = now
+        self._job = job
+        self._info: ServingInfo = info
+        self._serving: ServingJobState = job.serving
+        self._model = info.model
+        self._signature = job.serving.active.export.signature
+        self._noun = example_noun(self._signature)
+        self._labels = FleetLabels.from_reports(job, core.node_table)
+        loop = core.loops.by_model.get(info.model)
+        self._loop = loop if loop is not None and not loop.stopped else None
+        self._see_status = NextStep("See the state of each node.", f"fogctl job status {job.id}")
+
+    def items(self) -> Iterator[AttentionItem]:
+        yield from self._failed_nodes()
+        yield from self._low_accuracy()
+        yield from self._drift()
+        yield from self._sources()
+        yield from self._errors()
+        if self._serving.rollout is not None:
+            yield from self._rollout(self._serving.rollout)
+        yield from self._stuck_loop()
+
+    def _item(
+        self,
+        kind: str,
+        severity: Severity,
+        text: str,
+        step: NextStep,
+        nodes: tuple[str, ...] = (),
+        since: float | None = None,
+    ) -> AttentionItem:
+        return AttentionItem(
+            kind=kind,
+            severity=severity,
+            text=sentence(text),
+            next_step=step.text,
+            command=step.command,
+            model=self._model,
+            job=self._job.id,
+            nodes=nodes,
+            since=since,
+        )
+
+    def _failed_nodes(self) -> Iterator[AttentionItem]:
+        """Yield the members that cannot answer. Other nodes that the job selects may well lack its camera."""
+        members = {assignment.node for assignment in self._job.assignments}
+        failures = [
+            (server.node, server.note)
+            for server in self._info.nodes
+            if server.state in ("failed", "refused") and server.node in members
+        ]
+        for group in group_similar(failures):
+            nodes = tuple(group.nodes)
+            text = f"{names(nodes)} cannot serve {self._model}: {group.text}"
+            step = NextStep("Read the worker's log.", f"fogctl job logs {self._job.id} --node {nodes[0]}")
+            yield self._item("serving", "problem", text, step, nodes)
+        problems = [(node, capture.problem) for node, capture in self._labels.captures.items() if capture.problem]
+        for group in group_similar(problems):
+            nodes = tuple(group.nodes)
+            text = f"{names(nodes)} cannot capture {self._noun}s for {self._model}: {group.text}"
+            step = NextStep("Look at the node, and its free disk.", f"fogctl node show {nodes[0]}")
+            yield self._item("serving", "warning", text, step, nodes)
+
+    def _low_accuracy(self) -> Iterator[AttentionItem]:
+        version = self._core.models.get(self._model, self._info.version)
+        low = find_low_accuracy(version, len(self._signature.classes), self._labels.captures)
+        if low is None:
+            return
+        text = (
+            f"{self._model}:{self._info.version} gets only {low.score.right} of {low.score.labelled} labelled "
+            f"{self._noun}s right on {names(low.nodes)} ({percent(low.score.accuracy)}, {low.comparison})"
+        )
+        yield self._item("accuracy", "problem", text, self._step_to_better_version(), low.nodes)
+
+    def _step_to_better_version(self) -> NextStep:
+        model = self._model
+        rollout = self._serving.rollout
+        if rollout is not None and rollout.awaits_promotion:
+            return self._promotion_step(rollout)
+        if rollout is not None and rollout.awaits_labels:
+            return self._labelling_step(f"Label {format_more_examples(rollout.labels_needed, self._noun)}")
+        if self._loop is None and self._can_retrain():
+            return NextStep("Retrain it on the labels.", f"fogctl loop start {model}")
+        if self._loop is None:
+            return NextStep("Train a new version on data like today's.", f"fogctl model show {model}")
+        if not self._loop.current_cycle and (needed := labels_for_next_cycle(self._loop, self._labels)):
+            return self._labelling_step(f"To retrain it, label {format_more_examples(needed, self._noun)}")
+        return NextStep("Its loop has the labels for a new version. See how far it is.", f"fogctl loop status {model}")
+
+    def _can_retrain(self) -> bool:
+        version = self._core.models.get(self._model, self._info.version)
+        return version is not None and bool(version.job) and self._serving.split_state is None
+
+    def _labelling_step(self, order: str, afterwards: str = "") -> NextStep:
+        """Return the step that carries out an order to label, or else what the nodes lack for that."""
+        if setup := labelling_setup(self._model, self._labels.captures.values()):
+            return NextStep(f"{order}. To do so with `fogctl label {self._model}`, first {setup}.{afterwards}")
+        return NextStep(f"{order}.{afterwards}", f"fogctl label {self._model}")
+
+    def _promotion_step(self, rollout: Rollout) -> NextStep:
+        new = f"{self._model}:{rollout.new_version}"
+        if rollout.worse_nodes:
+            text = f"{new} is clearly worse on {names(list(rollout.worse_nodes))}. Compare them before you promote it."
+            return NextStep(text, f"fogctl rollout {self._model}")
+        return NextStep(f"Let {new} answer.", f"fogctl rollout {self._model} --promote")
+
+    def _drift(self) -> Iterator[AttentionItem]:
+        servers_by_cause: dict[str, list[ServingNodeInfo]] = {}
+        for server in self._info.nodes:
+            if server.drift and server.drift.state == "drifting" and server.drift_acceptance != "pending":
+                servers_by_cause.setdefault(server.drift.cause or "changed", []).append(server)
+        for cause, servers in servers_by_cause.items():
+            nodes = tuple(server.node for server in servers)
+            drifts = [server.drift for server in servers if server.drift]
+            began_at = min((drift.since for drift in drifts if drift.since), default=None)
+            # Nodes give Unix time, and replies are made in the coordinator's.
+            since = None if began_at is None else min(self._now, began_at - self._core.wall_clock.offset_s)
+            # Other features, such as the model's confidence, mean nothing to a person.
+            columns = sorted({drift.feature for drift in drifts}.intersection(self._signature.features))
+            column_text = printable(names(columns), 200)
+            if cause in _DEVICE_FAULTS:
+                finding, remedy = _DEVICE_FAULTS[cause]
+                text = finding.format(nodes=names(nodes)) + (f" ({column_text})" if columns else "")
+                step = NextStep(remedy, f"fogctl drift {self._model}")
+                yield self._item("drift", "problem", f"{text}, so {self._model} cannot be right", step, nodes, since)
+            else:
+                inputs = "inputs" if self._noun == "example" else f"{self._noun}s"
+                text = f"The {inputs} that {self._model} gets on {names(nodes)} have changed"
+                text += f", most of all in {column_text}" if columns else ""
+                yield self._item("drift", "warning", text, self._drift_step(), nodes, since)
+
+    def _drift_step(self) -> NextStep:
+        accept = f"fogctl drift {self._model} --accept"
+        rollout = self._serving.rollout
+        if rollout is not None and rollout.awaits_promotion:
+            return self._promotion_step(rollout)
+        if labelling_problem(self._signature):
+            return NextStep("Look at what has changed there. If it is normal, say so.", accept)
+        order = f"Check its answers by labelling some {self._noun}s"
+        return self._labelling_step(order, f" If they are still right, `{accept}` ends the alarm.")
+
+    def _sources(self) -> Iterator[AttentionItem]:
+        is_starting = self._now - self._job.since < START_GRACE_S
+        dead: list[tuple[str, str]] = []
+        undelivered: dict[str, list[tuple[str, str]]] = {}
+        for server in self._info.nodes:
+            for source in server.sources:
+                if source.state != "live" and not (is_starting and source.state == "connecting"):
+                    dead.append((server.node, f"{source.name} {state_text(source)}"))
+                is_connecting = is_starting and source.events is not None and not source.events.problem
+                if source.events is not None and not is_connecting and (problem := delivery_problem(source.events)):
+                    undelivered.setdefault(problem.remedy, []).append((server.node, f"{source.name} {problem.text}"))
+        for group in group_similar(dead):
+            nodes = tuple(group.nodes)
+            step = NextStep(f"Check its power and cable. {CHECK_SOURCE}.", self._see_status.command)
+            yield self._item("source", "problem", f"On {names(nodes)}, the source {group.text}", step, nodes)
+        for remedy, texts in undelivered.items():
+            nodes = tuple(dict.fromkeys(node for node, _ in texts))
+            first_node, first_text = texts[0]
+            where = f"on {first_node}, " if len(nodes) > 1 else ""
+            text = f"The events of {self._model} do not arrive from {names(nodes)}: {where}{first_text}"
+            yield self._item("events", "problem", text, NextStep(capitalised(remedy), self._see_status.command), nodes)
+
+    def _errors(self) -> Iterator[AttentionItem]:
+        step_s, _ = STEPS["hour"]
+        steps = self._core.job_table[self._job.id].activity.steps["hour"]
+        recent = [step for number, step in steps.items() if (number + 1) * step_s > self._now - ERROR_WINDOW_S]
+        requests = round(sum(step.requests for step in recent))
+        errors = round(sum(step.errors for step in recent))
+        if errors < max(MIN_ERRORS, MIN_ERROR_SHARE * requests):
+            return
+        text = (
+            f"{errors} of the {requests} requests to {self._model} in the last {ERROR_WINDOW_S / 60:.0f} minutes failed"
+        )
+        if self._info.error_causes:
+            text += f". Since its start, the commonest cause is that {self._info.error_causes[0].text}"
+        step = NextStep("See on which nodes they fail. Each sender is told what was wrong.", self._see_status.command)
+        yield self._item("errors", "problem", text, step)
+
+    def _rollout(self, rollout: Rollout) -> Iterator[AttentionItem]:
+        model = self._model
+        new, old = f"{model}:{rollout.new_version}", f"{model}:{rollout.old_version}"
+        counts = rollout.label_counts
+        comparison = (
+            f"it gets {counts.both + counts.only_new} of {counts.rows} labelled {self._noun}s right, "
+            f"and {old} gets {counts.both + counts.only_old}"
+        )
+        if rollout.awaits_promotion:
+            text = f"{new} is better, and waits to be promoted: {comparison}"
+            yield self._item("promotion", "waiting", text, self._promotion_step(rollout))
+        elif rollout.awaits_labels:
+            text = f"{new} waits for labels to show whether it is better"
+            text += f": so far {comparison}" if rollout.tested_nodes else f" than {old}"
+            step = self._labelling_step(f"Label {format_more_examples(rollout.labels_needed, self._noun)}")
+            yield self._item("labels", "waiting", text, step)
+        elif rollout.stalled:
+            advice = capitalised(rollout_advice(model, rollout) or "see what it waits for")
+            step = NextStep(advice, f"fogctl rollout {model}")
+            yield self._item("rollout", "waiting", rollout_line(model, rollout), step)
+        stuck = [(node, lag.reason) for node, lag in rollout.lagging.items() if lag.reason and rollout.settled]
+        for group in group_similar(stuck):
+            nodes = tuple(group.nodes)
+            stable = f"{model}:{rollout.stable_version}"
+            text = f"{names(nodes)} could not switch to {stable}: {group.text}"
+            yield self._item("rollout", "warning", text, NextStep("Try again.", f"fogctl rollout {stable}"), nodes)
+
+    def _stuck_loop(self) -> Iterator[AttentionItem]:
+        loop = self._loop
+        if loop is None or loop.current_cycle:
+            return
+        last_cycle = loop.cycles[-1] if loop.cycles else None
+        is_answering = any(server.state == "answering" and server.drift for server in self._info.nodes)
+        if is_answering and not self._labels.captures:
+            step = NextStep(capitalised(labelling_setup(self._model, ()) or ""))
+            yield self._item("loop", "warning", f"The loop of {self._model} gets no labels, as no node captures", step)
+        elif last_cycle and last_cycle.phase == "failed" and (last_cycle.ended_at or 0.0) >= loop.started_at:
+            text = f"The loop could not retrain {self._model}: {last_cycle.outcome}"
+            step = NextStep("Mend the cause. The loop tries again by itself.", f"fogctl loop status {self._model}")
+            yield self._item("loop", "warning", text, step, since=last_cycle.ended_at)

@@ -1,0 +1,140 @@
+"""`fogctl status` is the home screen: what needs attention, then the nodes, the served models and the running jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from fog_common.wire.api.attention import AttentionItem
+from fog_common.wire.api.fleet import NodeSummary
+from fog_common.wire.api.jobs import JobSummary
+from fog_common.wire.api.requests import ListJobs, ListModels, ListNodes
+from fog_common.wire.api.serving import ServingInfo
+from fog_common.wire.api.states import ONLINE, RUNNING
+from fog_common.wire.text import format_list
+from fogctl.session import Session
+from fogctl.show.attention import attention_text, read_attention
+from fogctl.show.layout import wrap_line
+from fogctl.show.output import screen_width
+from foglearn.job_polling import RequestClient, brief_status
+
+MAX_ITEMS_SHOWN: Final = 10
+MAX_JOBS_SHOWN: Final = 5
+_MARKS: Final = {"problem": "!!", "warning": " !", "waiting": " >"}
+
+
+def status(session: Session) -> None:
+    """Show what needs attention and what to do about it, then the nodes, the served models and the running jobs."""
+    with session.client() as client:
+        attention = read_attention(client)
+        nodes = client.ask(ListNodes()).nodes
+        jobs = client.ask(ListJobs(active=True)).jobs
+        models = [_served_model(client, job, job.serving) for job in jobs if job.serving is not None]
+        next_step = "" if jobs else _first_step(client, nodes)
+    other_jobs = [job for job in jobs if job.serving is None]
+    if attention is None:
+        lines = ["This coordinator is too old to say what needs attention. Upgrade it, or run `fogctl doctor`."]
+    else:
+        lines = _attention_lines(attention.items, attention.now)
+    lines += ["", *_indented(_nodes_text(nodes))]
+    if models:
+        lines += ["Served models:", *(line for model in models for line in _indented(model.text, "  "))]
+    if other_jobs:
+        texts = [f"{job.job}: {job.line}" for job in other_jobs[:MAX_JOBS_SHOWN]]
+        if hidden := len(other_jobs[MAX_JOBS_SHOWN:]):
+            texts.append(f"and {hidden} more; see `fogctl job list`")
+        lines += ["Jobs:", *(line for text in texts for line in _indented(text, "  "))]
+    if next_step:
+        lines += ["", *_indented(next_step)]
+    data = {
+        "attention": None if attention is None else msgspec.to_builtins(attention.items),
+        "nodes": len(nodes),
+        "nodes_online": sum(node.state == ONLINE for node in nodes),
+        "models": msgspec.to_builtins(models),
+        "jobs": [job.job for job in other_jobs],
+    }
+    session.out.result(data, lines, wrap=False)  # commands stay on one line, so that they can be copied
+
+
+class ServedModel(msgspec.Struct, frozen=True, kw_only=True):
+    """A served model. Its `accuracy` is measured on `labelled` examples, and is null without any."""
+
+    model: str
+    version: int
+    job: str
+    state: str
+    nodes_answering: int
+    requests: int
+    accuracy: float | None
+    labelled: int
+
+    @property
+    def text(self) -> str:
+        name = f"{self.model}:{self.version}"
+        if self.state != RUNNING:
+            return f"{name} does not answer, as its job {self.job} is {self.state.replace('_', ' ')}"
+        nodes = f"{self.nodes_answering} node{'' if self.nodes_answering == 1 else 's'}"
+        if self.accuracy is None:
+            return f"{name} answers on {nodes}; no labels measure its accuracy"
+        right = round(self.accuracy * self.labelled)
+        return f"{name} answers on {nodes}; right on {right} of {self.labelled} labels ({100 * self.accuracy:.0f} %)"
+
+
+def _served_model(client: RequestClient, job: JobSummary, serving: ServingInfo) -> ServedModel:
+    if serving.nodes_hidden:
+        serving = brief_status(client, job.job).serving or serving
+    captures = [server.capture for server in serving.nodes if server.capture and server.capture.accuracy is not None]
+    labelled = sum(capture.judged for capture in captures)
+    right = sum(capture.judged * (capture.accuracy or 0.0) for capture in captures)
+    return ServedModel(
+        model=serving.model,
+        version=serving.version,
+        job=job.job,
+        state=job.state,
+        nodes_answering=sum(server.state == "answering" for server in serving.nodes),
+        requests=serving.requests,
+        accuracy=right / labelled if labelled else None,
+        labelled=labelled,
+    )
+
+
+def _attention_lines(items: Sequence[AttentionItem], now: float) -> list[str]:
+    if not items:
+        return ["Nothing needs attention."]
+    lines = ["Needs attention:"]
+    for item in items[:MAX_ITEMS_SHOWN]:
+        first_line, *other_lines = _indented(attention_text(item, now), "   ", hanging="")
+        lines += [_MARKS[item.severity] + first_line[2:], *other_lines, *_indented(item.next_step, "   ", hanging="")]
+        if item.command:
+            lines.append(f"     {item.command}")
+    if hidden := len(items[MAX_ITEMS_SHOWN:]):
+        lines.append(f"   and {hidden} more; `fogctl doctor` lists all")
+    return lines
+
+
+def _indented(text: str, indent: str = "", hanging: str = "  ") -> list[str]:
+    first_line, *other_lines = wrap_line(text, screen_width() - len(indent))
+    return [indent + first_line, *(indent + hanging + line.lstrip() for line in other_lines)]
+
+
+def _nodes_text(nodes: Sequence[NodeSummary]) -> str:
+    members = [node for node in nodes if not node.revoked]
+    online = [node.node for node in members if node.state == ONLINE]
+    if not members:
+        return "Nodes: none yet"
+    return f"Nodes: {len(online)} of {len(members)} online" + (f" ({format_list(online, 4)})" if online else "")
+
+
+def _first_step(client: RequestClient, nodes: Sequence[NodeSummary]) -> str:
+    """Say how to go on with a fleet that runs nothing."""
+    if not nodes:
+        return "Next: add a node with `fogctl enroll NAME`, or try `fogctl demo`."
+    rows = [row for row in client.ask(ListModels()).versions if row.job and not row.set_aside]
+    if rows:
+        newest = max(rows, key=lambda row: row.created_at)
+        return f"No model is served. Next: `fogctl serve {newest.model.partition(':')[0]}`"
+    if any(node.datasets for node in nodes):
+        return "Next: see the nodes' data with `fogctl data list`, and train on it with `fogctl train NAME`."
+    return "Next: name a folder under `datasets` in a node's agent.yaml, or record data with `fogctl data record`."
