@@ -64,6 +64,7 @@ UNRECORDED = {
     "loop demo": "starts real processes (tests/e2e/test_retraining.py)",
     "enroll": "prints random keys, in lines for a shell (tests/e2e/test_joining.py)",
     "ui": "prints a random link, and keeps running (tests/e2e/test_web_page.py)",
+    "label": "prints a random link, and keeps running (tests/e2e/test_web_labels.py)",
     "job plot": "prints the name of its picture",
 }
 

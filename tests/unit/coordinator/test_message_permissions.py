@@ -34,6 +34,7 @@ from fog_common.wire.control.messages import (
     Request,
 )
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
+from fog_common.wire.data.examples import ExampleAnswer, ExampleOrder, ExampleQuery
 from fog_common.wire.data.recordings import RecordingAnswer, RecordingOrder, RecordingQuery
 from fog_common.wire.files.chunks import ChunkMessage
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal
@@ -55,6 +56,8 @@ EXAMPLES: dict[type[ControlMessage], ControlMessage] = {
         StatsAnswer("pi-1", "t1"),
         RecordingQuery("ada", RecordingOrder("t1", "list")),
         RecordingAnswer("pi-1", "t1"),
+        ExampleQuery("ada", ExampleOrder("t1", "c1", "s", "m", "open")),
+        ExampleAnswer("pi-1", "t1"),
         Desired(1, "c1"),
         Identify(),
         Probe(1, b""),

@@ -59,8 +59,8 @@ export function shareToken(onReceived) {
 /** Resolves to whether this tab is signed in, by the given token, the code in its link, or an earlier token. */
 export async function signIn(token) {
   if (token) sessionStorage.token = token;
-  const code = location.hash.match(/^#code=(.+)/)?.[1];
-  if (code) history.replaceState(null, "", "#/");
+  const [, code, screen = "/"] = location.hash.match(/^#code=([^&]+)(?:&(\/.*))?/) ?? [];
+  if (code) history.replaceState(null, "", `#${screen}`);
   try {
     if (code) sessionStorage.token = (await post("login", { code })).token;
   } catch (error) {

@@ -3,24 +3,31 @@ import { session, shareToken, signIn, useAnswer, useStaleness } from "./api.js";
 import { capital, duration } from "./format.js";
 import { html, render, useErrorBoundary, useLayoutEffect, useState } from "./preact.js";
 import { Audit } from "./screens/audit.js";
+import { Data } from "./screens/data.js";
 import { Fleet } from "./screens/fleet.js";
 import { Job } from "./screens/job.js";
 import { Compare, Jobs } from "./screens/jobs.js";
+import { Label, Mistakes } from "./screens/label.js";
 import { Model } from "./screens/model.js";
 import { Models } from "./screens/models.js";
 import { Node } from "./screens/node.js";
 import { Submit } from "./screens/submit.js";
+import { Train } from "./screens/train.js";
 import { empty, notice, pending } from "./widgets.js";
 
 /** Route -> [its screen, its tab]. A route with a slash is followed by a name. */
 const ROUTES = new Map([
   ["", [Fleet, "Fleet"]],
   ["nodes/", [Node, "Fleet"]],
+  ["data", [Data, "Data"]],
+  ["train/", [Train, "Data"]],
+  ["models", [Models, "Models"]],
+  ["models/", [Model, "Models"]],
+  ["label/", [Label, "Models"]],
+  ["mistakes/", [Mistakes, "Models"]],
   ["jobs", [Jobs, "Jobs"]],
   ["jobs/", [Job, "Jobs"]],
   ["compare/", [Compare, "Jobs"]],
-  ["models", [Models, "Models"]],
-  ["models/", [Model, "Models"]],
   ["submit", [Submit, "Submit"]],
   ["audit", [Audit, "Audit"]],
 ]);
@@ -45,8 +52,17 @@ function Boundary({ children }) {
   return error ? notice(`This screen cannot be drawn (${error.message}). Reload the page, or use fogctl.`, "bad") : children;
 }
 
+function decoded(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
 function Frame({ hash }) {
-  const [, route, name] = hash.match(/^#?\/?([^/]*\/?)(.*)/);
+  const [, route, encodedName] = hash.match(/^#?\/?([^/]*\/?)(.*)/);
+  const name = decoded(encodedName);
   const [Screen, tab] = ROUTES.get(route) ?? [NotFound, "Not found"];
   const ping = useAnswer("ping").data,
     stale = useStaleness();
@@ -55,8 +71,8 @@ function Frame({ hash }) {
     document.title = `${name || tab} · foglearn`;
     scrollTo(0, 0);
   }, [hash]);
-  const tabs = [...ROUTES].filter(([path]) => !path.endsWith("/") && !(session.simulated && path === "submit"));
-  const mode = session.simulated ? "simulated" : session.write && session.role !== "read" ? "" : "read-only";
+  const tabs = [...ROUTES].filter(([path]) => !path.endsWith("/") && !(session.simulated && ["data", "submit"].includes(path)));
+  const mode = session.simulated ? "simulated" : session.write && session.role !== "read" ? "" : session.write || session.label ? "labels only" : "read-only";
   const age = stale && (stale.seconds < 60 ? `${stale.seconds} s` : duration(stale.seconds));
   return html`
     <header class="top">

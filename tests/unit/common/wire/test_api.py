@@ -47,6 +47,7 @@ from fog_common.wire.api.requests import (
     ReadTree,
     ReadUpload,
     ReadWorkerLog,
+    RelayExamples,
     RemoveJob,
     RemoveModel,
     RemoveNode,
@@ -64,6 +65,7 @@ from fog_common.wire.api.states import ENDED_STATES, JOB_STATES
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Reply
 from fog_common.wire.data.data_stats import StatsRequest
+from fog_common.wire.data.examples import ExampleOrder
 from fog_common.wire.files.modules import ShippedModule
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.state.effects import SendReply
@@ -80,6 +82,7 @@ REQUESTS: list[ApiRequest[Any]] = [
     ReadLog("digits"),
     ReadWorkerLog("digits", "pi-1"),
     ReadDataStats("pi-1", StatsRequest("t1", "machines", certificate=b"der", limits=b"limits")),
+    RelayExamples("pi-1", ExampleOrder("t1", "c1", "s", "m", "label", 2, content=b"labels")),
     ReadRecordings("t2"),
     ChangeRecording("t3", "start", "normal", "pump", duration_s=60.0, sites=("home",)),
     OpenFile(stored_file(b"stored").digest, "s"),

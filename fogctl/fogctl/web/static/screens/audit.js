@@ -11,7 +11,7 @@ const COLUMNS = [
   ["What", (entry) => entry.what, "text"],
   [
     "Outcome",
-    ({ outcome, times }) => (outcome === "done" ? badge("done") : [badge("refused"), " ", sentence(outcome), times > 1 && ` (${times} times)`]),
+    ({ outcome, times }) => [outcome === "done" ? badge("done") : [badge("refused"), " ", sentence(outcome)], times > 1 && ` (${times} times)`],
     "text",
   ],
 ];
@@ -21,7 +21,7 @@ export function Audit() {
   const [filter, matches] = useFilter("User, request, job or node");
   const rows = poll.data?.entries.filter((entry) => matches(entry.user, entry.verb, entry.what, entry.outcome)).reverse();
   return html`
-    <${Heading} name="Audit" about="The last 500 requests that changed something or were refused." />
+    <${Heading} name="Audit" about="The last 500 requests that changed something, showed examples or were refused." />
     <${Card} name="Requests" tools=${filter}>
       ${rows ? html`<${Table} rows=${rows} id=${(entry) => entry.number} columns=${COLUMNS} none="No such request was made." />` : pending(poll)}
     <//>`;
