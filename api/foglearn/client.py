@@ -165,7 +165,7 @@ class Client:
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
         make_bus = connect or _make_mqtt_bus
         self._bus = make_bus(settings, f"fogctl-{self.user}", self._events.put)
-        self._codec = ControlCodec(self.session)
+        self._codec = ControlCodec(self.session, replies_only=True)
         self._watchdog = watchdog
         self._last_event_at = time.monotonic()
         self._connected = self._closed = False

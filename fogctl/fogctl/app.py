@@ -9,32 +9,12 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from fog_common.cli import standard_streams
+from fogctl.command_table import Command, CommandTable
 
-DESCRIPTION: Final = "Train and serve models on edge machines over MQTT."
-EXIT_CODES: Final = (
-    "Exit codes: 0 ok, 1 failed, 2 bad input, 3 broker or coordinator not reachable, 4 refused, 5 timed out."
-)
 OBJECTS_PER_COLLECTION: Final = 100_000
-
-
-class Command(NamedTuple):
-    """A verb of fogctl."""
-
-    name: str
-    target: str
-    """`module:name` in fogctl.commands: a function, or a typer.Typer with subcommands. A function's help ends with the
-    module's `EPILOG`, if there is one."""
-    summary: str
-    """Its line in `fogctl --help`, of at most 63 characters."""
-    connects: bool = True
-    """Whether a function gets the options for connecting to the coordinator."""
-    more_subcommands: tuple[str, ...] = ()
-    """Functions of other modules that belong to the group."""
-
-
 _JOB_RECORDS: Final = ("history:history", "history:compare", "history:nodes", "history:contributions", "logs:logs")
 SECTIONS: Final = {
     "First steps": (
@@ -82,24 +62,7 @@ SECTIONS: Final = {
     ),
 }
 """The commands under their headings in `fogctl --help`."""
-COMMANDS: Final = {command.name: command for section in SECTIONS.values() for command in section}
-ALIASES: Final = {"models": "architectures"}
-"""Other spellings of commands, which work but are not shown."""
-_OPTIONS: Final = """Options:
-  --install-completion  Let the Tab key complete commands and names.
-  --show-completion     Print the script that does so.
-  --version             Show the version and exit.
-  -h, --help            Show this help. Each command has its own."""
-
-
-def overview() -> str:
-    """Return the text of `fogctl --help`."""
-    width = max(len(command.name) for section in SECTIONS.values() for command in section)
-    blocks = ["Usage: fogctl COMMAND [ARGS]...", DESCRIPTION]
-    for heading, section in SECTIONS.items():
-        lines = [f"  {command.name:{width}}  {command.summary}" for command in section]
-        blocks.append("\n".join([f"{heading}:", *lines]))
-    return "\n\n".join([*blocks, _OPTIONS, EXIT_CODES.replace(" 4 ", "\n4 ")])
+TABLE: Final = CommandTable(SECTIONS, aliases={"models": "architectures"})
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -125,10 +88,10 @@ def run(arguments: list[str]) -> int:
 
         return _print(f"fogctl {version()}")
     if arguments in (["--help"], ["-h"]):
-        return _print(overview())
+        return _print(TABLE.overview())
     from fogctl.parser import parse_and_run
 
-    return parse_and_run(arguments)
+    return parse_and_run(TABLE, arguments)
 
 
 def _print(text: str) -> int:
@@ -144,6 +107,6 @@ def __getattr__(name: str) -> Any:
     """Provide `app`, the typer application with all commands, without importing typer for those who do not ask."""
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from fogctl.parser import app
+    from fogctl.parser import typer_app
 
-    return app
+    return typer_app(TABLE)

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from fog_common import config
 from fog_common.config import Document
-from fog_learning.job.sections import JobFile, job_spec
 from fogctl.show.output import write_note
+
+if TYPE_CHECKING:
+    from fog_learning.job.sections import JobFile
 
 NameOption = Annotated[str | None, typer.Option("--name", metavar="NAME", help="Override the job's name.")]
 SetOption = Annotated[
@@ -60,17 +62,24 @@ def validate_job(
     from fog_learning.validation.job_reader import job_from_document
     from fog_learning.validation.job_warnings import collect_warnings
 
-    for text in overrides or ():
-        document = document.with_override("--set", *config.parse_assignment(text, "--set"))
-    for key, value in (("name", name), ("seed", seed)):
-        if value is not None:
-            document = document.with_override(f"--{key}", key, value)
+    document = with_overrides(document, name, overrides, seed)
     # Also reject now what the coordinator or the nodes would refuse when the job is submitted.
     job = job_from_document(document, require_startable=True)
     warnings = collect_warnings(document, job, flat_fleet)
     for text in warnings:
         write_note(f"warning: {text}")
     return job, warnings
+
+
+def with_overrides(
+    document: Document, name: str | None, overrides: Sequence[str] | None, seed: int | None = None
+) -> Document:
+    for text in overrides or ():
+        document = document.with_override("--set", *config.parse_assignment(text, "--set"))
+    for key, value in (("name", name), ("seed", seed)):
+        if value is not None:
+            document = document.with_override(f"--{key}", key, value)
+    return document
 
 
 def read_job_spec(
@@ -82,7 +91,9 @@ def read_job_spec(
     flat_fleet: bool = False,
 ) -> dict[str, Any]:
     """Read a job file, check it with `validate_job`, and return the plain dictionary that the coordinator takes."""
+    from fog_learning.validation.job_reader import stated_spec
     from foglearn.jobfile import read_document
 
-    job, _ = validate_job(read_document(path), name=name, overrides=overrides, seed=seed, flat_fleet=flat_fleet)
-    return job_spec(job)
+    document = with_overrides(read_document(path), name, overrides, seed)
+    job, _ = validate_job(document, flat_fleet=flat_fleet)
+    return stated_spec(document, job)

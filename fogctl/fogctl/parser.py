@@ -2,49 +2,128 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from copy import copy
-from functools import cache
+from collections.abc import Callable, Iterator, Mapping
+from difflib import get_close_matches
+from functools import cache, partial
 from importlib import import_module
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar, Final
 
 import typer
+from typer.core import TyperCommand, TyperGroup
+from typer.models import CommandInfo
 
-from fog_common.cli.help_text import ProgramGroup
 from fog_common.compat.version import version
-from fogctl.app import COMMANDS, DESCRIPTION, EXIT_CODES, Command, overview
+from fogctl import help_pages
+from fogctl.command_table import DESCRIPTION, EXIT_CODES, Command, CommandTable
+from fogctl.leaf_command import skip_needless_conversions
+
+_CATALOGUES: Final = ("methods", "architectures", "models")
+"""The groups that list their entries if no subcommand is given."""
+_MEANT_BY: Final = {
+    "delete": "rm",
+    "deploy": "serve",
+    "describe": "show",
+    "download": "pull",
+    "fit": "train",
+    "info": "show",
+    "ls": "list",
+    "remove": "rm",
+    "search": "docs",
+    "show": "status",
+    "status": "show",
+    "upload": "push",
+}
+"""Words of other programs, and the command to suggest for each."""
+MAX_SUGGESTIONS: Final = 4
+
+
+class UsageError(Exception):
+    """The command line itself is wrong."""
+
+
+class _Group(TyperGroup):
+    """A command with subcommands, such as `fogctl job`."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return skip_needless_conversions(super().get_params(ctx))
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        return list(self.commands)
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        formatter.write(help_pages.group_help(self, ctx))
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        word = args[0]
+        if word in self.commands or word.startswith("-") or ctx.resilient_parsing:
+            return super().resolve_command(ctx, args)
+        names = " or ".join(f"`{ctx.command_path} {name}`" for name in self._suggestions(word.lower()))
+        advice = f"did you mean {names}?" if names else f"see `{ctx.command_path} --help`"
+        raise UsageError(f"{ctx.command_path} has no command {word!r}; {advice}")
+
+    def _suggestions(self, word: str) -> list[str]:
+        names = [name for name, command in self.commands.items() if not command.hidden]
+        return [_MEANT_BY[word]] if _MEANT_BY.get(word) in names else _similar(word, names)
+
+
+def _similar(word: str, names: list[str]) -> list[str]:
+    """Return the name that is most like a word, or else those that begin with it."""
+    begun_names = [name for name in names if word and name.startswith(word)]
+    return get_close_matches(word, names, 1, cutoff=0.7) or begun_names[:MAX_SUGGESTIONS]
 
 
 class _LazyCommands(Mapping[str, Any]):
-    """The parser of each command by its name."""
+    """Parsers by the name of their command. Each is built when it is first looked up."""
 
-    def __init__(self) -> None:
-        self._built: dict[str, Any] = {}
+    def __init__(self, builders: Mapping[str, Callable[[], Any]]) -> None:
+        self._builders = {name: cache(build) for name, build in builders.items()}
 
     def __getitem__(self, name: str) -> Any:
-        if name not in self._built:
-            self._built[name] = _parser_of(COMMANDS[name])
-        return self._built[name]
+        return self._builders[name]()
 
     def __iter__(self) -> Iterator[str]:
-        return iter(COMMANDS)
+        return iter(self._builders)
 
     def __len__(self) -> int:
-        return len(COMMANDS)
+        return len(self._builders)
 
 
-class _Program(ProgramGroup):
-    """The top level of fogctl, which lists its commands without importing them."""
+class _Program(_Group):
+    """The top level of fogctl, which lists and completes its commands without importing them."""
+
+    table: ClassVar[CommandTable]
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.commands = _LazyCommands()  # type: ignore[assignment]
-
-    def list_commands(self, ctx: Any) -> list[str]:
-        return list(COMMANDS)
+        builders = {name: partial(_parser_of, entry) for name, entry in self.table.commands.items()}
+        for alias, name in self.table.aliases.items():
+            builders[alias] = partial(_parser_of, self.table.commands[name], hidden=True)
+        self.commands = _LazyCommands(builders)  # type: ignore[assignment]
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        formatter.write(overview())
+        formatter.write(self.table.overview())
+
+    def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
+        outline = TyperGroup(
+            commands=[TyperCommand(name, short_help=entry.summary) for name, entry in self.table.commands.items()],
+            params=self.params,
+        )
+        ctx.command = outline
+        return outline.shell_complete(ctx, incomplete)
+
+    def _suggestions(self, word: str) -> list[str]:
+        """Also suggest the groups that have the word as a subcommand, such as `job logs` for `logs`."""
+        meant = _MEANT_BY.get(word, word.removesuffix("s"))
+        if meant in self.table.commands:
+            return [meant]
+        subcommands = [
+            f"{group} {name}"
+            for group, entry in self.table.commands.items()
+            if entry.target.endswith(":app")
+            for name in dict.fromkeys((word, meant))
+            if name in self.commands[group].commands and not self.commands[group].commands[name].hidden
+        ]
+        return subcommands[:MAX_SUGGESTIONS] or _similar(word, list(self.table.commands))
 
 
 def _find(target: str) -> tuple[Any, Any]:
@@ -54,31 +133,30 @@ def _find(target: str) -> tuple[Any, Any]:
     return module, getattr(module, name)
 
 
-def _parser_of(entry: Command) -> Any:
+def _parser_of(entry: Command, hidden: bool = False) -> Any:
     from fogctl.session import command
 
     module, target = _find(entry.target)
-    holder = typer.Typer()
-    if isinstance(target, typer.Typer):
-        group = copy(target)
-        group.registered_commands = list(target.registered_commands)
-        for subcommand in entry.more_subcommands:
-            command(group)(_find(subcommand)[1])
-        holder.add_typer(group, name=entry.name)
-    else:
+    if not isinstance(target, typer.Typer):
+        holder = typer.Typer()
         command(holder, entry.name, connects=entry.connects, epilog=getattr(module, "EPILOG", None))(target)
-    return typer.main.get_group(holder).commands[entry.name]
+        return _leaf_parser(holder.registered_commands[0])
+    builders = {
+        info.name or getattr(info.callback, "__name__", ""): partial(_leaf_parser, info)
+        for info in target.registered_commands
+    }
+    for subcommand in entry.more_subcommands:
+        name = subcommand.partition(":")[2]
+        builders[name] = partial(_parser_of, Command(name, subcommand, summary=""))
+    group = _Group(name=entry.name, help=target.info.help, no_args_is_help=True, hidden=hidden)
+    group.commands = _LazyCommands(builders)  # type: ignore[assignment]
+    return group
 
 
-app = typer.Typer(
-    name="fogctl",
-    cls=_Program,
-    help=DESCRIPTION,
-    epilog=EXIT_CODES,
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
+def _leaf_parser(info: CommandInfo) -> Any:
+    holder = typer.Typer(add_completion=False)
+    holder.registered_commands.append(info)
+    return typer.main.get_command(holder)
 
 
 def _print_version(requested: bool) -> None:
@@ -87,7 +165,6 @@ def _print_version(requested: bool) -> None:
         raise typer.Exit
 
 
-@app.callback()
 def _options(
     _: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
@@ -97,29 +174,46 @@ def _options(
 
 
 @cache
-def _program() -> Any:
-    return typer.main.get_command(app)
+def typer_app(table: CommandTable) -> typer.Typer:
+    """Return the typer application with the commands of the table."""
+    return typer.Typer(
+        name="fogctl",
+        cls=type("Program", (_Program,), {"table": table}),
+        callback=_options,
+        help=DESCRIPTION,
+        epilog=EXIT_CODES,
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
 
 
-def parse_and_run(arguments: list[str]) -> int:
+@cache
+def _program(table: CommandTable) -> Any:
+    return typer.main.get_command(typer_app(table))
+
+
+def parse_and_run(table: CommandTable, arguments: list[str]) -> int:
     """Run one command and return its exit code, which is 2 for a usage error such as an unknown option."""
-    if arguments and arguments[0] in ("methods", "models"):  # `fogctl models` stands for `fogctl models list`
+    if arguments[:1] == ["help"]:
+        arguments = [*arguments[1:], "--help"]
+    if arguments and arguments[0] in _CATALOGUES:
         lacks_subcommand = len(arguments) == 1 or arguments[1].startswith("-")
         asks_for_help = len(arguments) > 1 and arguments[1] in ("-h", "--help")
         if lacks_subcommand and not asks_for_help:
-            arguments.insert(1, "list")
+            arguments = [arguments[0], "list", *arguments[1:]]
     try:
-        exit_code = _program()(arguments, prog_name="fogctl", standalone_mode=False)
+        exit_code = _program(table)(arguments, prog_name="fogctl", standalone_mode=False)
     except typer.Abort:
         return 130  # interrupted, as by Ctrl-C
     except typer.Exit as exit_signal:
         return exit_signal.exit_code
+    except UsageError as error:
+        return _report(error, arguments)
     except Exception as error:
         format_message = getattr(error, "format_message", None)  # a usage error of typer's parser
         if format_message is None:
             raise
-        from fogctl.show.output import Output
-
         message = format_message()
         if type(error).__name__ == "NoArgsIsHelpError":  # its message is the help
             typer.echo(message)
@@ -127,11 +221,12 @@ def parse_and_run(arguments: list[str]) -> int:
         context = getattr(error, "ctx", None)
         command_path = context.command_path if context is not None else "fogctl"
         separator = " " if message.endswith("?") else "; "
-        out = Output(json="--json" in arguments)
-        out.error(UsageError(f"{message.rstrip('.')}{separator}see `{command_path} --help`"), 2)
-        return 2
+        return _report(UsageError(f"{message.rstrip('.')}{separator}see `{command_path} --help`"), arguments)
     return exit_code if isinstance(exit_code, int) else 0
 
 
-class UsageError(Exception):
-    """The command line itself is wrong."""
+def _report(error: UsageError, arguments: list[str]) -> int:
+    from fogctl.show.output import Output
+
+    Output(json="--json" in arguments).error(error, 2)
+    return 2

@@ -19,43 +19,53 @@ import typer
 from fog_common.cli import json_envelope, standard_streams
 from fog_common.cli.extras import missing_extra_error
 from fog_common.errors import FogError
-from fog_common.wire.api.requests import ApiRequest, ReplyBody
+from fog_common.ids import validate_id
+from fogctl.help_pages import CONNECTION_OPTIONS
+from fogctl.leaf_command import LeafCommand
 from fogctl.show.output import Output
 
 if TYPE_CHECKING:
+    from fog_common.wire.api.requests import ApiRequest, ReplyBody
     from foglearn.client import Client
     from foglearn.settings import Settings
 
+_connection_option = functools.partial(typer.Option, rich_help_panel=CONNECTION_OPTIONS)
 _CONNECTION_OPTIONS: dict[str, Any] = {
     "broker": Annotated[
         str | None,
-        typer.Option(
+        _connection_option(
             envvar="FOGLEARN_BROKER",
             metavar="HOST[:PORT]",
             help="Address of the MQTT broker (default: 127.0.0.1:1883).",
         ),
     ],
     "fleet": Annotated[
-        str | None, typer.Option(envvar="FOGLEARN_FLEET", help="Name of the fleet on that broker (default: main).")
+        str | None,
+        _connection_option(
+            envvar="FOGLEARN_FLEET", metavar="NAME", help="Name of the fleet on that broker (default: main)."
+        ),
     ],
     "user": Annotated[
-        str | None, typer.Option(envvar="FOGLEARN_USER", help="Your user name at the broker (default: operator).")
+        str | None,
+        _connection_option(
+            envvar="FOGLEARN_USER", metavar="NAME", help="Your user name at the broker (default: operator)."
+        ),
     ],
     "password_file": Annotated[
         str | None,
-        typer.Option(
+        _connection_option(
             envvar="FOGLEARN_PASSWORD_FILE", metavar="FILE", help="File that contains your password for the broker."
         ),
     ],
     "config": Annotated[
         str | None,
-        typer.Option(
+        _connection_option(
             envvar="FOGLEARN_CONFIG",
             metavar="FILE",
             help="Configuration file of fogctl (default: ~/.config/foglearn/fogctl.yaml).",
         ),
     ],
-    "timeout": Annotated[float, typer.Option(min=0.1, metavar="SECONDS", help="How long to wait for an answer.")],
+    "timeout": Annotated[float, _connection_option(min=0.1, metavar="SECONDS", help="How long to wait for an answer.")],
 }
 _OUTPUT_OPTIONS: dict[str, Any] = {
     "json_": Annotated[
@@ -64,6 +74,14 @@ _OUTPUT_OPTIONS: dict[str, Any] = {
     "debug": Annotated[bool, typer.Option("--debug", help="Show a traceback for errors.")],
 }
 _OPTION_DEFAULTS: dict[str, Any] = {"timeout": 10.0, "json_": False, "debug": False}
+NodesOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--node",
+        metavar="NODE",
+        help="Only this node. Repeat it, or use commas, for several.",
+    ),
+]
 
 
 @dataclass(slots=True)
@@ -134,7 +152,8 @@ def command(
     """Return a decorator that registers a function as a command of `app`.
 
     The function's first argument is the Session. The shared options are added after its own. If `connects` is true,
-    they include the options for connecting to the coordinator.
+    they include the options for connecting to the coordinator. A function that selects nodes with `on` also gets the
+    option --node, which reaches it as `node=NAMES` in `on`.
     """
 
     def register(handler: Handler) -> Handler:
@@ -144,6 +163,10 @@ def command(
             parameter for parameter in signature.parameters.values() if parameter.annotation is not Session
         ]
         keyword_only = inspect.Parameter.KEYWORD_ONLY
+        selects_nodes = "on" in signature.parameters and "node" not in signature.parameters
+        if selects_nodes:
+            node_parameter = inspect.Parameter("node", keyword_only, default=None, annotation=NodesOption)
+            handler_parameters.insert(handler_parameters.index(signature.parameters["on"]), node_parameter)
         shared_parameters = [
             inspect.Parameter(key, keyword_only, default=_OPTION_DEFAULTS.get(key), annotation=annotation)
             for key, annotation in shared_options.items()
@@ -156,8 +179,13 @@ def command(
                 key: arguments.pop(key) for key in shared_options if key in arguments and key not in _OUTPUT_OPTIONS
             }
             session = Session(out, **connection_arguments)
-            exit_code = run_reporting_errors(out, functools.partial(handler, session, **arguments))
-            if exit_code:
+
+            def action() -> None:
+                if selects_nodes and (names := parse_node_names(arguments.pop("node"))):
+                    arguments["on"] = [*(arguments["on"] or ()), f"node={','.join(names)}"]
+                handler(session, **arguments)
+
+            if exit_code := run_reporting_errors(out, action):
                 raise typer.Exit(exit_code)
 
         # Typer builds the command's options from the signature and the annotations.
@@ -165,10 +193,16 @@ def command(
             parameters=[*(p.replace(kind=keyword_only) for p in handler_parameters), *shared_parameters]
         )
         run.__annotations__ = {p.name: p.annotation for p in [*handler_parameters, *shared_parameters]}
-        app.command(name, **options)(run)
+        app.command(name, cls=LeafCommand, **options)(run)
         return handler
 
     return register
+
+
+def parse_node_names(values: Sequence[str] | None) -> list[str]:
+    """Return the names that the options --node give. Raises ConfigError for one that no node can have."""
+    names = (validate_id(name.strip(), "--node") for value in values or () for name in value.split(","))
+    return list(dict.fromkeys(names))
 
 
 def run_reporting_errors(out: Output, action: Callable[[], None]) -> int:

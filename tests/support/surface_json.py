@@ -134,7 +134,7 @@ class KeyCollector:
         for command in commands:
             words = shlex.split(command)
             self._printed = None
-            has_subcommand = app.COMMANDS[app.ALIASES.get(words[0], words[0])].target.endswith(":app")
+            has_subcommand = app.TABLE.commands[app.TABLE.aliases.get(words[0], words[0])].target.endswith(":app")
             command_words = words[:2] if has_subcommand else words[:1]
             data = self.run_for_data(lambda words=words: app.run([*words, "--json"]), command)
             struct = type(self._printed) if isinstance(self._printed, Struct) else struct_type

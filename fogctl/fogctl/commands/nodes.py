@@ -26,10 +26,7 @@ from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.text import printable
 from fogctl.completion import node_names
 from fogctl.session import Session, command
-from fogctl.show.links import link_lines
 from fogctl.show.output import format_bytes, format_duration, node_state_text
-from fogctl.show.servers import provider_text
-from fogctl.show.source_states import source_notes, source_summary
 
 BROKER_BLOCK_TIMEOUT_S: Final = 5.0
 """How long to wait for the broker to confirm that it blocks a revoked node."""
@@ -246,6 +243,10 @@ def _parse_rights(option: str, names: list[str] | None) -> tuple[Right, ...]:
 
 def node_detail_lines(reply: NodeDetails) -> list[str]:
     """Return the lines of `fogctl node show`."""
+    from fogctl.show.links import link_lines
+    from fogctl.show.servers import provider_text
+    from fogctl.show.source_states import source_notes, source_summary
+
     lines = [
         f"{reply.node}: {reply.state}, tier {reply.tier}, site {reply.site}{', draining' if reply.draining else ''}",
         f"  {reply.cores} cores, "

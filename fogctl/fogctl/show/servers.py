@@ -17,7 +17,6 @@ from urllib.parse import urlsplit
 from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import group_nodes_by_text
-from fog_learning.data.requests.served_columns import describe_column_order
 from fogctl.show.drift_states import drift_facts
 from fogctl.show.output import format_table
 from fogctl.show.source_states import source_lines
@@ -145,6 +144,8 @@ _MEDIA_EXAMPLES: Final = {
 
 def example_request_lines(serving: ServingInfo) -> list[str]:
     """Return instructions for sending a first request. The indented lines are shell commands."""
+    from fog_learning.data.requests.served_columns import describe_column_order
+
     order = describe_column_order(serving.signature) if serving.signature is not None else ""
     lines = [f"columns, in the order in which values without names are taken: {order}"] if order else []
     lines += ["from anywhere, over the broker:", f"  fogctl infer {serving.model} FILE"]

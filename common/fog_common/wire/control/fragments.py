@@ -83,7 +83,8 @@ class ControlCodec:
     identifies the process and must differ after each restart, because the ids of split messages begin with it.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, replies_only: bool = False) -> None:
+        self._replies_only = replies_only
         self._name = name[: MAX_ID_LENGTH // 2]
         self._split_count = 0
         self._max_payload = PART_BYTES
@@ -132,7 +133,7 @@ class ControlCodec:
         Raises:
             WireError: The payload is dropped. If it contradicts earlier parts, those are dropped too.
         """
-        message = messages.decode(payload)
+        message = messages.decode(payload, replies_only=self._replies_only)
         if not isinstance(message, MessagePart):
             return message
         encoded = self._add_part(sender, kind, message)
@@ -142,7 +143,7 @@ class ControlCodec:
             size = _builtins_bytes(encoded)
             if size > MAX_BUILTINS_BYTES:
                 raise TooLarge(size, MAX_BUILTINS_BYTES, "job files in a control message")
-        reassembled = messages.decode(encoded, MAX_MESSAGE_BYTES)
+        reassembled = messages.decode(encoded, MAX_MESSAGE_BYTES, self._replies_only)
         if isinstance(reassembled, MessagePart):
             raise WireError("a part within a part", "bad_part")
         return reassembled

@@ -1,0 +1,1 @@
+"""Benchmarks of what a new user meets in the first week."""
