@@ -1,5 +1,5 @@
 # Asynchronous rounds (FedBuff): updates from any three nodes close a round, so a slow node does not hold up the others. See `fogctl docs async`.
-#   fogctl demo --job examples/async.yaml --agents 6
+#   fogctl demo --job examples/async.yaml --nodes 6
 name: async
 method: {name: fedavg, local_steps: 20}
 model: {name: mlp, hidden: [64]}

@@ -1,6 +1,6 @@
 # Fog learning with asynchronous sites: each cluster runs synchronous rounds of its own, and the changes of any two clusters close a round of the root.
 # A slow site counts in a later round and holds up nobody. See `fogctl docs fog`.
-#   fogctl demo --job examples/fog-async.yaml --agents 9 --sites 3
+#   fogctl demo --job examples/fog-async.yaml --nodes 9 --sites 3
 name: fog-async
 method: {name: fog, local_steps: 10, period: 2}
 model: {name: mlp, hidden: [64]}

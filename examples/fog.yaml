@@ -1,6 +1,6 @@
 # Fog learning: the nodes of a cluster average among themselves, and each cluster sends one result up.
 # The tree is derived from the nodes' sites and tiers, unless you set `topology`. See `fogctl docs fog`.
-#   fogctl demo --job examples/fog.yaml --agents 6 --sites 2
+#   fogctl demo --job examples/fog.yaml --nodes 6 --sites 2
 name: fog
 method:
   name: fog

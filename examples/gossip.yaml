@@ -1,6 +1,6 @@
 # Decentralised SGD: no server. Every node averages with its neighbours on a ring after every 10 local steps.
 # If the nodes' data differs a lot, set `method.tracking: true` and `train.momentum: 0`. Gradient tracking sends twice the bytes.
-#   fogctl demo --job examples/gossip.yaml --agents 5
+#   fogctl demo --job examples/gossip.yaml --nodes 5
 name: gossip
 method: {name: gossip, local_steps: 10, consensus: {graph: ring, turns: 1}}
 model: {name: mlp, hidden: [64]}

@@ -1,5 +1,5 @@
 # Multi-task learning: each node gets its own linear model, and the server learns which nodes are alike.
-#   fogctl demo --job examples/multi-task.yaml --agents 6
+#   fogctl demo --job examples/multi-task.yaml --nodes 6
 #   fogctl sim examples/multi-task.yaml --nodes 15
 name: multi-task
 method: {name: fmtl, coupling: 0.1, relate_every: 5}

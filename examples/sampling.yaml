@@ -1,5 +1,5 @@
 # Client sampling: in each round half of the nodes train; the others get nothing and send nothing.
-#   fogctl demo --job examples/sampling.yaml --agents 6
+#   fogctl demo --job examples/sampling.yaml --nodes 6
 name: sampling
 method: {name: fedavg, local_steps: 20}
 model: {name: mlp, hidden: [64]}

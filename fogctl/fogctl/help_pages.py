@@ -36,10 +36,10 @@ RARE_OPTIONS: Final = {
 
 
 def shown_names(option: Any) -> list[str]:
-    """Return the names of an option without its aliases, such as `-f` and `--follow`."""
+    """Return the names of an option without its aliases, such as `--follow` and `-f`."""
     short_names = [name for name in option.opts if not name.startswith("--")]
     long_names = [name for name in option.opts if name.startswith("--")]
-    return [*short_names, *long_names[:1], *option.secondary_opts]
+    return [*long_names[:1], *short_names, *option.secondary_opts]
 
 
 def command_help(command: Any, context: Any) -> str:

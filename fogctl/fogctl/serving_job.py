@@ -84,7 +84,7 @@ def with_node_selection(
             if first_value != values:
                 raise ConfigError(f"{option}: {key} is given twice, and a node has one value for it; leave one out")
     if {"tier", "names"} <= select.keys():
-        raise ConfigError(f"{option}: node= names the nodes, whatever their tier; leave tier= out")
+        raise ConfigError(f"{option}: nodes that you name are used whatever their tier; leave tier= out")
     for key, selected in select.items():
         document = document.with_override(option, f"{section}.{key}", selected)
     return document

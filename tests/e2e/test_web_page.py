@@ -178,7 +178,7 @@ def test_drift_is_accepted_on_the_page_and_forgotten_by_a_command(visitor, fleet
     visitor.open("models")
     row = visitor.row("Drift of belt", "agent-1")
     expect(row).to_contain_text("The inputs have changed since")
-    assert visitor.run_action("Accept", row) == "fogctl drift belt --accept --on node=agent-1"
+    assert visitor.run_action("Accept", row) == "fogctl drift belt --accept --node agent-1"
     assert drift_when(lambda drift: drift.accepted).state == "learning"
     expect(row).to_contain_text("learns what is normal for 14 more days")
     assert [send_windows(4, shift).state for shift in (20.0, 0.0, -200.0)] == ["learning", "learning", "drifting"]

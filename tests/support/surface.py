@@ -37,7 +37,7 @@ def typer_lines(name: str, command: Any, parent: Any = None) -> Iterator[str]:
         for flag in (*option.opts, *option.secondary_opts):
             yield f"{name} {flag}" if option.is_flag else f"{name} {flag} VALUE"
         if option.multiple:
-            yield f"{name} {option.opts[0]} VALUE (repeated)"
+            yield from (f"{name} {flag} VALUE (repeated)" for flag in option.opts)
         yield from (f"{name} {option.opts[0]}={choice}" for choice in _choices(option))
         variables = [option.envvar] if isinstance(option.envvar, str) else option.envvar or ()
         yield from (f"{name} ${variable}" for variable in variables)

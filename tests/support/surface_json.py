@@ -188,7 +188,7 @@ def run_training_commands(collector: KeyCollector) -> None:
     collector.run_commands("data stats digits")
     patch.setattr("fogctl.commands.recordings._ask", lambda *_: RecordingReport())  # simulated nodes have no sources
     collector.run_commands("data record pump --as day --for 24h", "data recordings")
-    collector.run_commands("data stop day", "data delete day --yes", deep=False)
+    collector.run_commands("data stop day", "data rm day --yes", "data delete day --yes", deep=False)
     collector.run_commands("topology", "topology fog.yaml", "plan digits.yaml", "plan cut.yaml", "plan fog.yaml")
     collector.run_commands("submit digits.yaml --wait", "job watch digits", deep=False)
     collector.run_commands(
@@ -275,7 +275,11 @@ def run_certificate_commands(collector: KeyCollector) -> None:
 def run_torch_commands(collector: KeyCollector) -> None:
     """Run the commands that need torch."""
     collector.run_commands("sim own.yaml --nodes 2 --out own", "sim plain.yaml --nodes 2 --local --out plain")
-    collector.run_commands("predict plain/plain.safetensors digit.json", "models init digits.yaml first.safetensors")
+    collector.run_commands(
+        "predict plain/plain.safetensors digit.json",
+        "models init digits.yaml first.safetensors",
+        "architectures init digits.yaml second.safetensors",
+    )
     collector.patch.setattr("fogctl.marl_replay._load_policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
     collector.run_commands("replay team.json --episodes 1 --out team.svg")
 
@@ -284,7 +288,7 @@ def run_drift_commands(collector: KeyCollector) -> None:
     from support.drift import DriftWorld, alarm
 
     collector.connect(DriftWorld(collector.patch).serve().report({"node-1": alarm()}))
-    collector.run_commands("drift m", "drift m --accept")
+    collector.run_commands("status", "drift m", "drift m --accept")
 
 
 def run_loop_commands(collector: KeyCollector) -> None:
@@ -357,7 +361,14 @@ def run_local_commands(collector: KeyCollector) -> None:
     patch.setattr("fog_coordinator.shell.migrate_to_postgresql.Lease", MagicMock())
     Path("shared.yaml").write_text(f"journal: sqlite:///shared.sqlite\nstore: {{url: {Path.cwd()}}}\n")
     collector.run_commands(
-        "validate digits.yaml", "methods list", "methods show fedavg", "models list", "models show lenet5", "doctor"
+        "validate digits.yaml",
+        "methods list",
+        "methods show fedavg",
+        "models list",
+        "models show lenet5",
+        "architectures list",
+        "architectures show lenet5",
+        "doctor",
     )
     collector.run_commands(
         "examples bundled", "docs", "docs tls", "new mine --template sklearn", "paper list", "paper run fcddt-table4"

@@ -89,7 +89,7 @@ def _choose_drifting_nodes(core: Core, servers: dict[str, ServingNodeInfo]) -> t
         if reason := _refusal(core, server):
             skipped[node] = reason
         elif cause in INPUT_FAULTS:
-            skipped[node] = f"reports {INPUT_FAULTS[cause]}; if that is normal there, add `--on node={node}`"
+            skipped[node] = f"reports {INPUT_FAULTS[cause]}; if that is normal there, add `--node {node}`"
         else:
             nodes.append(node)
     return nodes, skipped

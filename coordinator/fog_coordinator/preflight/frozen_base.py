@@ -16,7 +16,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
 
-SAME_BASE_REMEDY = "write the initial weights with `fogctl models init` and name that file in model.weights"
+SAME_BASE_REMEDY = "write the initial weights with `fogctl architectures init` and name that file in model.weights"
 
 
 def agree_on_base(job: Job, node_table: NodeTable) -> str:
@@ -34,7 +34,7 @@ def agree_on_base(job: Job, node_table: NodeTable) -> str:
     if "" in nodes_by_digest:
         return (
             f"whole models are sent, because no frozen base is known on {format_list(nodes_by_digest[''], 4)}; "
-            "upgrade foglearn there, and if model.weights is a file of `fogctl models init`, write it again"
+            "upgrade foglearn there, and if model.weights is a file of `fogctl architectures init`, write it again"
         )
     if len(nodes_by_digest) > 1:
         bases = "; ".join(f"{digest} on {format_list(names, 4)}" for digest, names in list(nodes_by_digest.items())[:4])

@@ -120,7 +120,7 @@ class ModelRegistry:
                 raise ConfigError(self._unreadable_reason(name, number))
         if not versions and name in MODELS:
             raise ConfigError(
-                f"{name} is an architecture (`fogctl models show {name}`); "
+                f"{name} is an architecture (`fogctl architectures show {name}`); "
                 "trained models have their job's name (`fogctl model list`)"
             )
         if not versions:

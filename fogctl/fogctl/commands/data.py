@@ -1,7 +1,7 @@
-"""`fogctl data stats` shows statistics of a data set that is spread over the nodes, before anything is trained.
+"""`fogctl data list` lists the data sets of the fleet, and `fogctl data stats` shows statistics of one of them.
 
-The nodes are asked in two rounds: first for a summary of each column, then for counts in common histogram bins. The
-other commands of `fogctl data` are in `recordings.py`.
+For statistics the nodes are asked in two rounds: first for a summary of each column, then for counts in common
+histogram bins. The other commands of `fogctl data` are in `recordings.py`.
 """
 
 from __future__ import annotations
@@ -13,9 +13,20 @@ import typer
 from fog_common.errors import ConfigError
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT, MIN_ROWS
 from fogctl.commands import recordings
-from fogctl.session import Session, command
+from fogctl.session import NodesOption, Session, command, parse_node_names
 
 app = typer.Typer(no_args_is_help=True, help="Record data sets on the nodes, and look at them. No row leaves a node.")
+
+
+@command(app, "list")
+def list_(session: Session) -> None:
+    """List the data sets on the nodes, with their kind, examples, classes and problems."""
+    from fogctl.show.datasets import dataset_lines
+    from foglearn.datasets import list_datasets
+
+    with session.client() as client:
+        listing = list_datasets(client)
+    session.out.result(listing, dataset_lines(listing))
 
 
 @command(app, "stats")
@@ -29,9 +40,7 @@ def stats(
         str,
         typer.Option(metavar="COLUMN", help="Column with the label (default: one named label, class, target or y)."),
     ] = "",
-    node: Annotated[
-        list[str] | None, typer.Option("--node", metavar="NODE", help="Ask only this node. Repeatable.")
-    ] = None,
+    node: NodesOption = None,
     column: Annotated[
         str,
         typer.Option("--column", metavar="COLUMN", help="Show this column in detail, with its figures on each node."),
@@ -49,7 +58,12 @@ def stats(
     ] = MIN_ROWS,
     wait: Annotated[
         float,
-        typer.Option(metavar="SECONDS", help="Time that a node gets to read its files, in each of the two rounds."),
+        typer.Option(
+            "--at-most",
+            "--wait",
+            metavar="SECONDS",
+            help="Time that a node gets to read its files, in each of the two rounds.",
+        ),
     ] = 300.0,
 ) -> None:
     """Show rows, missing values, classes and histograms of a data set over all nodes, and what stands out.
@@ -65,7 +79,7 @@ def stats(
             client,
             name,
             label=label,
-            nodes=node or (),
+            nodes=parse_node_names(node),
             min_rows=min_rows,
             format=table_format,
             wait_s=wait,
@@ -77,7 +91,8 @@ def stats(
 command(app, "record")(recordings.record)
 command(app, "recordings")(recordings.list_recordings)
 command(app, "stop")(recordings.stop)
-command(app, "delete")(recordings.delete)
+command(app, "rm")(recordings.delete)
+command(app, "delete", hidden=True)(recordings.delete)
 
 
 def _parse_format_option(text: str) -> tuple[str, Any]:

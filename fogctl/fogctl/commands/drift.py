@@ -35,13 +35,14 @@ def drift(
         bool,
         typer.Option("--forget", help="End the alarm, and learn anew what is normal, as for a camera that was moved."),
     ] = False,
-    on: Annotated[
+    node_names: Annotated[
         list[str] | None,
         typer.Option(
+            "--node",
             "--on",
-            metavar="node=NAMES",
-            help="Only these nodes, as in node=pi-1,pi-2. Without it, --accept and --forget apply to the nodes "
-            "that report changed inputs, but not to a black or frozen camera or a stuck sensor.",
+            metavar="NODE",
+            help="Only this node. Repeat it, or use commas, for several. Without it, --accept and --forget apply to "
+            "the nodes that report changed inputs, but not to a black or frozen camera or a stuck sensor.",
         ),
     ] = None,
 ) -> None:
@@ -50,7 +51,7 @@ def drift(
         raise ConfigError("give only one of --accept, which keeps what a node has learned, and --forget")
     if ":" in model:
         raise ConfigError(f"name the model without a version: `fogctl drift {model.partition(':')[0]}`")
-    nodes = _parse_nodes(on or ())
+    nodes = _parse_nodes(node_names or ())
     with session.client(watching=True) as client:
         job, serving = read_serving(client, model)
         if accept or forget:
@@ -75,12 +76,12 @@ def drift(
 
 
 def _parse_nodes(selectors: Sequence[str]) -> list[str]:
-    """Return the names in selectors such as 'node=pi-1,pi-2', or just 'pi-1'."""
+    """Return the names in selectors such as 'pi-1,pi-2' or 'node=pi-1'."""
     nodes = []
     for text in selectors:
         names = text.removeprefix("node=").split(",")
         if any(not name or "=" in name for name in names):
-            raise ConfigError(f"--on: expected names of nodes, such as node=pi-1,pi-2, got {text!r}")
+            raise ConfigError(f"--node: expected names of nodes, such as pi-1,pi-2, got {text!r}")
         nodes += names
     return nodes
 
@@ -101,7 +102,7 @@ def _node_lines(serving: ServingInfo) -> list[str]:
 
 def _outcome_lines(model: str, sent: DriftAccepted, forget: bool) -> list[str]:
     if not sent.nodes:
-        return [f"no node reports drift of {model}, so nothing was changed; --on node=NAME tells a node all the same"]
+        return [f"no node reports drift of {model}, so nothing was changed; --node NAME tells a node all the same"]
     outcome = "now learning anew what is normal" if forget else "the present inputs count as normal now"
     skipped = ((node, f"left as it is: {reason}") for node, reason in sent.skipped.items())
     return [*group_nodes_by_text(((node, outcome) for node in sent.nodes), 12), *group_nodes_by_text(skipped)]

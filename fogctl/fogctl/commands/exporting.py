@@ -71,7 +71,7 @@ def export(
         typer.Option(
             "--on",
             metavar="KEY=VALUE",
-            help="Where to export: tier=edge, site=hall-2 or node=pi-1 (default: a node that trained the model).",
+            help="Where to export: tier=edge, site=hall-2 or label.line=3 (default: a node that trained the model).",
         ),
     ] = None,
     sets: SetOption = None,
@@ -106,7 +106,7 @@ def export(
             raise ConfigError(f"--precision: {name!r}: {unknown_name_message(name, list(PRECISIONS), 'precision')}")
     if model.endswith(".safetensors"):
         if on or key or unsigned:
-            raise ConfigError("a file is exported on this machine; leave out --on, --key and --unsigned")
+            raise ConfigError("a file is exported on this machine; leave out --node, --on, --key and --unsigned")
         _export_file(session, Path(model).expanduser(), project, sets or (), precision or ["float32"])
         return
     learner_overrides = [text for text in sets or () if text.startswith(("learner.", "learner="))]

@@ -16,7 +16,7 @@ from fog_common.errors import ConfigError
 from fogctl.session import Session, command
 from fogctl.show.output import align_columns, format_literal
 
-app = typer.Typer(no_args_is_help=False, invoke_without_command=True, help="List and describe the learning methods.")
+app = typer.Typer(help="List and describe the learning methods.")
 
 
 @command(app, "list", connects=False)

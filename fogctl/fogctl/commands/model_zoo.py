@@ -1,4 +1,4 @@
-"""`fogctl models` describes the built-in architectures and the cost of each of their blocks.
+"""`fogctl architectures` describes the built-in kinds of model and the cost of each of their blocks.
 
 A block is a named group of consecutive layers. A model can be "cut" after a block, so that its parts run on different
 nodes. A custom model is one that the user's Python code builds. The commands need no coordinator, and only custom
@@ -22,11 +22,7 @@ from fogctl.show.output import format_bytes, format_literal
 if TYPE_CHECKING:
     from fog_learning.models import BlockFacts, ModelSpec
 
-app = typer.Typer(
-    no_args_is_help=False,
-    invoke_without_command=True,
-    help="List and describe the built-in model architectures. For trained models, see `fogctl model`.",
-)
+app = typer.Typer(help="List and describe the built-in kinds of model. For trained models, see `fogctl model`.")
 
 
 @command(app, "list", connects=False)
@@ -51,7 +47,7 @@ def show(
         typer.Argument(
             metavar="NAME",
             help=(
-                "A model that `fogctl models` lists, "
+                "A model that `fogctl architectures` lists, "
                 "or a custom one as package.module:Factory (needs torch on this machine)."
             ),
         ),

@@ -9,11 +9,12 @@ supply what results of format version 1 did not store: the training data set, th
 
 from __future__ import annotations
 
+import string
 from collections.abc import Sequence
 from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from fogctl.prediction.local_model import LocalModel
     from fogctl.prediction.video_answers import FrameModel
 
+_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 FormatOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -95,12 +97,12 @@ def predict(
         ),
     ] = None,
     duration: Annotated[
-        float | None,
+        str | None,
         typer.Option(
-            min=0.001,
-            max=1e8,
-            metavar="SECONDS",
-            help="For a video or a camera: stop after so many seconds of it, not at Ctrl-C.",
+            "--for",
+            "--duration",
+            metavar="TIME",
+            help="For a video or a camera: stop after so much of it, such as 90s or 10m, not at Ctrl-C.",
         ),
     ] = None,
     password_file: Annotated[
@@ -130,9 +132,10 @@ def predict(
 
     if is_video(str(result)):
         raise ConfigError("the model comes first, as in `fogctl predict JOB.safetensors video.mp4`")
+    duration_s = None if duration is None else _parse_duration_s(duration)
     video = video_source(files, password_file) if any(map(is_video, files)) else None
     if video is None and (rate or duration or password_file):
-        raise ConfigError("--rate, --duration and --password-file apply only to a video or a camera; leave them out")
+        raise ConfigError("--rate, --for and --password-file apply only to a video or a camera; leave them out")
     box_options = BoxOptions(draw, min_score, csv)
     box_options.check_output(session.out.json)
     if video is not None:
@@ -172,7 +175,7 @@ def predict(
             from fogctl.prediction.video_answers import onnx_frame_model
 
             box_options.check_model(local_model.signature)
-            _predict_frames(session, path, onnx_frame_model(local_model), video, rate, duration, csv)
+            _predict_frames(session, path, onnx_frame_model(local_model), video, rate, duration_s, csv)
             return
         predictions = _predict_as_served(path, local_model, files, format or (), box_options)
     else:
@@ -189,7 +192,7 @@ def predict(
             from fogctl.prediction.video_answers import torch_frame_model
 
             frame_model = torch_frame_model(str(path), load(path, node, allow_model or (), v1_metadata))
-            _predict_frames(session, path, frame_model, video, rate, duration)
+            _predict_frames(session, path, frame_model, video, rate, duration_s)
             return
         predictions = predict_with_stdin(
             files,
@@ -198,6 +201,18 @@ def predict(
             ),
         )
     print_answers(session.out, predictions, csv)
+
+
+def _parse_duration_s(text: str) -> float:
+    """Parse a time such as `10m`. A number alone is in seconds."""
+    number = text.rstrip(string.ascii_letters)
+    try:
+        seconds = float(number) * _SECONDS_PER_UNIT[text.removeprefix(number) or "s"]
+    except (ValueError, KeyError):
+        seconds = 0.0
+    if not 0.001 <= seconds <= 1e8:
+        raise ConfigError(f"--for: expected a time such as 90s, 10m or 24h, got {text!r}")
+    return seconds
 
 
 def _numpy_card_for_onnx(path: Path) -> ModelCard | None:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Manage the versions of trained models in the registry. For architectures, see `fogctl models`.",
+    help="Manage the versions of trained models in the registry. For architectures, see `fogctl architectures`.",
 )
 ModelArgument = Annotated[
     str,
@@ -70,7 +70,10 @@ def pull(
         ),
     ] = "",
     project: Annotated[
-        bool, typer.Option("--project", help="Also download the project folder with which a Learner was trained.")
+        bool,
+        typer.Option(
+            "--with-project", "--project", help="Also download the project folder with which a Learner was trained."
+        ),
     ] = False,
 ) -> None:
     """Download a version: the .safetensors file for `fogctl predict`, its ONNX export, or a module's source."""

@@ -39,7 +39,7 @@ def serve(
         typer.Option(
             "--on",
             metavar="KEY=VALUE",
-            help="Nodes that serve: tier=edge, site=hall-2, node=pi-1,pi-2 or label.line=3. "
+            help="Nodes that serve: tier=edge, site=hall-2 or label.line=3. "
             "If repeated, all conditions must hold (default: tier=thing,edge, or all nodes that have a --source).",
         ),
     ] = None,
@@ -96,7 +96,7 @@ def serve(
         typer.Option(
             "--via",
             metavar="KEY=VALUE",
-            help="Nodes that run the blocks after a cut, selected as with --on (default: nodes of higher tiers).",
+            help="Nodes that run the blocks after a cut, as with --on, or node=fog-1 (default: nodes of higher tiers).",
         ),
     ] = None,
     objective: Annotated[

@@ -121,7 +121,7 @@ def _check_file_is_whole(file: str, last_frame_s: float, skipped_s: float) -> No
         declared_s = (container.duration or 0) / av.time_base
     ending = f"its frames end after about {last_frame_s:.0f} of {declared_s:.0f} s"
     if is_truncated:
-        raise ConfigError(f"{file} is truncated, so {ending}; copy all of it, or try its beginning with --duration")
+        raise ConfigError(f"{file} is truncated, so {ending}; copy all of it, or try its beginning with --for")
     if declared_s > last_frame_s + skipped_s + MAX_MISSING_END_S:
         _READER_LOG.warning("%s may be truncated, because %s", file, ending)
 

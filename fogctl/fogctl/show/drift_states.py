@@ -54,7 +54,7 @@ def drift_remedy(model: str, server: ServingNodeInfo) -> str:
     )
     if drift.score is None:  # its agent is too old to accept anything
         return check
-    return f"{check}, or run `fogctl drift {model} --accept --on node={server.node}` if the change is normal"
+    return f"{check}, or run `fogctl drift {model} --accept --node {server.node}` if the change is normal"
 
 
 def drift_facts(model: str, server: ServingNodeInfo) -> list[str]:

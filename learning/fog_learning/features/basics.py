@@ -57,7 +57,7 @@ def check_sections(job: JobFile) -> None:
     """Check that the job names a method and a model, and that the keys of `placement`, `data` and `nodes` agree."""
     if not job.model and job.learner is UNSET:
         raise ConfigError(
-            "key 'model' is missing; name a model (`fogctl models` lists them), "
+            "key 'model' is missing; name a model (`fogctl architectures` lists them), "
             "or bring your own training code with `learner`"
         )
     for section in ("method", "model") if job.model else ("method",):
@@ -203,7 +203,8 @@ def check_model_source(job: JobFile) -> None:
         return
     if "registry" in job.model:
         raise ConfigError(
-            f"model.registry: method {method.name} trains a new model; set `model: {{name: …}}`, see `fogctl models`"
+            f"model.registry: method {method.name} trains a new model; "
+            "set `model: {name: …}`, see `fogctl architectures`"
         )
     raise ConfigError(
         f"model: method {method.name} takes a trained model; set `model: {{registry: NAME}}`, see `fogctl model list`"

@@ -233,7 +233,8 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     """
     local: bool = False
     """If `true`, each node trains on its own files, which its agent finds under `name`, and nothing is partitioned. If
-    `false`, all nodes have the same data set and each uses one part of it.
+    `false`, all nodes have the same data set and each uses one part of it. If it is left out, it is `true` where the
+    nodes' files differ and the job asks for no `partition`.
     """
     views: dict[Id, Transform | View] = {}
     """Gives each slot its own view of all examples, instead of a part of them. `fpl` and `split` need this, and
@@ -448,7 +449,8 @@ class Evaluation(Struct, frozen=True, forbid_unknown_fields=True):
     where: Literal["central", "federated", "none"] = "central"
     """`central` evaluates the model on the test part of the data set, which the evaluating node must have. `federated`
     has each node evaluate it on a held-out part of its own data, or with `data.local` on the test part of its files if
-    they have one. Under `privacy.dp` that gives a noisy accuracy with an error bar. `none` turns evaluation off.
+    they have one. Under `privacy.dp` that gives a noisy accuracy with an error bar. `none` turns evaluation off. If it
+    is left out, it is `federated` where only the nodes that train have the data set.
     """
     every: Count = 1
     """The number of rounds between evaluations. The last round is always evaluated. With `federated` under
@@ -660,7 +662,8 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
 
     name: Id
     """The job's name: up to 32 lower-case letters, digits and `-`. Two running jobs cannot have the same name. Once a
-    job has ended you can use its name again, and the new job gets a suffix, as in `digits-2`.
+    job has ended you can use its name again, and the new job gets a suffix, as in `digits-2`. If it is left out, it is the
+    `data.name` that the file states.
     """
     method: dict[str, Any]
     """The method that the job runs. `name` chooses it, as in `{name: fedavg}`, and the other keys are those of that
@@ -668,12 +671,13 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """
     model: dict[str, Any] = {}
     """The model. It is required unless the job has `learner`. `name` chooses a built-in model, whose parameters go
-    beside it (`fogctl models` lists them). For a custom torch module, set `import: "package.module:Factory"` if it is
-    installed on the nodes, or `module: NAME:N` if it is in the registry, and put its keyword arguments in `arguments`.
-    `registry` names a trained model to serve or export. `input_shape` (one example, such as `[1, 28, 28]`) and
-    `classes` (the number of outputs) override what the data says, and are required with `data.local`. `weights` gives
-    the initial weights, either as a name that each agent maps to a file or as `NAME:N` in the registry. `send_frozen:
-    true` also sends the frozen parameters of a custom module, which are otherwise left out where the method allows it.
+    beside it (`fogctl architectures` lists them). For a custom torch module, set `import: "package.module:Factory"` if
+    it is installed on the nodes, or `module: NAME:N` if it is in the registry, and put its keyword arguments in
+    `arguments`. `registry` names a trained model to serve or export. `input_shape` (one example, such as `[1, 28, 28]`)
+    and `classes` (the number of outputs) override what the data says; if they are left out, the nodes give them.
+    `weights` gives the initial weights, either as a name that each agent maps to a file or as `NAME:N` in the registry.
+    `send_frozen: true` also sends the frozen parameters of a custom module, which are otherwise left out where the
+    method allows it.
     """
     models: Annotated[dict[Id, ModelGroup], Meta(max_length=100)] | None = None
     """Gives groups of nodes a different model, as a mapping from a group's name to its `select` and `model`. A node

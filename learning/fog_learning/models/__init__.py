@@ -61,7 +61,7 @@ class ModelEntry(Struct, frozen=True):
     """The frozen struct that holds this model's keys of the `model` section, such as its layer sizes."""
     make_spec: Callable[[Any, Shape, int], ModelSpec]
     example_shape: Shape = (1, 28, 28)
-    """The input shape for which the model is designed, and the default of `fogctl models show`."""
+    """The input shape for which the model is designed, and the default of `fogctl architectures show`."""
     reconstructs: bool = False
     """Whether the model reconstructs its inputs, so that the data's classes do not matter."""
 
@@ -222,6 +222,11 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
             f"model.weights must be a name (letters, digits, - and _), got {weights!r}; "
             "`weights:` in each agent's configuration maps it to a file"
         )
+    if isinstance(classes, list):
+        raise ConfigError(
+            "model.classes is the number of outputs, and the names come from the data's folders or labels; "
+            "remove the key, and the nodes give it"
+        )
     if classes is not None and (not isinstance(classes, int) or isinstance(classes, bool) or classes < 1):
         raise ConfigError(f"model.classes must be a whole number of at least 1, got {classes!r}")
     if input_shape is not None and not _is_shape(input_shape):
@@ -231,7 +236,8 @@ def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any,
     shape = tuple(input_shape) if input_shape is not None else None
     if parse_exit_keys(model).exits and is_custom_model(remaining_keys):
         raise ConfigError(
-            "model.exits: only built-in models can have side heads; remove the key, or choose one of `fogctl models`"
+            "model.exits: only built-in models can have side heads; "
+            "remove the key, or choose one of `fogctl architectures`"
         )
     remaining_keys = {key: value for key, value in remaining_keys.items() if key not in EXIT_KEYS}
     if "import" in remaining_keys or "module" in remaining_keys:

@@ -27,7 +27,7 @@ DEFAULT_EXIT_WEIGHT: Final = 1.0
 class ExitKeys(Struct, frozen=True):
     exits: Annotated[tuple[str, ...], Meta(max_length=MAX_EXITS)] = ()
     """The blocks of a built-in model after which a side head is added for early exit. The last block cannot have one.
-    `fogctl models show NAME` lists the blocks.
+    `fogctl architectures show NAME` lists the blocks.
     """
     exit_weights: tuple[Annotated[float, Meta(gt=0, le=1000)], ...] = ()
     """The weight of each side head's loss, in the order of `exits`. The main head's loss has the weight 1, and so has

@@ -155,7 +155,7 @@ def test_the_command_gives_the_option_for_a_node_that_it_leaves_out(monkeypatch)
     world = DriftWorld(monkeypatch).serve().report({"node-2": alarm("black")})
     terminal = Terminal(monkeypatch, 200, world)
     terminal.run_commands("drift m --accept", code=4)
-    assert "if that is normal there, add `--on node=node-2`" in terminal.screens[-1][1]
+    assert "if that is normal there, add `--node node-2`" in terminal.screens[-1][1]
 
 
 def test_doctor_and_the_metrics_name_the_cause(world):

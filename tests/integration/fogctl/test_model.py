@@ -89,7 +89,7 @@ def test_bad_input_is_explained_and_changes_nothing(terminal: Terminal):
         "pull m --node pi-1": "same for all nodes",
         "pull m --precision int4": "float16",
         "pull m --out m.onnx": "is not a folder",
-        "show lenet5": "`fogctl models show lenet5`",
+        "show lenet5": "`fogctl architectures show lenet5`",
         "tag m latest": "newest version",
         "tag m 7": "beginning with a letter",
         "rm m --yes": "as in m:1",

@@ -240,7 +240,7 @@ def recordings(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     answer_with(replace(running, state="stopped", left_s=0, reason="ada has stopped it"), usable=True)
     terminal.run_commands("data stop day")
     answer_with()
-    terminal.run_commands("data delete day --yes")
+    terminal.run_commands("data rm day --yes")
 
 
 def serving(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -301,7 +301,8 @@ def loops(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.run_commands("validate loop.yaml", "loop status", "loop start loop.yaml", request_delay_s=5.0)
     world.report_labels(100)
     world.wait(60.0)
-    terminal.run_commands("job status s", "loop status", "rollout m --promote", "loop stop m", request_delay_s=1.0)
+    terminal.run_commands("status", "job status s", "loop status", request_delay_s=1.0)
+    terminal.run_commands("rollout m --promote", "loop stop m", request_delay_s=1.0)
     terminal.run_commands("rollout m:1 --min-labels 10", "rollout m:1 --gate labels --min-agreement 5%", code=2)
 
 
@@ -310,9 +311,10 @@ def drift(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     learning = DriftState("learning", 9, 0.1, "heat", 0.0, learning_left_s=13 * 86_400)
     drifts = {"node-1": learning, "node-2": alarm(), "node-3": alarm("black")}
     terminal.client = SimClient(DriftWorld(monkeypatch).serve().report(drifts))
+    terminal.run_commands("status")
     terminal.run_commands("drift m", "job status s", "top --once", "drift m --accept", request_delay_s=1.0)
     terminal.run_commands("drift m --accept", code=4)
-    terminal.run_commands("drift m --forget --on node=node-3", "drift", request_delay_s=1.0)
+    terminal.run_commands("drift m --forget --node node-3", "drift", request_delay_s=1.0)
 
 
 def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -330,14 +332,20 @@ def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
 def catalogue(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands that describe the program."""
     terminal.run_commands(
-        "--help", "job --help", "methods list", "methods show fedavg", "models list", "models show lenet5", "paper list"
+        "--help",
+        "job --help",
+        "methods list",
+        "methods show fedavg",
+        "architectures list",
+        "architectures show lenet5",
+        "paper list",
     )
-    terminal.run_commands("docs no-such-page", code=2)
+    terminal.run_commands("docs xyzzy", "servee", code=2)
 
 
 def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commands without a coordinator; findings that depend on the machine are given."""
-    terminal.run_commands("validate digits.yaml", "models init digits.yaml first.safetensors")
+    terminal.run_commands("validate digits.yaml", "architectures init digits.yaml first.safetensors")
     terminal.run_commands("validate typo.yaml", "validate examples/digits.yaml", code=2)
     monkeypatch.setattr(
         "foglearn.bundled_files.BUNDLED_PATHS", ("examples/digits.yaml", "deploy/prometheus/alerts.yml")
@@ -447,6 +455,8 @@ def test_screens_match_their_recordings(
 
 def commands(group: Any) -> Iterator[str]:
     for name, command in group.commands.items():
+        if command.hidden:
+            continue
         yield from (f"{name} {inner}" for inner in commands(command)) if hasattr(command, "commands") else (name,)
 
 

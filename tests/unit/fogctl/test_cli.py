@@ -55,8 +55,8 @@ def test_a_bad_job_is_refused_before_connecting(
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["jobs"], "No such command 'jobs'"),
-        (["job", "halt", "x"], "No such command 'halt'; see `fogctl job --help`"),
+        (["jobs"], "fogctl has no command 'jobs'; did you mean `fogctl job`?"),
+        (["job", "halt", "x"], "fogctl job has no command 'halt'; see `fogctl job --help`"),
         (["submit"], "Missing argument 'FILE'; see `fogctl submit --help`"),
         (["job", "status"], "Missing argument 'JOB'; see `fogctl job status --help`"),
         (["job", "list", "--frobnicate"], "No such option"),

@@ -168,7 +168,7 @@ class RecordingManager:
         if room_bytes < MIN_ROOM_BYTES:
             raise Refused(full_reason)
         if len(self._store.recordings()) - len(earlier) + len(kept) >= MAX_RECORDINGS:
-            raise Refused(f"the node has {MAX_RECORDINGS} recordings; delete some with `fogctl data delete`")
+            raise Refused(f"the node has {MAX_RECORDINGS} recordings; delete some with `fogctl data rm`")
         for recording in earlier:
             if recording.has_failed:
                 self._stop_recorder((recording.name, recording.number))
@@ -210,7 +210,7 @@ class RecordingManager:
             if not recording.class_name:
                 return (
                     f"{name} was recorded already, and only a data set with classes can grow; "
-                    f"choose another name, or run `fogctl data delete {name}`"
+                    f"choose another name, or run `fogctl data rm {name}`"
                 )
             if not order.class_name:
                 return f"{name} has classes; add --class, or choose another name"

@@ -149,7 +149,7 @@ def check(job: JobFile, plan: Plan) -> None:
     if plan.cut == AUTO and built_in_model is None:
         raise ConfigError(
             "method.cut: auto needs a built-in model; "
-            "name the last block of your module that runs on the nodes (`fogctl models show`)"
+            "name the last block of your module that runs on the nodes (`fogctl architectures show`)"
         )
     if built_in_model is not None:  # a custom module's blocks are known only on a node, where `preflight` checks them
         # The names of the blocks do not depend on the data, so a spec for a placeholder input will do.

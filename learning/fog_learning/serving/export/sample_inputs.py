@@ -41,7 +41,7 @@ def calibration_and_test_rows(
     if signature.own_scale and node not in card.scales:
         raise ConfigError(
             "each node scaled its data separately (data.scale: per_node); "
-            "name one that has trained the model: --on node=NAME"
+            "name one that has trained the model: --node NAME"
         )
 
     def to_raw_rows(x: Array, y: Array, ids: Array | None) -> RawRows:

@@ -432,7 +432,7 @@ def _export_flat_module(
         raise ConfigError(
             public(
                 f"{MISSING_PACKAGE_PREFIX} torch 2.6 or newer; "
-                "export with `fogctl model export --on node=NAME` where it is"
+                "export with `fogctl model export --node NAME` where it is"
             )
         )
     batch_axis = {0: dim.DYNAMIC} if rows > 1 else {}

@@ -134,6 +134,6 @@ def merge_stored_weights(
     if stored.untrained is not None and (stored_arrays.keys() != state.keys() or stored.untrained != set(untrained)):
         raise ConfigError(
             f"model.weights {name} belongs to another version of model {model_name}; "
-            "write it again with `fogctl models init`"
+            "write it again with `fogctl architectures init`"
         )
     return Arrays(merged, frozen=True)  # here `frozen` only means that the arrays' memory is read-only

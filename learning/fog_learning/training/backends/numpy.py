@@ -83,7 +83,7 @@ class PlainBackend(BackendDefaults):
     def knows_model(self) -> bool:
         """Whether the model's tensors are known without torch.
 
-        For a user's own torch module, `model.weights` must name a file that the command `fogctl models init` has
+        For a user's own torch module, `model.weights` must name a file that the command `fogctl architectures init` has
         written. Raises ConfigError if that file is missing.
         """
         # Only such a file lists the `untrained` tensors, which no optimiser changes.
@@ -230,7 +230,7 @@ class PlainBackend(BackendDefaults):
             return [
                 (
                     f"model {self._model_name} cannot be built here without torch; "
-                    "install it, or name a file of `fogctl models init` in model.weights"
+                    "install it, or name a file of `fogctl architectures init` in model.weights"
                 )
             ]
         self.weights = "" if self._stored_weights is None else self._stored_weights.digest

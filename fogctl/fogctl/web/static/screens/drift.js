@@ -31,14 +31,14 @@ function finding({ state, feature, cause, since, learning_left_s: left }, captur
   return faults[cause] ?? `The inputs have changed${when}, most of all in ${feature}. ${how} whether the answers are still right.`;
 }
 
-function accept(job, model, node) {
+export function accept(job, model, nodes) {
   const fields = { earlier: { label: "What was normal before", options: [ADD, FORGET] } };
   const about =
     "The alarm ends, and the present inputs count as normal. Keep the earlier ones for a second product or a night shift, and forget them for a camera that was moved.";
   return html`
-    <${Action} name="Accept" subject="the inputs of ${model} on ${node}" about=${about} fields=${fields}
-      command=${({ earlier }) => ["drift", model, earlier === FORGET ? "--forget" : "--accept", "--on", `node=${node}`]}
-      run=${({ earlier }) => post("drift.accept", { job, nodes: [node], forget: earlier === FORGET })} />`;
+    <${Action} name="Accept" subject="the inputs of ${model} on ${nodes.join(", ")}" about=${about} fields=${fields}
+      command=${({ earlier }) => ["drift", model, earlier === FORGET ? "--forget" : "--accept", "--node", `${nodes}`]}
+      run=${({ earlier }) => post("drift.accept", { job, nodes, forget: earlier === FORGET })} />`;
 }
 
 export function Drift({ job, serving }) {
@@ -51,7 +51,7 @@ export function Drift({ job, serving }) {
     ["Captured", ({ capture }) => capture?.rows ?? "off", "number"],
     ["Labelled", ({ capture }) => capture?.labelled ?? "–", "number"],
     ["Accuracy", ({ capture }) => (capture?.accuracy == null ? "–" : `${figure(capture.accuracy)} on ${capture.judged}`), "number"],
-    ["", (row) => drifts(row) && row.drift_acceptance !== "pending" && accept(job, serving.model, row.node)],
+    ["", (row) => drifts(row) && row.drift_acceptance !== "pending" && accept(job, serving.model, [row.node])],
   ];
   const hindered = rows.filter((row) => row.capture?.problem).slice(0, 3);
   const note = rows.some(drifts) && "Only labels tell whether the answers have suffered; see `fogctl docs drift`.";
@@ -62,10 +62,10 @@ export function Drift({ job, serving }) {
     <//>`;
 }
 
-function startLoop(model) {
+export function startLoop(model, kind) {
   const about = "Once enough new examples are labelled, the model is trained again with its own job. A new version that does better on them waits for you to promote it.";
   return html`
-    <${Action} name="Start a loop" subject="for ${model}" about=${about} command=${() => ["loop", "start", model]}
+    <${Action} name="Start a loop" kind=${kind} subject="for ${model}" about=${about} command=${() => ["loop", "start", model]}
       run=${() => post("loop.begin", { model })} />`;
 }
 

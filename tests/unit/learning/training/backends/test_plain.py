@@ -61,7 +61,7 @@ def test_a_round_has_the_same_bytes_with_and_without_torch(model: dict[str, Any]
 
 
 def test_a_custom_module_needs_a_matching_initial_weights_file(tmp_path: Path):
-    assert "fogctl models init" in PlainBackend(job_of(CUSTOM_MODEL), {}, 2).preflight()[0]
+    assert "fogctl architectures init" in PlainBackend(job_of(CUSTOM_MODEL), {}, 2).preflight()[0]
     first = TorchBackend(job_of(CUSTOM_MODEL), {}, 2, allow_models=ALLOWED).initial_arrays()
     job, files = job_of({**CUSTOM_MODEL, "weights": "w"}), {"w": str(tmp_path / "w")}
     (tmp_path / "w").write_bytes(first.encode())
