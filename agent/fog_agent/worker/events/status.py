@@ -33,6 +33,8 @@ LOST: Final = Condition("lost", "the node has crashed, or has lost its power or 
 
 def condition_of(health: SourceHealth, model_problem: str | None, version: int | None) -> Condition:
     """Return the condition. If both source and model have a problem, it names the model's."""
+    if model_problem == STARTING.reason:
+        return STARTING
     if model_problem is not None:
         return Condition("no_model", model_problem[:MAX_PROBLEM_CHARS], version)
     if health.state == "live":

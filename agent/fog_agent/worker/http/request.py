@@ -35,7 +35,13 @@ from fog_learning.data.requests.served_columns import (
     missing_columns_problem,
     shape_matches,
 )
-from fog_learning.serving.inference.checks import FILE_MAGIC_BYTES, HOW_TO_DECLARE, IMAGE_MAGIC_BYTES, ITEM_BYTES
+from fog_learning.serving.inference.checks import (
+    FILE_MAGIC_BYTES,
+    HOW_TO_DECLARE,
+    IMAGE_MAGIC_BYTES,
+    ITEM_BYTES,
+    window_problem,
+)
 from fog_learning.serving.inference.messages import (
     MAX_TENSOR_BYTES,
     MAX_TEXTS,
@@ -299,6 +305,7 @@ def parse_request(
         except ValueError as error:
             raise _bad_input_error(f"input {request_input.name!r}: {error}") from None
     if signature is not None and column_names:
+        _check_window_length(signature, columns.values())
         try:
             # The inputs that consist of columns come first among the model's inputs.
             inputs[:0] = [
@@ -325,6 +332,16 @@ def parse_request(
         deadline_s,
         bool(column_names),
     )
+
+
+def _check_window_length(signature: Signature, columns: Iterable[RequestColumn]) -> None:
+    """Raise HttpError if the model takes windows of readings, and a column has another number of them."""
+    if not signature.windows or signature.inputs[0].shape[2:] != (signature.windows.length,):
+        return
+    length = signature.windows.length
+    for column in columns:
+        if column.shape and length not in column.shape:
+            raise _bad_input_error(window_problem(length, column.shape[-1], [1, length]))
 
 
 def _plain_request(readings: PlainReadings, signature: Signature, limit_bytes: int) -> ParsedRequest:

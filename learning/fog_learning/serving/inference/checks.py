@@ -73,6 +73,10 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
             return f"the model takes the inputs {_format_names(signature.inputs)}, got {_format_names(request.inputs)}"
         tensor = tensors_by_name[spec.name]
         expected = TensorSpec(spec.name, spec.datatype, (-1, *spec.shape[1:])) if is_split else spec
+        if signature.windows and len(tensor.shape) in (2, 3) and tensor.shape[1:2] == spec.shape[1:2]:
+            sent = prod(tensor.shape[2:])
+            if sent != signature.windows.length and spec.shape[2:] == (signature.windows.length,):
+                return window_problem(signature.windows.length, sent, [1, *spec.shape[1:]])
         if problem := _tensor_problem(tensor, expected):
             may_be_files = (
                 tensor.datatype == "BYTES"
@@ -93,6 +97,14 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
     ):
         return "all inputs must have the same number of rows"
     return _outputs_problem(request, signature)
+
+
+def window_problem(length: int, sent: int, shape: list[int]) -> str:
+    """Tell the sender of `sent` readings that the model takes windows of `length`, one of which has this shape."""
+    return (
+        f"this model needs the last {length} readings of each column, and you sent {sent}; "
+        f"send them oldest first with the shape {shape}, or see `fogctl docs sensors`"
+    )
 
 
 def runs_row_by_row(signature: Signature, shapes: Sequence[tuple[int, ...]]) -> bool:

@@ -21,7 +21,7 @@ from fog_learning.data.errors import DataError
 from fog_learning.data.images.pixels import BadImage, Framing, decode_photo
 from fog_learning.data.sound import BadSound, decode_sound
 from fog_learning.data.tokens import TextTokenizer
-from fog_learning.serving.inference.checks import DTYPES
+from fog_learning.serving.inference.checks import DTYPES, IMAGE_MAGIC_BYTES
 from fog_learning.serving.inference.messages import InferTensor, unpack_bytes, unpack_texts
 
 IMAGE_FORMATS: Final = ("JPEG", "PNG")
@@ -70,9 +70,15 @@ def decode_media(
             rows[index], file_framings = _decode_file(content, signature, IMAGE_FORMATS, MAX_PIXELS)
         except (BadImage, BadSound) as error:
             subject = f"{noun} {index + 1}" if count > 1 else f"the {noun}"
-            raise DataError(f"{subject} {error}") from None
+            problem = "is damaged; with curl, use --data-binary in place of -d" if _lost_line_breaks(content) else error
+            raise DataError(f"{subject} {problem}") from None
         framings += file_framings
     return DecodedRows(rows, framings)
+
+
+def _lost_line_breaks(content: bytes) -> bool:
+    """Whether an image has none of the bytes that `curl -d` strips from a file. Nearly every intact one has some."""
+    return content.startswith(IMAGE_MAGIC_BYTES) and b"\n" not in content and b"\r" not in content
 
 
 def file_rows(sources: list[Path | bytes], signature: Signature) -> NDArray[Any]:

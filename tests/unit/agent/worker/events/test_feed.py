@@ -6,10 +6,12 @@ import queue
 from contextlib import contextmanager
 
 import numpy as np
+import pytest
 
 from fog_agent.shared.captured_rows import request_and_row
 from fog_agent.sources.base import Example
 from fog_agent.worker.events.feed import Feed
+from fog_agent.worker.events.status import condition_of
 from fog_agent.worker.events.throughput import Throughput
 from fog_common.errors import ConfigError
 from fog_common.runtime.serving_events import ServedVersions
@@ -163,11 +165,15 @@ def test_a_model_that_gives_no_answer_is_named_until_it_answers_again(monkeypatc
         assert feed.state().faults == {"broken_json": 2, "model_deadline": 1}
 
 
-def test_the_status_says_that_the_model_is_not_loaded():
+@pytest.mark.parametrize(
+    ("has_failed", "expected"),
+    [(False, ("connecting", "the model is starting")), (True, ("no_model", "the model is not loaded"))],
+)
+def test_the_status_says_no_model_only_once_loading_has_failed(has_failed, expected):
     model = HeatModel()
-    model.served_versions = ServedVersions()
+    model.served_versions = ServedVersions(loading_finished=has_failed)
     with running_feed(ScriptedSource, model) as (_, collector):
-        assert collector.statuses.get(timeout=WAIT_S)[1] == "the model is not loaded"
+        assert condition_of(*collector.statuses.get(timeout=WAIT_S), None)[:2] == expected
 
 
 def test_a_camera_is_not_read_for_a_model_that_takes_no_images():
