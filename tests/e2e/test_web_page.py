@@ -118,23 +118,22 @@ def test_the_page_labels_and_drains_a_node_and_serves_and_rolls_out_a_model(visi
         visitor.expect_state("finished")
     visitor.open("nodes/agent-2")
     visitor.run_action("Label", Labels="line=3")
-    visitor.open("models")
+    visitor.open("models/gate")
     assert (
         visitor.run_action("Serve", visitor.row("Versions", "gate:1"), Nodes="label.line=3")
         == "fogctl serve gate:1 --on label.line=3 --precision float32"
     )
-    expect(visitor.tile("Answering")).to_have_text("1 node")
+    expect(visitor.row("Nodes", "agent-2")).to_contain_text("answering")
     visitor.page.get_by_label("An image").set_input_files(file := str(fleet.folder / "parts.csv"))
     expect(visitor.card("Try it")).to_contain_text(
         f"gate:1 on agent-2; accuracy {format_number(fogctl('infer', 'gate', file)['accuracy'])}"
     )
-    visitor.open("models")
     visitor.run_action("Roll out", visitor.row("Versions", "gate:2"))
-    expect(visitor.row("Drift of gate", "agent-2")).to_contain_text("learning")
-    card = visitor.card("serve-gate")
+    expect(visitor.row("Drift", "agent-2")).to_contain_text("learning")
+    card = visitor.card("Rollout")
     expect(card).to_contain_text("0 of 200 shadowed")
     fogctl("infer", "gate", file)
-    expect(visitor.row("serve-gate", "agreement")).to_be_visible()
+    expect(visitor.row("Rollout", "agreement")).to_be_visible()
     visitor.run_action("Promote", card)
     expect(card.locator("header .badge")).to_have_text("done")
     assert fogctl("rollout", "gate")["answering"] == {"2": 1}
@@ -175,8 +174,8 @@ def test_drift_is_accepted_on_the_page_and_forgotten_by_a_command(visitor, fleet
     fogctl("serve", "belt", "--on", "node=agent-1", "--set", "method.drift.every_s=0")
     assert send_windows(12, 0.0).state == "learning"
     assert send_windows(4, 20.0).cause == "changed"
-    visitor.open("models")
-    row = visitor.row("Drift of belt", "agent-1")
+    visitor.open("models/belt")
+    row = visitor.row("Drift", "agent-1")
     expect(row).to_contain_text("The inputs have changed since")
     assert visitor.run_action("Accept", row) == "fogctl drift belt --accept --node agent-1"
     assert drift_when(lambda drift: drift.accepted).state == "learning"

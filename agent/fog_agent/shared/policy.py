@@ -111,8 +111,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     `evaluation.where: federated` under `fedavg`, `fog`, `gossip`, `fcddt`, `centralized` or `network_aware`), so the
     job's metrics come from the other nodes. `own_model` withholds the node's personalised model, which is written to
     `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for. `drift`
-    switches the measurement of drift off. `rating` also covers a served model's accuracy, and the comparison of two
-    versions on labelled rows during a rollout.
+    switches the measurement of drift off. With `drift` or `class_counts`, the node does not report which classes a
+    served model answers with. `rating` also covers a served model's accuracy, and the comparison of two versions on
+    labelled rows during a rollout.
 
     The number of samples, the class names, the training loss and the updates still leave the node, and an update can
     reveal which classes it was trained on.

@@ -14,6 +14,8 @@ from fog_coordinator.state.serving.activity import STEPS, Step
 from fog_learning.serving.inference.answer_classes import answer_classes
 
 MAX_SHOWN_CLASSES: Final = 6
+SETTLING_S: Final = 15.0
+"""A new step is left out for this long, because only some nodes have reported on it."""
 MIN_REPORTED_S: Final = 1.0
 """A step has no rates until its nodes have reported on this much of it."""
 
@@ -34,7 +36,7 @@ def serving_history(core: Core, now: float, request: ReadServingHistory) -> Serv
     names: tuple[str, ...] = ()
     if classes is not None:
         names = classes.names if len(classes.names) <= MAX_SHOWN_CLASSES else _prominent_classes(steps.values())
-    numbers = range(min(steps), newest_number + 1) if steps else ()
+    numbers = range(min(steps), int((now - SETTLING_S) // step_s) + 1) if steps else ()
     return ServingHistory(
         now=now,
         job=job.id,

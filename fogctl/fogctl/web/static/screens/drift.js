@@ -1,7 +1,7 @@
 // Drift and labels of a serving job's nodes, and the loop that retrains its model.
 import { Action } from "../action.js";
 import { post } from "../api.js";
-import { capital, count, figure, lineageText, moment, short } from "../format.js";
+import { count, figure, lineageText, moment, short } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Table, badge, jobLink, nodeLink, notice, sentence } from "../widgets.js";
 
@@ -91,7 +91,7 @@ export function Loop({ model, loop, canStart }) {
   return html`
     <${Card} name="Loop" tools=${[badge(state), isStopped ? canStart && startLoop(model) : stop]}>
       <div class="body">
-        <p>${sentence(capital(loop.line))}</p>
+        <p>${sentence(loop.line)}</p>
         ${!isStopped && needed > 0 && html`<p><a href="#/label/${model}">Label about ${count(needed, "more example")}</a></p>`}
         ${spent && html`<p>Privacy of the served version: ${spent.filter(Boolean).join("; ")}.</p>`}
       </div>

@@ -88,24 +88,17 @@ export function Model({ name }) {
   return html`
     <${Heading} name=${model} state=${status && (status.state === "running" ? "served" : status.state)} about=${about}>
       ${jobs.length > 1 && select("Serving job", job, setChosenJob, jobNames)}
-      ${status ? status.started_at != null && stopServing(job, model) : canServe(version) && serve(version.model, "primary")}
+      ${status ? status.started_at != null && stopServing(job, model) : canServe(version) && !version.set_aside && serve(version.model, "primary")}
     <//>
     <${Attention} model=${model} />
     ${version.is_base && notice("This is a pretrained base. Jobs train on top of it, and it gives no answers of its own.", "plain")}
     <div class="verdict ${serving && takesLabels(serving) ? "pair" : ""}">
       ${serving && takesLabels(serving) && html`<${InUse} serving=${serving} report=${report} />`}
-      <${Report} report=${report}><span class="muted">${version.model}, in its test</span><//>
+      <${Report} report=${report}><span class="muted">${version.model}</span><//>
     </div>
     ${serving && html`<${Activity} key=${job} job=${job} serving=${serving} />`}
-    ${
-      serving &&
-      html`
-      <div class="beside">
-        ${hasEvents && html`<${Events} model=${model} />`}
-        <${Errors} serving=${serving} />
-        <${Trial} serving=${serving} />
-      </div>`
-    }
+    ${hasEvents && html`<${Events} model=${model} />`}
+    ${serving && html`<div class="beside"><${Errors} serving=${serving} /><${Trial} serving=${serving} /></div>`}
     ${rollout?.phase && html`<${Rollout} rollout=${rollout} />`}
     <${Versions} versions=${versions} jobs=${jobs} />
     <${Loop} model=${model} loop=${loop} canStart=${Boolean(serving && takesLabels(serving) && version.format !== "onnx")} />

@@ -90,7 +90,8 @@ export function Events({ model }) {
   const rows = nodes.flatMap(({ node, events }) => events.map((event) => ({ ...event, node }))).sort((one, other) => other.time - one.time);
   const columns = [
     ["Time", (event) => moment(event.time)],
-    ["From", (event) => [event.source, " on ", nodeLink(event.node)]],
+    ["Node", (event) => nodeLink(event.node)],
+    ["Source", (event) => event.source],
     ["Event", (event) => eventText(event.values), "text"],
   ];
   const none = nodes.some((node) => node.waiting) ? "Asking the nodes…" : "There has been no event yet.";

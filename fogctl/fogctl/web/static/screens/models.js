@@ -26,7 +26,7 @@ const COLUMNS = [
   ["Test result", ({ main }) => mainMetric(main)],
   ["Answers on", ({ main }) => stateOf(main) === "served" && count(new Set(main.uses.flatMap((use) => use.nodes)).size, "node")],
   ["Versions", ({ versions }) => versions.length, "number"],
-  ["Newest from", ({ versions }) => moment(versions[0].created_at).slice(0, -3)],
+  ["Last version made", ({ versions }) => moment(versions[0].created_at).slice(0, -3)],
 ];
 
 export function Models() {

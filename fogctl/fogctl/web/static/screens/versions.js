@@ -6,24 +6,24 @@ import { html } from "../preact.js";
 import { Card, Table, chips, jobLink } from "../widgets.js";
 
 const EXPORTING = "The version is exported for serving first, unless it has been.";
-const STATE_TONES = { served: "good", waiting: "busy", rejected: "warn", cancelled: "warn" };
+const STATE_TONES = { served: "good", waiting: "busy", "set aside": "warn" };
 
 export const nameOf = (row) => row.model.split(":")[0];
 export const canServe = (row) => row.format !== "py" && !row.is_base;
 export const stateBadge = (state) => state && html`<span class="badge ${STATE_TONES[state] ?? ""}">${state}</span>`;
 export const mainMetric = ({ metrics }) => Object.keys(metrics).slice(0, 1).map((name) => `${name} ${metric(metrics, { name })}`);
 
-/** One word on what a version is or does now, or "". */
+/** What a version is or does now, or "". One that was rejected or cancelled is set aside. */
 export function stateOf(row) {
   const purposes = row.uses.map((use) => use.purpose);
   if (purposes.includes("deployed")) return "served";
   if (purposes.includes("candidate")) return "waiting";
   if (!canServe(row)) return row.is_base ? "pretrained base" : "code";
-  return row.skipped ?? "";
+  return row.set_aside ? "set aside" : "";
 }
 
 /** Of a model's versions, the newest first: the one that is served, or else the one that `fogctl serve NAME` takes. */
-export const mainVersion = (rows) => rows.find((row) => stateOf(row) === "served") ?? rows.find((row) => canServe(row) && !row.skipped) ?? rows[0];
+export const mainVersion = (rows) => rows.find((row) => stateOf(row) === "served") ?? rows.find((row) => canServe(row) && !row.set_aside) ?? rows[0];
 
 export function serve(model, kind, onServed) {
   const fields = {
@@ -76,6 +76,7 @@ export function Versions({ versions, jobs }) {
   }
   const columns = [
     ["Version", (row) => html`<b>${row.model}</b> ${stateBadge(stateOf(row))} ${chips(row.tags)}`],
+    versions.some((row) => row.set_aside) && ["Set aside because", (row) => row.set_aside, "text"],
     ["Test result", mainMetric],
     ["From", (row) => (row.job ? [jobLink(row.job), row.parent && `, after ${row.parent}`] : `a .${row.format} file`)],
     ["Size", (row) => size(row.source.size_bytes), "number"],
