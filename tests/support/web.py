@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import threading
 from contextlib import closing, contextmanager
 
 from fogctl.web.gateway import ClientPool
@@ -52,7 +53,20 @@ def busy_world():
     return world.serve()
 
 
+class _SimulatedPool(ClientPool):
+    """Lends one client at a time, because a page sends several requests at once and a simulation has no locks."""
+
+    def __init__(self, world):
+        super().__init__(lambda: SimClient(world))
+        self._lock = threading.RLock()
+
+    @contextmanager
+    def client(self):
+        with self._lock, super().client() as client:
+            yield client
+
+
 @contextmanager
 def web_server(world, write=True):
-    with WebServer(ClientPool(lambda: SimClient(world)), About("main", "operator", write)) as server:
+    with WebServer(_SimulatedPool(world), About("main", "operator", write)) as server:
         yield WebApiClient(server, world)

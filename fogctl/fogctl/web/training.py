@@ -8,10 +8,9 @@ from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.jobs import JobSubmitted
-from fogctl.web.workflows import OperationContext
-from foglearn import submission
+from fogctl.web.workflows import OperationContext, submit_spec
 from foglearn.jobfile import checked_spec
-from foglearn.training import ChosenJob, Task, choose_job
+from foglearn.training import ChosenJob, Task, choose_job, require_packages
 
 
 class TrainingChoice(Struct, frozen=True, forbid_unknown_fields=True):
@@ -50,6 +49,5 @@ def submit(context: OperationContext, arguments: TrainingOrder) -> JobSubmitted:
     chosen = choose(context, arguments)
     if chosen.question is not None:
         raise ConfigError(chosen.question.text)
-    with context.gateway.client() as client:
-        spec = checked_spec(chosen.job)
-        return submission.submit(client, spec, arguments.token, log=lambda text: None, warn=lambda text: None)
+    require_packages(chosen)
+    return submit_spec(context, checked_spec(chosen.job), arguments.token)

@@ -1,13 +1,15 @@
-// Job: where it is and what it waits for, its tree, curves and costs.
+// Job: the report on its model once it has ended, where it is and what it waits for, its tree, curves and costs.
 import { Action } from "../action.js";
-import { download, loadJob, get, post, usePoll } from "../api.js";
+import { download, loadJob, get, post, session, usePoll } from "../api.js";
 import { Curves } from "../chart.js";
 import { byName, count, duration, errorBar, figure, hasEnded, joules, lineageText, metric, percent, progress, short, size, title } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Tree } from "../tree.js";
-import { Card, Heading, Table, empty, meter, nodeLink, notice, pending, select, sentence, tiles, tone } from "../widgets.js";
+import { Card, Heading, Table, empty, joined, meter, modelLink, nodeLink, notice, pending, select, sentence, tiles, tone } from "../widgets.js";
 import { JobLog, WorkerLog, readsWorkerLogs } from "./logs.js";
+import { Report, classesCard } from "./report.js";
 import { Serving, withRollout } from "./serving.js";
+import { serve } from "./versions.js";
 
 function actions({ job, ...status }) {
   const verb = (name, about, more) => html`
@@ -22,13 +24,17 @@ function actions({ job, ...status }) {
       !(status.serving && status.started_at != null) &&
         verb("Cancel", "The job ends as cancelled. Its newest model stays available.", { keep: true }),
     ];
-  return (
-    !status.serving &&
-    (status.digest || status.state === "finished") &&
-    html`
-    <${Action} key="result" name="Download" kind="primary" needs="read" subject=${job} about="The weights and metrics, as a ZIP archive."
-      command=${() => ["job", "result", job]} run=${() => download("job.download", { job }, `${job}.zip`)} />`
-  );
+  if (status.serving || !(status.digest || status.state === "finished")) return null;
+  const model = status.state === "finished" && !session.simulated && status.version?.split(":")[0];
+  const modelPage = `#/models/${model}`;
+  const next = status.isModelServed
+    ? html`<a class="button primary" href=${modelPage}>Open ${model}</a>` // there, a served model takes another version by a rollout
+    : serve(status.version, "primary", () => (location.hash = modelPage));
+  return html`
+    <${Action} key="result" name="Download" kind=${model ? "" : "primary"} needs="read" subject=${job}
+      about="The weights and metrics, as a ZIP archive."
+      command=${() => ["job", "result", job]} run=${() => download("job.download", { job }, `${job}.zip`)} />
+    ${model && next}`;
 }
 
 function shares(status, usage) {
@@ -72,7 +78,7 @@ function placed({ tree, ...status }) {
     ${tree && shares(status, tree.usage)}`;
 }
 
-function training(status) {
+function training(status, report) {
   const { baseline, bytes, link_bytes: carried, energy_j: energy, privacy } = status;
   const trivial = baseline?.predictions[0];
   const amount = ({ budget }, value) => (budget.endsWith("bytes") ? size : budget.endsWith("joules") ? joules : duration)(value);
@@ -82,24 +88,9 @@ function training(status) {
     ["Used", (use) => amount(use, use.used), "number"],
     ["Limit", (use) => amount(use, use.limit), "number"],
   ];
-  const classes = [
-    ["Class", (each) => each.name],
-    ["Samples", (each) => each.examples, "number"],
-    ["Precision", (each) => figure(each.precision), "number"],
-    ["Recall", (each) => figure(each.recall), "number"],
-    ["F1", (each) => meter(each.f1, figure(each.f1))],
-  ];
-  const detection = status.detection_metrics;
-  const objectClasses = [
-    ["Class", (each) => each.name],
-    ["Labelled objects", (each) => each.objects, "number"],
-    ["Recall (share found)", (each) => figure(each.recall), "number"],
-    ["Precision (share right)", (each) => figure(each.precision), "number"],
-    ["AP50", (each) => (each.ap50 == null ? "not rated" : meter(each.ap50, figure(each.ap50)))],
-  ];
   return html`
     ${privacy && notice(lineageText(privacy))}
-    ${baseline && !baseline.beaten && notice(`the model is no better than ${trivial.title}; try another model or more data`)}
+    ${!report && baseline && !baseline.beaten && notice(`the model is no better than ${trivial.title}; try another model or more data`)}
     ${tiles([
       ...status.headline
         .slice(0, 3)
@@ -117,19 +108,21 @@ function training(status) {
     ])}
     ${placed(status)}
     ${status.budgets.length > 0 && html`<${Card} name="Budgets"><${Table} rows=${status.budgets} columns=${budgets} /><//>`}
-    ${status.class_metrics && html`<${Card} name="Classes"><${Table} rows=${status.class_metrics.classes} first=${12} columns=${classes} /><//>`}
-    ${detection && html`<${Card} name="Classes"><${Table} rows=${detection.classes} first=${12} columns=${objectClasses} /><//>`}`;
+    ${!(report && status.detection_metrics) && classesCard(status)}`;
 }
 
 /** The tree is read beside the rest of the history. A job without tasks has none. */
 async function load(job, previous) {
   const tree = async (status) => ({ tree: status.tasks.length && !status.serving ? await get("topology", { job }) : null });
-  return withRollout(await loadJob(job, previous, tree));
+  const status = await withRollout(await loadJob(job, previous, tree));
+  const { jobs } = status.version && hasEnded(status) ? await get("job.list", { active: true }) : { jobs: [] };
+  return { ...status, isModelServed: jobs.some(({ serving }) => status.version.startsWith(`${serving?.model}:`)) };
 }
 
 export function Job({ name }) {
   const poll = usePoll((previous) => load(name, previous));
   const [node, setNode] = useState("");
+  const [wantsLog, setWantsLog] = useState(false);
   const status = poll.data;
   if (!status) return html`<${Heading} name=${name} />${pending(poll)}`;
   const about = [
@@ -137,21 +130,28 @@ export function Job({ name }) {
     count(status.nodes, "node"),
     `by ${status.user}`,
     status.sealed && "sealed",
-    status.version && `model ${status.version}`,
+    status.version && ["model ", modelLink(status.version.split(":")[0], status.version)],
+    status.serving && ["model ", modelLink(status.serving.model)],
   ];
+  const hasFailed = status.state === "failed";
+  const report = hasEnded(status) && !hasFailed && status.report;
+  const isNew = (text) => !(hasFailed && status.line.includes(text));
+  const showsLog = !hasFailed || wantsLog; // the log of a failed job ends with the error again
+  const showLog = html`<button onClick=${() => setWantsLog(true)}>Show log</button>`;
   const logs = [["", "coordinator"], ...[...new Set(status.tasks.map((task) => task.node))].map((each) => [each])];
   return html`
-    <${Heading} name=${name} state=${status.state} about=${about.filter(Boolean).join(" · ")}>${actions(status)}<//>
+    <${Heading} name=${name} state=${status.state} about=${joined(about.filter(Boolean), " · ")}>${actions(status)}<//>
+    <${Report} report=${report} />
     <div class="card status ${tone(status.state)}">
       <p>${sentence(status.line)}</p>
       ${status.transfers?.slice(0, 4).map((each) => html`<p>${each.sender} sends to ${each.receiver}: ${progress(each)}</p>`)}
       ${!status.serving && html`<progress aria-label="Rounds" value=${status.round / (status.rounds || 1)} />`}
     </div>
-    ${status.problems.slice(0, 10).map((problem) => notice(problem))}
-    ${status.warnings?.slice(0, 10).map((warning) => notice(warning))}
+    ${status.problems.filter(isNew).slice(0, 10).map((problem) => notice(problem))}
+    ${status.warnings?.filter(isNew).slice(0, 10).map((warning) => notice(warning))}
     ${status.notes?.map((note) => notice(`Note from ${note}`, "plain"))}
-    ${status.serving ? html`<${Serving} status=${status} />` : training(status)}
-    <${Card} name="Log" tools=${readsWorkerLogs() && select("Whose log", node, setNode, logs)}>
-      ${node ? html`<${WorkerLog} job=${name} node=${node} />` : html`<${JobLog} job=${name} />`}
+    ${status.serving ? html`<${Serving} status=${status} />` : (!hasFailed || status.history.length > 0) && training(status, report)}
+    <${Card} name="Log" tools=${showsLog ? readsWorkerLogs() && select("Whose log", node, setNode, logs) : showLog}>
+      ${showsLog && (node ? html`<${WorkerLog} job=${name} node=${node} />` : html`<${JobLog} job=${name} />`)}
     <//>`;
 }

@@ -7,6 +7,7 @@ import { Card, Heading, Table, badge, jobLink, meter, pending, sentence, useFilt
 
 const MOST_COMPARED = 6;
 
+const NO_JOBS = html`Nothing was trained yet. Choose a data set under <a href="#/data">Data</a>, or run <code>fogctl train DATASET</code>.`;
 export const JOB_COLUMNS = [
   ["Job", (job) => jobLink(job.job)],
   ["State", (job) => badge(job.state)],
@@ -38,7 +39,7 @@ export function Jobs() {
         jobs
           ? html`<${Table} rows=${jobs.filter((job) => matches(job.job, job.state, job.method))} id=${(job) => job.job}
             columns=${[["Select", choice, "narrow"], ...JOB_COLUMNS, ["Submitted", (job) => moment(job.submitted_at)]]}
-            none=${jobs.length ? "No job matches the filter." : "There are no jobs yet. Start one under Submit, or with `fogctl submit`."} />`
+            none=${jobs.length ? "No job matches the filter." : NO_JOBS} />`
           : pending(poll)
       }
     <//>`;

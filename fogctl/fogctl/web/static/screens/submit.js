@@ -1,6 +1,6 @@
 // Submit: a job file, its mistakes by line, and its plan. Only a text that has been checked can be submitted.
 import { Action } from "../action.js";
-import { post } from "../api.js";
+import { post, postPatiently } from "../api.js";
 import { duration, joules, size } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Heading, Table, empty, facts, notice, pending } from "../widgets.js";
@@ -12,6 +12,15 @@ model: {name: mlp, hidden: [64]}
 data: {name: digits}
 train: {rounds: 30, batch_size: 32, lr: 0.1}
 `;
+
+export const PREPARING =
+  "Preparing the pretrained model. The first time it is downloaded and converted, which takes a minute or more. The job starts even if you leave this page.";
+
+/** Open this screen with a job file. */
+export function editJobFile(text) {
+  sessionStorage.draft = text;
+  location.hash = "#/submit";
+}
 
 /** UTF-16, UTF-8 or Windows-1252, as fogctl reads a job file. */
 function decoded(bytes) {
@@ -66,14 +75,19 @@ export function Submit() {
   }
 
   const lines = text.split("\n");
-  const submit = async () => (location.hash = `#/jobs/${(await post("jobfile.submit", { text, token })).job}`);
+  async function submit() {
+    const { job } = await postPatiently("jobfile.submit", { text, token });
+    if (location.hash === "#/submit") location.hash = `#/jobs/${job}`;
+  }
   const isChecked = Boolean(plan || waits);
   const tools = html`
     <button class=${isChecked ? "" : "primary"} onClick=${check}>Plan</button>
     <${Action} name="Submit" kind=${isChecked ? "primary" : ""} disabled=${!isChecked} subject=${plan?.name ?? "the job"}
-      about="The job starts as soon as its nodes are free." command=${() => ["submit", "job.yaml"]} run=${submit} />`;
+      about="The job starts as soon as its nodes are free." command=${() => ["submit", "job.yaml"]} run=${submit}
+      wait=${/\bsource["']?\s*:/.test(text) && PREPARING} />`;
+  const about = html`Plan checks a job file and shows where it would run. To train without one, choose a data set under <a href="#/data">Data</a>.`;
   return html`
-    <${Heading} name="Submit" about="Plan the job first: that checks the file and shows where it would run." />
+    <${Heading} name="Submit" about=${about} />
     <div class="beside">
       <${Card} name="Job file" tools=${html`<input type="file" aria-label="Open a job file" accept=".yaml,.yml,.json" onChange=${open} />`}>
         <div class="editor">
