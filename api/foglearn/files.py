@@ -31,6 +31,7 @@ from fog_common.wire.api.requests import OpenFile, PutFile, ReadUpload
 from fog_common.wire.files.chunks import ChunkRefusalReason
 from fog_common.wire.serving.deployment import StoredFile
 from foglearn.client import Client
+from foglearn.long_work import long_work
 
 STALL_TIMEOUT_S: Final = 60.0
 """Seconds without new bytes after which a transfer is abandoned. There is no limit on its total duration."""
@@ -107,8 +108,12 @@ def fetch_into(client: Client, digest: str, store: FileStore) -> None:
         # Unencrypted chunks are accepted only with the setting `insecure`.
         chunk_policy = ChunkPolicy(client.settings.broker.insecure, ChunkOpener(client.signer.keys))
     fetch = FileFetch(opened_at, store, file, policy=chunk_policy)
-    with _receive_file_payloads(client, lambda payload: fetch.on_frame(client.now(), payload)):
+    with (
+        _receive_file_payloads(client, lambda payload: fetch.on_frame(client.now(), payload)),
+        long_work("downloading", "bytes") as report,
+    ):
         while (next_timer_at := fetch.next_timer()) is not None:
+            report(fetch.stored_bytes, file.size_bytes)
             client.process_next_event(next_timer_at)
             now = client.now()
             if now >= fetch.progress_at + STALL_TIMEOUT_S:
@@ -144,10 +149,11 @@ def _upload(client: Client, stream: BinaryIO) -> StoredFile:
             # The coordinator is the only receiver, so None serves as its id.
             _publish(client, sender.on_frame(client.now(), None, payload, read, sealer=sealer))
 
-    with _receive_file_payloads(client, on_payload):
+    with _receive_file_payloads(client, on_payload), long_work("uploading", "bytes") as report:
         status = client.ask(PutFile(file.digest, file.size_bytes, client.session))
         progress_at = client.now()
         while status.state not in ("stored", "failed"):
+            report(status.have_bytes, file.size_bytes)
             poll_at = client.now() + POLL_S
             previous_status = status
             while client.now() < poll_at:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from fog_common.errors import ConfigError
 from foglearn.bundled_files import docs_folder
 
 SECTIONS: Final = (".", "tutorials", "how-to", "methods", "reference", "results", "design")
@@ -25,15 +24,12 @@ def page_title(file: Path) -> str:
     return file.read_text(encoding="utf-8").partition("\n")[0].lstrip("# ").replace("`", "")
 
 
-def find_page(name: str) -> str:
-    """Return the full name of a page.
+def find_page(name: str) -> str | None:
+    """Return the full name of a page, or None if there is no such page.
 
     Args:
         name: `tls`, `how-to/tls`, or a link to the page, such as `../how-to/tls.md#revoke`. If two sections have the
             name, the first one is meant.
-
-    Raises:
-        ConfigError: There is no such page.
     """
     path = PurePosixPath(name.lower().partition("#")[0].removesuffix(".md"))
     parts = [part for part in path.parts if part not in ("..", "docs")]
@@ -42,8 +38,4 @@ def find_page(name: str) -> str:
     for suffix in (requested, f"{requested}/index"):
         if found := next((page for page in all_pages if f"/{page}".endswith(f"/{suffix}")), None):
             return found
-    similar_pages = [
-        page for page, file in all_pages.items() if parts and parts[-1] in f"{page} {page_title(file).lower()}"
-    ]
-    hint = f"did you mean {' or '.join(similar_pages[:3])}? " if similar_pages else ""
-    raise ConfigError(f"the manual has no page {name!r}; {hint}`fogctl docs` lists all pages")
+    return None

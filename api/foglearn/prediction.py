@@ -8,7 +8,7 @@ inputs are split over several requests. This module runs on the client, and need
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
@@ -268,13 +268,19 @@ def _string_array(argument_name: str, value: Any) -> Array:
 
 
 def predict(
-    model: ServedModel, arrays: list[Array], id: str, deadline_s: float, version: int = 0, by_name: bool = False
+    model: ServedModel,
+    arrays: list[Array],
+    id: str,
+    deadline_s: float,
+    version: int = 0,
+    by_name: bool = False,
+    on_rows: Callable[[int], None] = lambda answered_rows: None,
 ) -> Prediction:
     """Send the input arrays to the model in as many requests as necessary, and join the answers.
 
     `deadline_s` applies to each request. If `version` is 0, the version that answers the first request is used for all.
-    `by_name` says that the arrays were made of named columns, so that their order is beyond doubt.
-    Raises the errors of `InferenceClient.infer`.
+    `by_name` says that the arrays were made of named columns, so that their order is beyond doubt. `on_rows` gets the
+    number of rows that are answered so far. Raises the errors of `InferenceClient.infer`.
     """
     replies: list[tuple[str, InferAnswer]] = []
     warnings: list[InputWarning] = []
@@ -302,7 +308,8 @@ def predict(
             actual_signature = model.signature_of(answer.version)
             if _preprocessing(actual_signature) != _preprocessing(expected_signature) and actual_signature.takes_files:
                 # Start again, because the files may have been decoded with another version's preprocessing.
-                return predict(model, arrays, f"{id}-v{answer.version}" if id else id, deadline_s, answer.version)
+                new_id = f"{id}-v{answer.version}" if id else id
+                return predict(model, arrays, new_id, deadline_s, answer.version, on_rows=on_rows)
             if actual_signature.detector:
                 photos += _checked_boxes(node, answer, actual_signature, inputs[0], framings)
             elif framings:
@@ -311,6 +318,7 @@ def predict(
         replies.append((node, answer))
         warnings += [replace(warning, first_row=sent_rows + warning.first_row) for warning in answer.warnings or ()]
         sent_rows += inputs[0].shape[0] if inputs[0].shape else 1
+        on_rows(sent_rows)
         _, first_answer = replies[0]
         version = first_answer.version  # during a rollout, too, one version answers for all rows
     signature = model.signature_of(version)

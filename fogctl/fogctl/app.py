@@ -19,9 +19,11 @@ _JOB_RECORDS: Final = ("history:history", "history:compare", "history:nodes", "h
 SECTIONS: Final = {
     "First steps": (
         Command("demo", "demo:demo", "Try foglearn with a small fleet on this machine.", connects=False),
+        Command("train", "train:train", "Train a model on a data set of the nodes, or on a folder here."),
         Command("serve", "serving:serve", "Run a trained model on the nodes."),
         Command("status", "status:status", "Show what needs attention, the nodes and the served models."),
         Command("ui", "ui:ui", "Show the fleet in a browser."),
+        Command("label", "label:label", "Label a served model's examples in a browser."),
         Command("docs", "docs:docs", "Search and read the manual.", connects=False),
     ),
     "Use and improve a model": (
@@ -29,7 +31,6 @@ SECTIONS: Final = {
         Command("infer", "infer:infer", "Send files to a served model, and show its answers."),
         Command("model", "registry:app", "List, tag, export and delete trained models."),
         Command("loop", "loop:app", "Retrain a served model on examples that people label."),
-        Command("label", "label:label", "Label a served model's examples in a browser."),
         Command("rollout", "rollout:rollout", "Replace a served version step by step, or roll back."),
         Command("drift", "drift:drift", "Show where the inputs of a served model have changed."),
     ),

@@ -27,9 +27,10 @@ RARE_OPTIONS: Final = {
     "rollout": "--job --min-requests --min-agreement --max-slowdown --max-more-errors --load-timeout --breaking "
     "--at-most --gate --min-labels --significance",
     "serve": "--precision --cut --via --objective --activations --exits --exit-loss --name --set --at-most",
-    "sim": "--name --topology --level --faults --trace --parallel --limit --allow-model",
+    "sim": "--name --topology --level --faults --trace --parallel --limit --allow-model --details",
     "submit": "--token --at-most --key --unsigned",
     "sweep": "--topology --links --local --allow-model",
+    "train": "--set --at-most --details",
     "ui": "--host --token-file --tls-cert --tls-key",
 }
 """For the commands with many options, those that follow the everyday ones under "More options"."""

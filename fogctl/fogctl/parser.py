@@ -114,8 +114,8 @@ class _Program(_Group):
     def _suggestions(self, word: str) -> list[str]:
         """Also suggest the groups that have the word as a subcommand, such as `job logs` for `logs`."""
         meant = _MEANT_BY.get(word, word.removesuffix("s"))
-        if meant in self.table.commands:
-            return [meant]
+        if name := next((name for name in (word, meant) if name in self.table.commands), None):
+            return [name]
         subcommands = [
             f"{group} {name}"
             for group, entry in self.table.commands.items()

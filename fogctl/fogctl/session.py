@@ -11,6 +11,7 @@ import functools
 import inspect
 import os
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -23,6 +24,8 @@ from fog_common.ids import validate_id
 from fogctl.help_pages import CONNECTION_OPTIONS
 from fogctl.leaf_command import LeafCommand
 from fogctl.show.output import Output
+from fogctl.show.progress import TimeLeftLine
+from foglearn.long_work import listening
 
 if TYPE_CHECKING:
     from fog_common.wire.api.requests import ApiRequest, ReplyBody
@@ -183,7 +186,8 @@ def command(
             def action() -> None:
                 if selects_nodes and (names := parse_node_names(arguments.pop("node"))):
                     arguments["on"] = [*(arguments["on"] or ()), f"node={','.join(names)}"]
-                handler(session, **arguments)
+                with nullcontext() if out.json else listening(TimeLeftLine()):
+                    handler(session, **arguments)
 
             if exit_code := run_reporting_errors(out, action):
                 raise typer.Exit(exit_code)

@@ -185,7 +185,7 @@ def run_training_commands(collector: KeyCollector) -> None:
         "fogctl.loggers.tensorboard.TensorBoardLogger", lambda *_: mock.Mock(location="logs", last_logged_round=2)
     )
     patch.setattr("foglearn.data_stats._nodes_to_ask", lambda *_: ["node-1"])
-    collector.run_commands("data stats digits")
+    collector.run_commands("data stats digits", "data list")
     patch.setattr("fogctl.commands.recordings._ask", lambda *_: RecordingReport())  # simulated nodes have no sources
     collector.run_commands("data record pump --as day --for 24h", "data recordings")
     collector.run_commands("data stop day", "data rm day --yes", "data delete day --yes", deep=False)
@@ -277,6 +277,8 @@ def run_torch_commands(collector: KeyCollector) -> None:
     collector.run_commands("sim own.yaml --nodes 2 --out own", "sim plain.yaml --nodes 2 --local --out plain")
     collector.run_commands(
         "predict plain/plain.safetensors digit.json",
+        "train digits --write chosen.yaml",
+        "train digits --job plain.yaml",
         "models init digits.yaml first.safetensors",
         "architectures init digits.yaml second.safetensors",
     )
@@ -371,7 +373,13 @@ def run_local_commands(collector: KeyCollector) -> None:
         "doctor",
     )
     collector.run_commands(
-        "examples bundled", "docs", "docs tls", "new mine --template sklearn", "paper list", "paper run fcddt-table4"
+        "examples bundled",
+        "docs",
+        "docs tls",
+        "docs revoke node",
+        "new mine --template sklearn",
+        "paper list",
+        "paper run fcddt-table4",
     )
     for name, run in {
         "fog-agent check": lambda: agent.main(["check", "--config", "agent.yaml", "--json"]),

@@ -8,7 +8,7 @@ training code that the user supplies.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from math import hypot, sqrt
+from math import hypot
 from typing import Final
 
 from msgspec import UNSET, UnsetType
@@ -22,7 +22,7 @@ from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.reports import ConfusedPair, ModelReport, NodeResult, ReportKind
 from fog_common.wire.data.inputs import MAX_COUNTED_CLASSES, Inputs
 from fog_common.wire.text import format_list, printable
-from fog_coordinator.registry.report_text import Wording, with_sentences
+from fog_coordinator.registry.report_text import Wording, wilson_interval, with_sentences
 from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.class_results import class_metrics, class_metrics_from_counts, detection_metrics
 from fog_coordinator.state.jobs.job_table import JobEntry
@@ -31,7 +31,6 @@ from fog_learning.core.average_precision import MAP50
 from fog_learning.core.class_counts import MAX_CLASSES, MAX_MATRIX_CLASSES, TRAIN_PREFIX
 from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_number_in_range
 from fog_learning.core.method import LOSS, PrimaryMetric, evaluation_metrics_of
-from fog_learning.core.noisy_accuracy import Z_95
 from fog_learning.core.report_counts import (
     REPORT_EXAMPLES,
     REPORT_FALSE_ALARMS,
@@ -46,14 +45,6 @@ MAX_CONFUSED_PAIRS: Final = 10
 _MAX_EXAMPLES: Final = 2.0**53
 _KIND_BY_METRIC: Final[dict[str, ReportKind]] = {"rmse": "numbers", MEAN_SCORE: "anomalies", MAP50: "objects"}
 _TEST_IT: Final = "`fogctl predict` shows its answers on data of your own."
-
-
-def wilson_interval(share: float, examples: int) -> tuple[float, float]:
-    """Return the 95 % score interval of Wilson (1927) for a share that was observed among at least one example."""
-    weight = Z_95**2 / examples
-    centre = (share + weight / 2) / (1 + weight)
-    half_width = sqrt(weight * share * (1 - share) + weight**2 / 4) / (1 + weight)
-    return (0.0 if share == 0 else centre - half_width, 1.0 if share == 1 else centre + half_width)
 
 
 def job_report(entry: JobEntry, kept_round: int = 0) -> ModelReport | UnsetType:
@@ -75,6 +66,7 @@ def job_report(entry: JobEntry, kept_round: int = 0) -> ModelReport | UnsetType:
         return with_sentences(ModelReport(kind="none", notes=(_why_untested(entry),)), wording)
     round_number, metrics = evaluation
     metric = next(metric for metric in judged_by if is_number_in_range(metrics.get(metric.name)))
+    wording = replace(wording, metric_title=metric.title)
     has_counts = job.metrics.get(REPORT_ROUND) == round_number
     counts = job.metrics if has_counts else {}
     # A central evaluation has the same examples in every round.
@@ -315,7 +307,9 @@ def _class_counts_note(entry: JobEntry, report: ModelReport) -> str | None:
     if not file.evaluation.at_root and file.evaluation.metrics is UNSET and report.round != job.rounds:
         return f"{subject}, because the nodes count it after the last round, which this job did not reach."
     if report.examples is None:
-        return "Its job did not count the test examples, as with agents before 0.3.0."
+        return (
+            "Its job did not count the test examples, because its method or one of its agents is older than that count."
+        )
     return (
         f"{subject}. A policy may withhold `class_counts`. With older agents and some methods, it takes "
         "`evaluation.metrics: [accuracy]` in the job."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import sqrt
 from typing import Final
 
 from msgspec import Struct
@@ -11,6 +12,7 @@ from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.class_metrics import DetectionMetrics
 from fog_common.wire.api.reports import ModelReport, NodeResult
 from fog_common.wire.text import format_list
+from fog_learning.core.noisy_accuracy import Z_95
 
 MIN_TELLING_EXAMPLES: Final = 30
 MAX_TELLING_INTERVAL: Final = 0.2
@@ -27,6 +29,16 @@ class Wording(Struct, frozen=True, kw_only=True):
     """What its examples are called, such as `photos`."""
     target: str = ""
     """The column that it predicts, if that is known."""
+    metric_title: str = ""
+    """The title of the metric by which it is judged, such as `return of the team`."""
+
+
+def wilson_interval(share: float, examples: int) -> tuple[float, float]:
+    """Return the 95 % score interval of Wilson (1927) for a share that was observed among at least one example."""
+    weight = Z_95**2 / examples
+    centre = (share + weight / 2) / (1 + weight)
+    half_width = sqrt(weight * share * (1 - share) + weight**2 / 4) / (1 + weight)
+    return (0.0 if share == 0 else centre - half_width, 1.0 if share == 1 else centre + half_width)
 
 
 def with_sentences(report: ModelReport, wording: Wording) -> ModelReport:
@@ -77,11 +89,13 @@ def _summary(report: ModelReport, wording: Wording) -> str:
         return f"The mean anomaly score of {tested} is {_number(report.value)}."
     if report.detection_metrics is not None:
         return _detector_summary(report.detection_metrics, tested)
-    return f"{_metric_name(report.metric)} is {report.value:.4g}" + (f" on {tested}." if report.examples else ".")
+    if report.examples:
+        return f"{_metric_name(report.metric)} on {tested} is {report.value:.4g}."
+    return f"The {wording.metric_title or report.metric} is {report.value:.4g}."
 
 
 def _metric_name(name: str) -> str:
-    return "The loss" if name == "rated_loss" else name
+    return "The loss" if name == "rated_loss" else f"The {name}"
 
 
 def _detector_summary(detection: DetectionMetrics, tested: str) -> str:

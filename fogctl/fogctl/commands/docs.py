@@ -1,26 +1,34 @@
-"""`fogctl docs`: read the manual in a terminal."""
+"""`fogctl docs`: search and read the manual in a terminal."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
+from fog_common.errors import ConfigError
 from fogctl.session import Session
+from fogctl.show.output import Output
 
 
 def docs(
     session: Session,
-    page: Annotated[
-        str | None,
-        typer.Argument(metavar="[PAGE]", help="A page such as tls or how-to/tls. Without it, all pages are listed."),
+    words: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[WORDS...]",
+            help="Words to search for, or a page such as tls or how-to/tls. Without any, all pages are listed.",
+        ),
     ] = None,
 ) -> None:
-    """Read the manual, which comes with the package."""
+    """Search and read the manual, which comes with the package."""
     from foglearn import manual
 
     files = manual.pages()
-    if page is None:
+    if not words:
         rows = [(name, manual.page_title(file)) for name, file in files.items()]
         # The arguments are the output for --json, the column titles, the rows, and the text for an empty table.
         session.out.table(
@@ -30,7 +38,10 @@ def docs(
             "no pages are installed",
         )
         return
-    name = manual.find_page(page)
+    name = manual.find_page(words[0]) if len(words) == 1 else None
+    if name is None:
+        _search(session.out, " ".join(words), files)
+        return
     text = files[name].read_text(encoding="utf-8")
     if session.out.is_interactive:
         from rich.console import Console
@@ -39,3 +50,21 @@ def docs(
         Console().print(Markdown(text, hyperlinks=False))
     else:
         session.out.result({"page": name, "text": text}, text.splitlines(), wrap=False)
+
+
+def _search(out: Output, query: str, files: Mapping[str, Path]) -> None:
+    from foglearn.manual_search import search
+
+    matches = search(query, {name: file.read_text(encoding="utf-8") for name, file in files.items()})
+    if not matches:
+        raise ConfigError(f"the manual has nothing on {query!r}; try other words, or `fogctl docs` lists all pages")
+    lines = []
+    for match in matches:
+        lines.append(f"{match.page}: {match.title}")
+        for section in match.sections:
+            if section.heading != match.title:
+                lines.append(f"  {section.heading}")
+            if section.line:
+                lines.append(f"    {section.line}")
+        lines.append("")
+    out.result({"matches": msgspec.to_builtins(matches)}, [*lines, f"Read one with `fogctl docs {matches[0].page}`."])

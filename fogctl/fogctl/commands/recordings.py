@@ -1,4 +1,4 @@
-"""`fogctl data record`, `recordings`, `stop` and `delete` turn the nodes' cameras and sensors into data sets."""
+"""`fogctl data record`, `recordings`, `stop` and `rm` turn the nodes' cameras and sensors into data sets."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from fog_common.wire.data.recordings import MAX_DURATION_S, class_name_problem
 from fog_common.wire.text import format_list
 from fogctl.session import Session
 from fogctl.show import recordings as show
+from foglearn.long_work import long_work
 
 if TYPE_CHECKING:
     from foglearn.client import Client
@@ -35,7 +36,7 @@ OnOption = Annotated[
     typer.Option(
         "--on",
         metavar="KEY=VALUE",
-        help="Only these nodes: tier=edge, site=hall-2, node=pi-1,pi-2 or label.line=3. "
+        help="Only these nodes: tier=edge, site=hall-2 or label.line=3. "
         "If repeated, all conditions must hold (default: all nodes).",
     ),
 ]
@@ -93,7 +94,7 @@ def record(
 def list_recordings(
     session: Session,
     name: Annotated[
-        str | None, typer.Argument(metavar="[NAME]", help="Show this data set, with a job file that trains on it.")
+        str | None, typer.Argument(metavar="[NAME]", help="Show only this data set, and what to do next.")
     ] = None,
     on: OnOption = None,
     wait: WaitOption = False,
@@ -153,25 +154,28 @@ def _wait(session: Session, client: Client, request: ReadRecordings) -> Recordin
     """Ask until no recording is under way. That outlasts a node's power cut, but not the time that it had left."""
     ends_at: dict[str, float] = {}
     noted: set[str] = set()
-    while True:
-        report = _ask(client, replace(request, token=_new_token()))
-        now = client.now()
-        for node in report.nodes:
-            if node.absent:
-                continue
-            ends_at.pop(node.node, None)
-            for dataset in node.datasets:
-                for recording in dataset.recordings:
-                    if recording.state in ("recording", "waiting"):
-                        ends_at[node.node] = max(ends_at.get(node.node, now), now + recording.left_s)
-                        if recording.reason and (note := f"{node.node}: {recording.reason}") not in noted:
-                            noted.add(note)
-                            session.out.note(note)
-        absent = {node.node for node in report.nodes if node.absent}
-        left_s = [end - now for node, end in ends_at.items() if node not in absent or end > now]
-        if not left_s:
-            return report
-        time.sleep(min(MAX_WAIT_POLL_S, max(0.5, min(left_s) / 2)))
+    started_at = client.now()
+    with long_work("recording", "seconds") as report_progress:
+        while True:
+            report = _ask(client, replace(request, token=_new_token()))
+            now = client.now()
+            for node in report.nodes:
+                if node.absent:
+                    continue
+                ends_at.pop(node.node, None)
+                for dataset in node.datasets:
+                    for recording in dataset.recordings:
+                        if recording.state in ("recording", "waiting"):
+                            ends_at[node.node] = max(ends_at.get(node.node, now), now + recording.left_s)
+                            if recording.reason and (note := f"{node.node}: {recording.reason}") not in noted:
+                                noted.add(note)
+                                session.out.note(note)
+            absent = {node.node for node in report.nodes if node.absent}
+            left_s = [end - now for node, end in ends_at.items() if node not in absent or end > now]
+            if not left_s:
+                return report
+            report_progress(now - started_at, now - started_at + max(left_s))
+            time.sleep(min(MAX_WAIT_POLL_S, max(0.5, min(left_s) / 2)))
 
 
 def _raise_unless_all_did_it(report: RecordingReport, outcome: str) -> None:
@@ -180,7 +184,7 @@ def _raise_unless_all_did_it(report: RecordingReport, outcome: str) -> None:
     if not failures:
         return
     if others := [node.node for node in report.nodes if not (node.refusal or node.absent)]:
-        failures.append(f"{outcome} on {format_list(others)}; use --on node=… to try the others again")
+        failures.append(f"{outcome} on {format_list(others)}; use --node to try the others again")
     error_type = Refused if any(node.refusal for node in report.nodes) else Unreachable
     raise error_type("; ".join(failures))
 

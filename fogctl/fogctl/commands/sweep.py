@@ -77,7 +77,8 @@ def sweep(
         warnings.showwarning = lambda message, *_, **__: session.out.note(f"warning: {message}")
 
         def on_progress(finished: int, total: int) -> None:
-            view.show(job.stem, finished / total, f"{finished} of {total} runs")
+            if not session.out.json:
+                view.show(job.stem, finished / total, f"{finished} of {total} runs")
 
         if live:
             session.allow_plugin_methods()

@@ -42,6 +42,7 @@ from fogctl.prediction.request_rows import (
     row_answers,
 )
 from fogctl.prediction.sound_rows import load_sound_samples
+from foglearn.long_work import long_work
 
 BATCH_SIZE: Final = 512
 MEDIA_BATCH_SIZE: Final = 8
@@ -188,19 +189,22 @@ def _run_model(model: LoadedModel, x: Mapping[str, Array], row_indices: Mapping[
     `x` holds the rows of each source. `row_indices` gives each example's row in each source, or -1 if it has none
     there. Examples that have the same sources are batched together, and the original order is restored at the end.
     """
+    outputs = []
     if ALL_SOURCES in x and x[ALL_SOURCES].dtype == object:  # paths of images or recordings, or texts
         examples = x[ALL_SOURCES][row_indices[ALL_SOURCES]].tolist()
-        batch_starts = range(0, len(examples), MEDIA_BATCH_SIZE)
-        with torch.no_grad():
-            return torch.cat([model(examples[start : start + MEDIA_BATCH_SIZE]) for start in batch_starts])
+        with torch.no_grad(), long_work("predicting", "samples") as report:
+            for start in range(0, len(examples), MEDIA_BATCH_SIZE):
+                report(start, len(examples))
+                outputs.append(model(examples[start : start + MEDIA_BATCH_SIZE]))
+        return torch.cat(outputs)
     has_source = np.stack([indices >= 0 for indices in row_indices.values()], axis=1)
-    order = []
-    outputs = []
-    with torch.no_grad():
+    order: list[Array] = []
+    with torch.no_grad(), long_work("predicting", "samples") as report:
         for source_mask in np.unique(has_source, axis=0):
             group_indices = np.flatnonzero((has_source == source_mask).all(axis=1))
             for start in range(0, len(group_indices), BATCH_SIZE):
                 batch_indices = group_indices[start : start + BATCH_SIZE]
+                report(sum(map(len, order)), len(has_source))
                 order.append(batch_indices)
                 batch = {
                     name: torch.from_numpy(x[name][row_indices[name][batch_indices]])

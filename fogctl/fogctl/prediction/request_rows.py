@@ -31,7 +31,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
 from fog_learning.data import LoadOptions
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
-from fog_learning.data.labels import label_for_model
+from fog_learning.data.labels import label_for_model, normalise_label
 from fog_learning.data.requests.prediction_inputs import PredictionInputs, load_prediction_inputs
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tables.column_roles import format_column_names
@@ -279,7 +279,7 @@ def _match_labels_to_classes(labels: Sequence[str], classes: tuple[str, ...]) ->
 def _classification_answers(
     samples: PredictionInputs, classes: tuple[str, ...], predicted_classes: list[str], probabilities: Array | None
 ) -> dict[str, Any]:
-    """Return each row's class, with the probability of every class if those are known."""
+    """Return each row's class, with the probability of every class if those are known, and its label as `truth`."""
     scores: list[dict[str, float]]
     if probabilities is None:
         scores = [{} for _ in predicted_classes]
@@ -290,17 +290,28 @@ def _classification_answers(
         for row, name, row_scores in zip(samples.names, predicted_classes, scores, strict=True)
     ]
     class_by_label, notes = _match_labels_to_classes(samples.labels, classes)
-    is_correct = [
-        name == class_by_label.get(label, label)
-        for name, label in zip(predicted_classes, samples.labels, strict=False)
-        if label
-    ]
+    truths = [class_by_label.get(label, label) for label in samples.labels]
+    if _are_folder_names(samples) and not {*truths} & {*classes}:
+        truths = []
+        notes = [f"no folder is named after a class ({format_column_names(classes)}), so the answers are not checked"]
+    for answer, truth in zip(answers, truths, strict=False):
+        if truth:
+            answer["truth"] = truth
+    is_correct = [answer["answer"] == answer["truth"] for answer in answers if "truth" in answer]
     return {
         "answers": answers,
         "accuracy": fmean(is_correct) if is_correct else None,
         "labelled": len(is_correct),
         "notes": notes,
     }
+
+
+def _are_folder_names(samples: PredictionInputs) -> bool:
+    """Whether there are labels, and they are the names of the folders that hold the samples."""
+    labelled_files = [(name, label) for name, label in zip(samples.names, samples.labels, strict=False) if label]
+    return bool(labelled_files) and all(
+        label in map(normalise_label, name.split("/")[:-1]) for name, label in labelled_files
+    )
 
 
 def _regression_answers(samples: PredictionInputs, outputs: Array) -> dict[str, Any]:

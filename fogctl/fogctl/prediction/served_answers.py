@@ -46,6 +46,7 @@ from fogctl.prediction.request_rows import (
 from fogctl.prediction.sound_rows import SOUND_SUFFIXES, load_sound_samples
 from foglearn.client import Client
 from foglearn.inference import InferenceClient
+from foglearn.long_work import long_work
 from foglearn.prediction import Prediction, ServedModel, cast_to_input_type, predict
 
 
@@ -99,7 +100,11 @@ def served_answers(
     samples, arrays = _load_inputs(file_args, model.signature, format, label)
     if arrays[0].dtype != object:
         box_options.refuse_without_photos()
-    prediction = predict(model, arrays, id, deadline_s, by_name=not samples.assumed_column_order)
+    with long_work("predicting", "samples") as report:
+        by_name = not samples.assumed_column_order
+        prediction = predict(
+            model, arrays, id, deadline_s, by_name=by_name, on_rows=lambda rows: report(rows, len(samples.names))
+        )
     samples = dataclasses.replace(samples, notes=(*samples.notes, *prediction.warnings))
     if prediction.boxes is None:
         answers = _tensor_answers(samples, prediction)

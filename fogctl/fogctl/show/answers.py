@@ -54,7 +54,9 @@ def answer_lines(predictions: dict[str, Any]) -> list[Any]:
         score_columns = ("score", "where") if has_boxes else ("score",)
     if not _needs_output_table(predictions):
         return [*_answer_table(predictions, score_columns), *footer_lines]
-    class_table = [*_answer_table(predictions, score_columns), ""] if score_columns else []
+    class_table = _answer_table(predictions, score_columns) if score_columns else []
+    if class_table and class_table[-1]:
+        class_table.append("")
     return [*class_table, *_output_lines(predictions), *footer_lines]
 
 
@@ -64,6 +66,10 @@ def box_text(box: Sequence[float]) -> str:
 
 
 def _answer_table(predictions: dict[str, Any], score_columns: tuple[str, ...]) -> list[str]:
+    if any("truth" in answer for answer in predictions["answers"]):
+        from fogctl.show.mistakes import mistake_lines
+
+        return [*mistake_lines(predictions["answers"]), ""]
     return format_full_table(("row", "answer", *score_columns), [*map(_answer_cells, predictions["answers"])])
 
 

@@ -15,7 +15,7 @@ import time
 import traceback
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
@@ -238,8 +238,21 @@ def write_wrapped(line: str) -> None:
         write_line(part)
 
 
+_passing_line: Final[list[str]] = []
+"""The unfinished line that is on the terminal, if there is one."""
+
+
+def write_passing_line(line: str) -> None:
+    """Show a line on the terminal of standard error, until the next such line or note replaces it. '' erases it."""
+    if line or _passing_line:
+        _passing_line[:] = [line] if line else []
+        sys.stderr.write(f"\r\x1b[K{printable(line, len(line))[: shutil.get_terminal_size().columns - 1]}")
+        sys.stderr.flush()
+
+
 def write_note(line: str) -> None:
     """Print a line to standard error. The command carries on even if the reader has closed the pipe."""
+    write_passing_line("")
     try:
         print(printable(line, len(line)), file=sys.stderr, flush=True)  # noqa: T201
     except BrokenPipeError:

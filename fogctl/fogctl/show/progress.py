@@ -9,6 +9,7 @@ Example:
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
@@ -20,11 +21,13 @@ from typing import TYPE_CHECKING, Final, Self
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogctl.show.output import format_duration, safe_rich_text, write_note
+from fogctl.show.output import format_bytes, format_duration, safe_rich_text, write_note, write_passing_line
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.live import Live
+
+    from foglearn.long_work import Progress
 
 TICK_S: Final = 0.25
 """How often the background thread wakes up to draw."""
@@ -33,6 +36,9 @@ LINE_INTERVAL_RANGE_S: Final = (5.0, 60.0)
 MIN_ESTIMATE_WINDOW_S: Final = 1.0
 """How long the pace must have been measured before the time left is estimated."""
 BAR_COLUMNS: Final = 20
+TERMINAL_DELAY_S: Final = 1.5
+PLAIN_DELAY_S: Final = 15.0
+"""How long work must have lasted before a `TimeLeftLine` appears on a terminal, and on any other output."""
 
 
 class WorkProgress(Struct, frozen=True):
@@ -159,6 +165,49 @@ class ProgressView:
             min_interval_s, max_interval_s = LINE_INTERVAL_RANGE_S
             self._next_line_at = now + min(max(min_interval_s, (now - work.started_at) / 10), max_interval_s)
             write_note(work.line(now))
+
+
+class TimeLeftLine:
+    """Shows the reports of `foglearn.long_work` with the time left. Short work shows nothing.
+
+    A terminal gets one line, which is rewritten and finally erased. Other outputs get lines at growing intervals.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._work: WorkProgress | None = None
+        self._next_draw_at = 0.0
+
+    def __call__(self, progress: Progress | None) -> None:
+        if progress is None:
+            self._work = None
+            write_passing_line("")
+            return
+        now = self._clock()
+        is_terminal = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
+        fraction = min(1.0, progress.done / progress.total) if progress.total else 1.0
+        if self._work is None:
+            self._work = WorkProgress(progress.title, now, fraction)
+            terminal_delay_s = 0.0 if progress.unit == "seconds" else TERMINAL_DELAY_S
+            self._next_draw_at = now + (terminal_delay_s if is_terminal else PLAIN_DELAY_S)
+        work = self._work = self._work.with_progress(now, fraction, _count_text(progress), "")
+        if now < self._next_draw_at or fraction >= 1:
+            return
+        line = work.line(now)
+        if progress.unit == "seconds":  # the time left is known
+            line = f"{work.title}: about {_format_rounded_duration(max(1.0, progress.total - progress.done))} left"
+        if is_terminal:
+            self._next_draw_at = now + TICK_S
+            write_passing_line(line)
+        else:
+            self._next_draw_at = now + max(PLAIN_DELAY_S, (now - work.started_at) / 4)
+            write_note(line)
+
+
+def _count_text(progress: Progress) -> str:
+    if progress.unit == "bytes":
+        return f"{format_bytes(progress.done)} of {format_bytes(progress.total)}"
+    return f"{progress.done:.0f} of {progress.total:.0f} {progress.unit}"
 
 
 def _render_bar(work: WorkProgress, now: float, width: int) -> RenderableType:

@@ -1,4 +1,4 @@
-"""`fogctl docs` lists and prints the pages of the manual."""
+"""`fogctl docs` lists, prints and searches the pages of the manual."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 
 from fogctl.app import run
 from foglearn import manual
+from foglearn.manual_search import PageMatch, SectionMatch, search
 from support.pages import DOCS
 
 
@@ -31,15 +32,44 @@ def test_a_terminal_gets_the_rendered_page(capsys: pytest.CaptureFixture[str], m
     assert "Choose a method" in printed and "|---" not in printed
 
 
+PAGES = {
+    "design/why": "# Why keys\n\nRevoking a node needs a list.\n",
+    "how-to/keys": (
+        "# Keys\n\nA node has a key.\n\n## Revoke a node\n\nFirst of all.\nIt is [revoked](tls.md) for `good`.\n"
+        "```sh\n# no heading\n```\n"
+    ),
+    "how-to/train": "# Train\n\nEach node trains.\n",
+}
+
+
+@pytest.mark.parametrize("query", ["revoke node", "How do I REVOKE nodes?", "rewoke node"])
+def test_the_best_page_comes_first_with_its_heading_and_a_line(query: str) -> None:
+    matches = search(query, PAGES)
+    assert [match.page for match in matches] == ["how-to/keys", "design/why", "how-to/train"]
+    assert matches[0] == PageMatch("how-to/keys", "Keys", (SectionMatch("Revoke a node", "It is revoked for good."),))
+
+
+def test_a_comment_in_code_is_no_heading_and_a_link_is_no_text() -> None:
+    assert search("heading", PAGES)[0].sections == (SectionMatch("Revoke a node", "# no heading"),)
+    assert search("tls", PAGES) == []
+
+
 @pytest.mark.parametrize(
-    ("name", "hint"),
+    ("query", "page"),
     [
-        ("backup", "lists all pages"),
-        ("straggler", "did you mean how-to/stragglers"),
-        ("../README", "lists all"),
-        ("", "lists all"),
+        ("straggler", "how-to/stragglers"),
+        ("revoke stolen node", "how-to/tls"),
+        ("raspbery pi", "how-to/boards"),
+        ("excel", "how-to/tables"),
     ],
 )
-def test_an_unknown_page_is_refused_with_a_hint(name: str, hint: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["docs", name]) == 2
-    assert hint in capsys.readouterr().err
+def test_words_search_the_manual(query: str, page: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["docs", *query.split()]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[0].startswith(f"{page}: ") and lines[-1] == f"Read one with `fogctl docs {page}`."
+
+
+@pytest.mark.parametrize("query", ["xyzzy", "", "(*"])
+def test_a_search_without_a_match_is_refused_with_a_hint(query: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["docs", query]) == 2
+    assert "lists all pages" in capsys.readouterr().err

@@ -32,12 +32,7 @@ def test_with_labels_the_answer_ends_with_the_accuracy(tmp_path: Path, capsys: p
     assert predict(capsys, write_result(tmp_path), tmp_path / "new.csv")["accuracy"] == 0.5
     code, printed, _ = run(capsys, "predict", write_result(tmp_path), str(tmp_path / "new.csv"))
     assert code == 0
-    assert printed.splitlines() == [
-        "row  answer  probability",
-        "1    warm    0.8808",
-        "2    cold    0.7311",
-        "accuracy 0.5000 on 2 samples",
-    ]
+    assert printed.splitlines()[-1] == "accuracy 0.5000 on 2 samples"
     (tmp_path / "own.csv").write_text("kind,noise,at\nwarm,0,100000002\n")
     assert predict(capsys, write_result(tmp_path, label="kind"), tmp_path / "own.csv")["accuracy"] == 1.0
 

@@ -60,7 +60,7 @@ def test_each_frame_gets_the_answer_of_the_same_image_as_a_file(capsys, tmp_path
 
 
 def test_a_line_for_each_frame_and_a_summary(capsys, result, video):
-    code, output, errors = run(capsys, "predict", result, str(video), "--rate", "2", "--duration", "1.2")
+    code, output, errors = run(capsys, "predict", result, str(video), "--rate", "2", "--for", "0.02m")
     assert (code, errors) == (0, "")
     assert [line.split()[:2] for line in output.splitlines()] == [
         ["time", "answer"],
