@@ -116,6 +116,48 @@ class Fleet:
         # `serves` says whether jobs of this method serve a model, and do not train one.
         return Job(self._client, submitted.job, METHODS[spec["method"]["name"]].serves, project)
 
+    def train(
+        self,
+        dataset: str,
+        *,
+        label: str = "",
+        task: str = "",
+        name: str = "",
+        nodes: str | Iterable[str] = (),
+        changes: Mapping[str, Any] | None = None,
+        timeout: float | None = None,
+    ) -> Job:
+        """Train a model on a data set of the nodes, and wait until it is in the registry, as `fogctl train` does.
+
+        The task, the model and the evaluation are chosen from the data, and a few lines on standard error say how.
+
+        Args:
+            dataset: The name of the data set on the nodes.
+            label: The column of a table that the model is to predict.
+            task: classes, numbers, anomalies, forecast or boxes; by default the data decides.
+            name: The name of the model; by default that of the data set. Training again gives its next version.
+            nodes: Only these nodes; by default all that have the data set.
+            changes: Values that replace the chosen ones, by dotted key: `{"data.windows.length": 60}`.
+            timeout: Seconds after which to stop waiting; by default there is no limit.
+
+        Returns:
+            The finished job.
+
+        Raises:
+            ConfigError: No node can train on the data, or it does not show what to learn. The message names the
+                arguments that would settle it.
+            JobFailed: The training failed.
+            TimedOut: It has not ended yet. The job keeps running.
+        """
+        from foglearn.training import announce, choose_job, plain_changes
+
+        node_names = [nodes] if isinstance(nodes, str) else list(nodes)
+        chosen = choose_job(
+            self._client, dataset, label=label, task=task, name=name, nodes=node_names, changes=plain_changes(changes)
+        )
+        announce(chosen)
+        return self.submit(chosen.job).wait(timeout=timeout)
+
     def plan(self, job: JobSource, *, name: str | None = None, changes: Mapping[str, Any] | None = None) -> DryRun:
         """Show where a job would run now and what a training step would cost, without submitting it.
 

@@ -30,6 +30,7 @@ from fog_learning.data.stats.findings import NodeFinding, build_stats_report
 from fog_learning.data.stats.pooling import bin_limits
 from fog_learning.job.table_format import TableFormat
 from foglearn.client import Client
+from foglearn.datasets import missing_dataset_message
 
 MAX_CONCURRENT_NODES: Final = 32
 """The maximum number of nodes with an outstanding request."""
@@ -67,7 +68,7 @@ def data_stats(
         certificate=client.signer.keys.certificate if client.signer is not None else b"",
     )
     holders = _nodes_to_ask(client, name, nodes)
-    collector = _StatsCollector(client, request, wait_s)
+    collector = StatsCollector(client, request, wait_s)
     log(f"reading {printable(name, 64)} on {format_list(holders)}")
     collector.run_round(dict.fromkeys(holders))
     limits = bin_limits(collector.summaries)
@@ -83,23 +84,35 @@ def data_stats(
     return build_stats_report(name, collector.summaries, limits, min_rows, collector.failures)
 
 
+def summarise_tables(
+    client: Client, name: str, nodes: Sequence[str], label: str, format: TableFormat
+) -> dict[str, DatasetSummary]:
+    """Ask nodes for the columns and patterns of a table. Return the summaries of those that answer."""
+    request = StatsRequest(
+        ticket="",
+        data=name,
+        label=label,
+        format=msgspec.to_builtins(format),
+        certificate=client.signer.keys.certificate if client.signer is not None else b"",
+        with_patterns=True,
+    )
+    collector = StatsCollector(client, request, READ_TIMEOUT_S)
+    collector.run_round(dict.fromkeys(nodes))
+    return collector.summaries
+
+
 def _nodes_to_ask(client: Client, name: str, requested_nodes: Sequence[str]) -> list[str]:
     """Return the requested nodes, or else all that have the data set. Raise ConfigError if one of them lacks it."""
-    datasets_by_node = {node.node: node.datasets for node in client.ask(ListNodes()).nodes if not node.revoked}
-    holders = [node for node, datasets in datasets_by_node.items() if name in datasets]
+    nodes = [node for node in client.ask(ListNodes()).nodes if not node.revoked]
+    holders = [node.node for node in nodes if name in node.datasets]
     if not holders:
-        known_datasets = sorted({dataset for datasets in datasets_by_node.values() for dataset in datasets})
-        if known_datasets:
-            hint = config.unknown_name_message(name, known_datasets, "data set")
-        else:
-            hint = "name it under `datasets:` in the agents' configuration"
-        raise ConfigError(f"no node has a data set {name!r}: {hint}")
+        raise ConfigError(missing_dataset_message(name, nodes))
     if nodes_without_data := [node for node in requested_nodes if node not in holders]:
         raise ConfigError(f"{name} is not on {format_list(nodes_without_data)}, but on {format_list(holders)}")
     return sorted(set(requested_nodes)) or holders
 
 
-class _StatsCollector:
+class StatsCollector:
     """Polls the nodes, and keeps each node's latest summary and the reasons for missing answers."""
 
     def __init__(self, client: Client, request: StatsRequest, wait_s: float) -> None:

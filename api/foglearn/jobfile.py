@@ -18,8 +18,8 @@ from typing import Any, TypeAlias
 from fog_common import config
 from fog_common.config.reader import MAX_BYTES, MAX_DEPTH
 from fog_common.errors import ConfigError
-from fog_learning.job.sections import Nodes, job_spec
-from fog_learning.validation.job_reader import job_from_document
+from fog_learning.job.sections import Nodes
+from fog_learning.validation.job_reader import job_from_document, stated_spec
 from fog_learning.validation.job_warnings import collect_warnings
 from foglearn.bundled_files import bundled_files
 
@@ -77,7 +77,7 @@ def checked_spec(
     job_file = job_from_document(document, require_startable=True)
     for text in collect_warnings(document, job_file, is_single_site):
         warnings.warn(text, stacklevel=_caller_stacklevel())
-    return job_spec(job_file)
+    return stated_spec(document, job_file)
 
 
 def _caller_stacklevel() -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ from fog_common.wire.api.requests import FetchResult, ReadJob
 from fog_common.wire.api.states import ENDED_STATES
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import METHODS
+from fog_learning.data import dataset_search_paths
 from fog_learning.job.base_weights import with_local_weights
 from fog_learning.job.sections import MAX_NODES, JobFile
 from fog_learning.models import is_factory_allowed
@@ -39,11 +41,13 @@ from fog_sim.local import DEFAULT_NODES, fleet_for, run_on, submit_result
 from fog_sim.shape import load_shape, shape_for
 from fog_sim.world import Simulation
 from foglearn.history import Progress, ProgressReporter, Record, round_records
+from foglearn.job_completion import complete_from_this_machine
 from foglearn.job_polling import full_status, require_finished
 from foglearn.jobfile import JobSource, checked_spec, refuse_registry_models, without_labels
 from foglearn.pretrained import with_pretrained_base
 from foglearn.result import Result
 from foglearn.settings import load_settings
+from foglearn.submission import print_note
 
 CHUNK_BYTES: Final = {"chunk": 256 * 1024, "message": 1 << 31}
 """The size of the chunks in which a transfer is simulated, by `level`. With "message", nothing is split."""
@@ -66,6 +70,8 @@ class SimSetting(Struct, frozen=True):
     limit_s: Annotated[float, Meta(gt=0)] = 86_400.0
     allow_models: tuple[str, ...] = ()
     local: bool = False
+    datasets: dict[str, str] = {}
+    """The paths of data sets by name, which are found before those in $FOGLEARN_DATA."""
 
 
 @dataclass(frozen=True)
@@ -168,7 +174,7 @@ def simulate(
             reporter.report(world.coordinator.ask(ReadJob(setting.spec["name"], reporter.last_round)))
 
     with breakpoints_allowed():
-        world, status, _ = run_simulation(setting, on_progress)
+        world, status, _ = run_simulation(setting, on_progress, log=print_note)
     reporter.report(status, final=True)
     project = setting.spec.get("learner", {}).get("project", "")
     results, read = simulated_results(world, status.job)
@@ -186,6 +192,7 @@ def run_simulation(
     trace: TextIO | None = None,
     on_start: Callable[[], None] = lambda: None,
     try_export: bool = True,
+    log: Callable[[str], None] = lambda text: None,
 ) -> tuple[Simulation, JobStatus, float]:
     """Run a job in the simulator. Raises the errors of `simulate`.
 
@@ -195,6 +202,7 @@ def run_simulation(
         trace: Receives the event log as JSON lines.
         on_start: Called once the setting has been validated.
         try_export: Whether the preflight tests a Learner's export to ONNX. Code that has passed before is skipped.
+        log: Receives a line on the keys that were filled in from the data.
 
     Returns:
         The simulation, the job's full status, and the real seconds that the run took.
@@ -202,7 +210,9 @@ def run_simulation(
     refuse_registry_models(setting.spec, simulated=True)
     # Adapt the job to a fleet without node labels or a model registry: drop its label selector, and use local files for
     # its weights and its pretrained model.
-    spec = with_pretrained_base(with_local_weights(without_labels(setting.spec)))
+    _refuse_node_folders(setting.spec)
+    spec = complete_from_this_machine(without_labels(setting.spec), log, setting.datasets)
+    spec = with_pretrained_base(with_local_weights(spec))
     parent = None
     parent_options: dict[str, Any] = {}
     if "retrain" in spec:  # the job continues training an earlier version of the model, its parent
@@ -234,6 +244,8 @@ def run_simulation(
         def make_backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.OpCosts]:
             """Open the backend, which performs the job's tensor computations, and return it with their costs."""
             run_options = {"allow_models": setting.allow_models, "try_export": try_export}
+            if setting.datasets:
+                run_options["paths"] = setting.datasets
             backend, op_costs = costs.torch_backend(*arguments, **(options | parent_options | run_options))
             # Only a backend that has data (`examples`) can have tested the export, and it has passed if there are no
             # warnings. A backend without that attribute never counts as passed.
@@ -271,6 +283,23 @@ def run_simulation(
     if status.state not in ENDED_STATES:
         raise TimedOut(f"{name} is {status.state} after {setting.limit_s:g} simulated seconds: {status.line}")
     return world, require_finished(status), time.perf_counter() - started_at
+
+
+def _refuse_node_folders(spec: dict[str, Any]) -> None:
+    """Raise ConfigError if the data set has a folder for each node, as the demo's have. They would pass for classes."""
+    if "learner" in spec:
+        return
+    name = spec.get("data", {}).get("name", "")
+    for path in filter(Path.is_dir, dataset_search_paths(name, {}, os.environ) if name else ()):
+        entries = sorted(entry for entry in path.glob("[!.]*") if entry.is_dir() or entry.suffix not in (".md", ".txt"))
+        if len(entries) > 1 and all(
+            entry.is_dir() and re.fullmatch(r"(agent|cloud)-\d+", entry.name) for entry in entries
+        ):
+            raise ConfigError(
+                f"data set {name}: {path} has a folder for each node ({entries[0].name}, {entries[1].name}), but all "
+                "simulated nodes read the same files; run the job with `fogctl demo --job FILE`, which gives each node "
+                f"its folder, or move the files of all nodes into {path} itself"
+            )
 
 
 def _check_packages(job: JobFile) -> None:

@@ -38,6 +38,7 @@ from fog_sim.runs.runner import Runner
 from fog_sim.runs.store import PACKAGES, RunStore, cache_folder, source_digest
 from foglearn import submission
 from foglearn.client import Client
+from foglearn.job_completion import JobCompleter
 from foglearn.job_polling import ask_with_retry, poll
 from foglearn.jobfile import JobSource, checked_spec, to_yaml_types
 from foglearn.projects import project_files
@@ -190,7 +191,8 @@ def sweep_on_fleet(
     job_by_name = {name: job.job for name, job in newest_jobs.items() if job.state not in unusable_states}
     existing_jobs = set(job_by_name.values())
     project_digest = cache(_project_digest)
-    waiting = deque(points)
+    completer = JobCompleter(client, submission.print_note)
+    waiting = deque((values, completer.complete(spec)) for values, spec in points)
     running = deque[tuple[GridPoint, str]]()
     runs = list[SweepRun]()
     while waiting or running:

@@ -236,7 +236,9 @@ MLP = {"name": "mlp", "hidden": [4], "input_shape": [6]}
 
 @pytest.mark.slow
 def test_the_error_for_a_missing_data_set_names_the_node(uneven: CommandRunner):
-    message = submit_refused_job(uneven, name="lacking", data={"name": "gears"}, model={**MLP, "classes": 5})["message"]
+    nodes = {"select": {"names": ["agent-1", "agent-2"]}}
+    model = {**MLP, "classes": 5}
+    message = submit_refused_job(uneven, name="lacking", data={"name": "gears"}, model=model, nodes=nodes)["message"]
     assert "agent-2" in message and "gears" in message
     assert "agent-1" not in message and CLOUD_NODE not in message
 

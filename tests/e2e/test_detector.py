@@ -41,8 +41,7 @@ def test_nodes_that_number_their_classes_differently_train_one_detector_and_serv
         "data": {"name": "shapes", "local": True, "image": {"size": [64, 96]}},
         "evaluation": {"where": "federated"},
     }
-    with pytest.warns(UserWarning, match="exporting|is in the registry"):
-        trained = fleet.submit(job).wait(timeout=TIMEOUT_S)
+    trained = fleet.submit(job).wait(timeout=TIMEOUT_S)
     assert trained.status().metrics["map50"] > 0.7
 
     photos = draw_photos(10, 4, objects=(1, 1))

@@ -143,6 +143,8 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
         job.reason = ""
         return True
     matching = node_selection.matching_nodes(file.nodes, node_table)
+    lacking = node_selection.nodes_lacking_data(file, method, matching)
+    matching = [node for node in matching if node.node not in lacking]
     task_needs = slot_task_needs(file, method)
     # The empty mapping means that no node is treated as busy here.
     refusals_by_node = {node.node: refusals(node, task_needs, job, {}) for node in matching}
@@ -165,6 +167,8 @@ def choose_slots(job: Job, file: JobFile, method: Method, node_table: NodeTable,
             for reason in reasons
             if reason.kind in ("record", "torch")
         )
+        if lacking:
+            exclusions = [*exclusions, f"no data set {file.data.name} on {format_list(sorted(lacking), 4)}"]
         job.reason = memory_shortage(task_needs, job, node_table, out_of_memory) or "; ".join([job.reason, *exclusions])
     return bool(job.roster)
 

@@ -58,7 +58,9 @@ def has_slot(job: Job, node: str) -> bool:
     return any(assignment.slot >= 0 for assignment in job.assignment_index.on_node(node))
 
 
-def eligible_newcomers(entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mapping[str, str]) -> list[Node]:
+def eligible_newcomers(
+    entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mapping[str, str], node_table: NodeTable
+) -> list[Node]:
     """Return those of the nodes that may take a slot of the job and have none yet.
 
     `busy_nodes` maps each occupied node to the job that occupies it.
@@ -68,6 +70,9 @@ def eligible_newcomers(entry: JobEntry, nodes: Iterable[Node], busy_nodes: Mappi
     ]
     if not candidates:
         return []
+    members = filter(None, map(node_table.get, entry.job.roster))
+    lacking = node_selection.nodes_lacking_data(entry.file, entry.method, [*members, *candidates])
+    candidates = [node for node in candidates if node.node not in lacking]
     return eligible_nodes(candidates, slot_task_needs(entry.file, entry.method), entry.job, busy_nodes)
 
 

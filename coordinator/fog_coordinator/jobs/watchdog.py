@@ -167,6 +167,7 @@ class Watchdog:
             entry,
             (node for node in nodes if node.node not in claimed_by_waiting_jobs),
             fleet_state.occupied_by_others(job),
+            fleet_state.node_table,
         )
         slots = late_join.free_slots(entry, fleet_state.node_table, fleet_state.rules, now)
         log_line_by_node = {

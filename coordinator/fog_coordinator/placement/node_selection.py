@@ -11,12 +11,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from msgspec import UNSET
+
 from fog_common.ids import TIERS
 from fog_coordinator.planning.free_tasks import FreeTask
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
-from fog_learning.job.sections import Nodes
+from fog_learning.data.known import BUILT_IN_NAMES
+from fog_learning.job.sections import JobFile, Nodes
 
 
 def matching_nodes(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
@@ -33,6 +36,19 @@ def matching_nodes(nodes: Nodes, fleet: Iterable[Node]) -> list[Node]:
         and (not select.site or node.profile.site in select.site)
         and (not select.labels or select.labels.items() <= node.labels.items())
     ]
+
+
+def nodes_lacking_data(file: JobFile, method: Method, matching: Sequence[Node]) -> set[str]:
+    """Return the names of the matching nodes that get no slot, because only others have the job's data set.
+
+    If none has announced it, none is left out: the workers may still find it, or else they say where they have looked.
+    """
+    needs_files = method.reads_data and file.learner is UNSET and file.data.name not in BUILT_IN_NAMES
+    # A view may name another data set, and a job that retrains may have only the examples that a node has captured.
+    if not needs_files or file.nodes.select.names or file.data.views or file.retrain:
+        return set()
+    lacking = {node.node for node in matching if file.data.name not in node.profile.datasets}
+    return lacking if len(lacking) < len(matching) else set()
 
 
 def choose_roster(nodes: Nodes, usable: Sequence[Node], busy_nodes: Collection[str]) -> tuple[list[str], str | None]:

@@ -121,7 +121,7 @@ def submit(
         if METHODS[spec["method"]["name"]].serves:
             show_serving_progress(session, client, reply.job, at_most)
         else:
-            _follow_to_end(session, client, reply.job, at_most, details=details)
+            follow_to_end(session, client, reply.job, at_most, details=details)
 
 
 @command(app, "list")
@@ -165,7 +165,7 @@ def status(session: Session, job: JobArgument, details: DetailsOption = False) -
 def watch(session: Session, job: JobArgument, at_most: AtMostOption = None, details: DetailsOption = False) -> None:
     """Watch a job until it ends. The exit code reports the outcome."""
     with session.client(watching=True) as client:
-        _follow_to_end(session, client, job, at_most, details=details)
+        follow_to_end(session, client, job, at_most, details=details)
 
 
 @command(app, "stop")
@@ -175,7 +175,7 @@ def stop(session: Session, job: JobArgument, at_most: AtMostOption = None, detai
         job = current_job_id(client, job)
         current = brief_status(client, job)
         client.ask(StopJob(job))
-        _follow_to_end(session, client, job, at_most, current, details)
+        follow_to_end(session, client, job, at_most, current, details)
 
 
 @command(app, "cancel")
@@ -257,7 +257,7 @@ def resume(
         if wait and previous_status.serving is not None:
             show_serving_progress(session, client, job, at_most)
         elif wait:
-            _follow_to_end(session, client, job, at_most, previous_status, details)
+            follow_to_end(session, client, job, at_most, previous_status, details)
         else:
             state_text = brief_status(client, job).line if reply.state == QUEUED else reply.state
             session.out.result(reply, [f"{job}: {state_text}"])
@@ -370,7 +370,7 @@ def show_serving_progress(session: Session, client: Client, job: str, timeout_s:
             write_line(line)  # not wrapped, so that it can be copied
 
 
-def _follow_to_end(
+def follow_to_end(
     session: Session,
     client: Client,
     job: str,

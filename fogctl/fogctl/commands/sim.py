@@ -337,7 +337,11 @@ def _simulate(
         show_progress(fraction_done, *texts)
 
     simulation, status, real_s = run_simulation(
-        setting, on_progress, trace, lambda: show_progress(0.0, "the nodes start")
+        setting,
+        on_progress,
+        trace,
+        lambda: show_progress(0.0, "the nodes start"),
+        log=output.note if output else lambda text: None,
     )
     on_progress(simulation, status.round, status.rounds, ended=True)
     for warning in warnings.new_in_status(status) if output else ():  # those about the result

@@ -10,12 +10,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 from msgspec import UNSET
 
 from fog_common.config import Document
-from fog_learning.job.sections import job_spec
-from fogctl.jobfile import NameOption, SetOption, validate_job
+from fog_learning.job.sections import JobFile, job_spec
+from fogctl.jobfile import NameOption, SetOption, validate_job, with_overrides
 from fogctl.session import Session
 
 
@@ -27,8 +28,9 @@ def validate(
 ) -> None:
     """Check a job file, as far as that is possible without the nodes."""
     from fog_learning.core.registry import method_of
+    from fog_learning.data.known import known_shape
     from fog_learning.models import model_name
-    from fog_learning.validation.job_reader import rounds_of
+    from fog_learning.validation.job_reader import missing_shape_keys, nodes_can_complete, rounds_of, stated_spec
     from foglearn.jobfile import read_document
 
     # `session` holds this command's settings and its output.
@@ -38,10 +40,13 @@ def validate(
     if is_loop_file and not (name or sets):
         _validate_loop(session, document)
         return
-    job, warnings = validate_job(document, name=name, overrides=sets)
+    document = with_overrides(document, name, sets)
+    job, warnings = validate_job(document)
     # With `views`, each node sees different features of all examples. Otherwise each has a part of the examples.
     partition_text = f"{len(job.data.views)} views of" if job.data.views else f"{job.data.partition.kind} partition of"
     data_origin = "each node's own" if job.data.local else partition_text
+    if "local" not in stated_spec(document, job)["data"] and known_shape(job.data.name) is None:
+        data_origin = "the nodes'"
     # For a method that reads no data set, the line shows the model's shape instead.
     shape_text = f"{'x'.join(map(str, job.model.get('input_shape', ())))} inputs and {job.model.get('classes')} outputs"
     data_text = f"{data_origin} {job.data.name}" if method_of(job).reads_data else shape_text
@@ -70,7 +75,10 @@ def validate(
             f"{file}: ok: {job.name}, {job.method['name']} {job.model['registry']}; "
             "`fogctl plan` also asks the registry and the nodes"
         )
-    session.out.result({"file": str(file), "job": job_spec(job), "warnings": warnings}, [line])
+    lines = [line]
+    if nodes_can_complete(job) and (keys := missing_shape_keys(job)):
+        lines.append(f"The nodes will give {' and '.join(keys)}; `fogctl plan` asks them.")
+    session.out.result({"file": str(file), "job": job_spec(job), "warnings": warnings}, lines)
 
 
 def _validate_loop(session: Session, document: Document) -> None:
@@ -82,4 +90,5 @@ def _validate_loop(session: Session, document: Document) -> None:
         *(f"warning: {text}" for text in warnings),
         f"{document.source}: ok: a loop that retrains {loop.model} with {loop.job['method']['name']}",
     ]
-    session.out.result({"file": document.source, "job": loop.job, "warnings": warnings}, lines)
+    job = job_spec(msgspec.convert(loop.job, JobFile))  # with the defaults of the keys that the nodes may fill in
+    session.out.result({"file": document.source, "job": job, "warnings": warnings}, lines)

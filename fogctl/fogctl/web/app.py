@@ -184,7 +184,7 @@ class WebApp:
             if operation.returns is About:
                 return _json_response(_ok_envelope(self._server_info))
             return JSONResponse(openapi.openapi_document())
-        context = OperationContext(self._gateway)
+        context = OperationContext(self._gateway, may_write=self._server_info.write)
         if operation.has_files:  # an upload or a download
             folder = cleanup_stack.enter_context(tempfile.TemporaryDirectory(prefix="foglearn-ui-"))
             context = OperationContext(self._gateway, Path(folder))

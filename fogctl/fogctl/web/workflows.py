@@ -31,12 +31,14 @@ from fog_common.wire.api.retraining import LoopStatus
 from fog_common.wire.api.rollouts import RolloutPolicy, RolloutStatus
 from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_common.wire.types import Hash
+from fog_learning.job.detector import DEFAULT_SOURCE
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.validation.job_reader import job_from_document, stated_spec
 from fog_learning.validation.job_warnings import collect_warnings
 from fogctl.serving_job import serving_spec
 from fogctl.web.gateway import Gateway
 from foglearn import exporting, files, loops, submission
+from foglearn.choosing.examples import PHOTO_BASE
 from foglearn.datasets import list_datasets
 from foglearn.job_completion import JobCompleter, complete_job
 
@@ -44,7 +46,7 @@ EXPORT_TIMEOUT_S: Final = 240.0
 """How long to wait for a node's export. Browsers abandon a request after five minutes."""
 DOCUMENT_NAME: Final = "job file"
 """Takes the place of the file's name in error messages, which begin with NAME:LINE:COLUMN."""
-HUB_MODELS: Final = ("facebook/dinov2-small", "microsoft/resnet-50")
+HUB_MODELS: Final = (PHOTO_BASE, DEFAULT_SOURCE)
 """The pretrained models that a job file from the page may have this machine download: those that foglearn chooses."""
 _PREPARING_BASE: Final = threading.Lock()
 """Held while a job with a pretrained model is submitted. Torch cannot export in two threads at once."""

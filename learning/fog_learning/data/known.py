@@ -82,6 +82,8 @@ DATASETS: Final[dict[str, DatasetEntry]] = {
     "uci-har": DatasetEntry("accelerometer and gyroscope windows of 30 persons, npz", (9, 128), 6),
 }
 """The known data sets. Any other name works if the nodes have its files, but then only they know its shape."""
+BUILT_IN_NAMES: Final = ("digits", "diabetes")
+"""The data sets that every node has without any files."""
 
 
 def known_shape(name: str, regression: bool = False, view: View = FULL_VIEW) -> tuple[tuple[int, ...], int] | None:

@@ -15,13 +15,16 @@ argument of `DataError`, or the text itself if it is marked with `disclosure.pub
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from fog_common import disclosure
 from fog_common.disclosure import Problem, problem_of, wrap_problem
+from fog_common.ids import is_id
 from fog_common.wire.data.inputs import Scale
+from fog_common.wire.text import format_list
 from fog_common.wire.versions import MIN_VERSION_FOR_NEW_DATA_RULES
 from fog_learning.data import dataset_search_paths
 from fog_learning.data.array_files.idx import load_idx
@@ -107,12 +110,23 @@ def load_dataset(
         if search_paths
         else "not found: neither datasets: in the agent's configuration nor $FOGLEARN_DATA gives its location"
     )
+    other_names = _dataset_names(paths, env) - {name}
+    others_text = f"one of this machine's ({format_list(sorted(other_names), 8)}) or " if other_names else ""
     raise NoData(
         disclosure.public(
             f"data set {name} {not_found_text}; "
-            f"put its files there, or use a built-in one ({', '.join(_BUILT_IN_LOADERS)})"
+            f"put its files there, or use {others_text}a built-in one ({', '.join(_BUILT_IN_LOADERS)})"
         )
     )
+
+
+def _dataset_names(paths: Mapping[str, str], env: Mapping[str, str]) -> set[str]:
+    """Return the names that this node announces: those of its configuration, and the folders in $FOGLEARN_DATA."""
+    names = set(paths)
+    if root := env.get("FOGLEARN_DATA"):
+        with suppress(OSError):
+            names |= {entry.name for entry in Path(root).expanduser().iterdir() if entry.is_dir()}
+    return set(filter(is_id, names))
 
 
 def _with_dataset_name(name: str, error: DataError) -> DataError:

@@ -202,7 +202,10 @@ def _file_digest(module: str) -> str:
 def placeholder_spec(model: dict[str, Any]) -> ModelSpec:
     """Return a zoo model's spec for an arbitrary input shape, to look up what does not depend on the data."""
     with_classes = {"classes": 10, **model}
-    return resolve_model(with_classes, tuple(model.get("input_shape") or (3, 32, 32)), with_classes["classes"])
+    stand_in_shape: Shape = (3, 32, 32)
+    if model.get("features") == "spectral" or model.get("random_features"):  # these do not take such images
+        stand_in_shape = (1, 128) if model.get("features") == "spectral" else (10,)
+    return resolve_model(with_classes, tuple(model.get("input_shape") or stand_in_shape), with_classes["classes"])
 
 
 def _parse_model_section(model: dict[str, Any]) -> tuple[ModelEntry | None, Any, Shape | None, int | None]:

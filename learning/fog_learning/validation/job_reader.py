@@ -20,14 +20,15 @@ from msgspec import UNSET, Struct
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_common.ids import is_id
 from fog_learning.core.method import Method
-from fog_learning.core.registry import plan_of
-from fog_learning.data.known import known_shape
+from fog_learning.core.registry import method_of, plan_of
+from fog_learning.data.known import BUILT_IN_NAMES, known_shape
 from fog_learning.features.detector import with_train_defaults
 from fog_learning.features.feature import run_validation_step
 from fog_learning.features.table import FEATURES, METHOD_STEP, VALIDATION_STEPS
 from fog_learning.job.pretrained import is_pretrained
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.all_problems import collect_all_problems
 from fog_learning.validation.startable import check_startable
 
@@ -47,6 +48,9 @@ def load_job(path: str | Path, fit: bool = False) -> JobFile:
 
 def job_from_document(document: config.Document, require_startable: bool = False) -> JobFile:
     """Validate a file that has already been read, as `load_job` does. `require_startable` is its `fit`."""
+    data = document.root.get("data")
+    if "name" not in document.root and isinstance(data, dict) and is_id(name := str(data.get("name", ""))):
+        document = document.with_override("data.name", "name", name)
     try:
         return _validate_file(document, require_startable=require_startable)
     except ConfigError as error:
@@ -69,36 +73,53 @@ def _validate_file(
         for feature in FEATURES:
             job = feature.resolve_paths(job, folder)
     with locate_errors():
-        # A job with a `learner` brings the user's own training code, which builds the model itself.
-        if job.learner is UNSET and (reason := missing_shape_reason(job)):
+        if job.learner is UNSET and not nodes_can_complete(job) and (reason := missing_shape_reason(job)):
             raise ConfigError(f"model: {reason}")
         if require_startable:
             check_startable(job)
     return job
 
 
-def missing_shape_reason(job: JobFile) -> str | None:
-    """Return a message if the model's shape cannot be known, and otherwise None.
+def nodes_can_complete(job: JobFile) -> bool:
+    """Whether the job trains its model on one data set of the nodes, so that a client can ask them what it holds."""
+    # A job with a `learner` brings the user's own training code, which builds the model itself.
+    if job.learner is not UNSET or "registry" in job.model or job.data.views or not method_of(job).reads_data:
+        return False
+    return job.data.name not in BUILT_IN_NAMES
 
-    That happens if each node has its own files (`data.local`), the data set is not a well-known one, the job does not
-    state the shape (`states_model_shape`), and the model is not a trained one from the model registry.
+
+def missing_shape_keys(job: JobFile) -> list[str]:
+    """Return the keys that a node without the data set would need in order to build the model."""
+    if known_shape(job.data.name) is not None or "registry" in job.model:
+        return []
+    keys = []
+    if "input_shape" not in job.model and not is_pretrained(job.model):
+        keys.append("model.input_shape")
+    if "classes" not in job.model and not (job.regression or job.finds_anomalies):
+        keys.append("model.classes")
+    return keys
+
+
+def missing_shape_reason(job: JobFile) -> str | None:
+    """Return a message if each node has its own files (`data.local`) and the job does not give the model's shape."""
+    if not (job.data.local and (keys := missing_shape_keys(job))):
+        return None
+    return f"each node has its own {job.data.name}, so the job must give the model's shape; set {' and '.join(keys)}"
+
+
+def stated_spec(document: config.Document, job: JobFile) -> dict[str, Any]:
+    """Return the job as `job_spec` does, but without the keys that its file leaves to the nodes.
+
+    These are `data.local` and `evaluation.where`. A file with `data.partition` has said that the data set is shared.
     """
-    if (
-        job.data.local
-        and known_shape(job.data.name) is None
-        and not job.states_model_shape
-        and "registry" not in job.model
-    ):
-        if job.finds_objects:
-            return f"each node has its own {job.data.name}; set model.classes to the number of classes on all nodes"
-        if "input_shape" in job.model or is_pretrained(job.model) or (job.data.image and job.data.image.size):
-            keys = "model.classes"
-        elif job.regression or job.finds_anomalies or "classes" in job.model:
-            keys = "model.input_shape"
-        else:
-            keys = "model.input_shape and model.classes"
-        return f"each node has its own {job.data.name}, so the model's shape cannot be read from the data; set {keys}"
-    return None
+    spec = job_spec(job)
+    if not nodes_can_complete(job):
+        return spec
+    if not {"local", "partition"} & set(document.root.get("data") or ()):
+        del spec["data"]["local"]
+    if "where" not in (document.root.get("evaluation") or ()):
+        del spec["evaluation"]["where"]
+    return spec
 
 
 def job_from(spec: Mapping[str, Any], source: str = "") -> JobFile:

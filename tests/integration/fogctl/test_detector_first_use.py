@@ -1,8 +1,6 @@
 """What a first user of the model `detector` is told: after the usual mistakes, and while waiting."""
 
 import json
-from contextlib import nullcontext
-from types import SimpleNamespace
 
 import pytest
 
@@ -11,17 +9,18 @@ from fog_learning.data import LoadOptions
 from fog_learning.data.base import DataError
 from fog_learning.data.loading import load_dataset
 from fogctl.session import Session
+from support.announcing_fleet import AnnouncingFleet
 from support.box_photos import draw_photos
 from support.cli import run
 
 JOB = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "detector"}, "data": {"name": "shapes"}}
 
 
-def test_a_job_on_local_photos_is_told_what_classes_means(tmp_path, capsys):
+def test_a_job_on_local_photos_leaves_its_classes_to_the_nodes(tmp_path, capsys):
     (tmp_path / "job.yaml").write_text(json.dumps(JOB | {"data": {"name": "shapes", "local": True}}))
-    code, _, error = run(capsys, "validate", str(tmp_path / "job.yaml"))
-    assert code == 2
-    assert "each node has its own shapes; set model.classes to the number of classes on all nodes" in error
+    code, output, _ = run(capsys, "validate", str(tmp_path / "job.yaml"))
+    assert code == 0
+    assert "The nodes will give model.classes;" in output
 
 
 @pytest.mark.parametrize(("name", "is_in_export"), [("images", True), ("holiday", False)])
@@ -40,6 +39,6 @@ def test_plan_says_that_it_exports_the_base(tmp_path, capsys, monkeypatch):
         raise ConfigError("no need to go on")
 
     monkeypatch.setattr("foglearn.pretrained.export_base", export_base)
-    monkeypatch.setattr(Session, "client", lambda self, watching=False: nullcontext(SimpleNamespace(ask=None)))
+    monkeypatch.setattr(Session, "client", lambda self, watching=False: AnnouncingFleet({}))
     (tmp_path / "job.yaml").write_text(json.dumps(JOB))
     assert "exporting the base" in run(capsys, "plan", str(tmp_path / "job.yaml"))[2]

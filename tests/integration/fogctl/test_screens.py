@@ -34,6 +34,7 @@ from fog_sim.standins.integers import StandinBackend
 from fog_sim.world import Simulation
 from fogctl.app import app
 from fogctl.commands.doctor import Check
+from support.announcing_fleet import AnnouncingFleet
 from support.data_stats import DirectStatsClient, write_skewed_tables
 from support.drift import DriftWorld, alarm
 from support.few import tiered_cases
@@ -221,6 +222,16 @@ def statistics(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
+def data_sets(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A table on three nodes, one of which is offline, and a recording that is under way."""
+    fleet = AnnouncingFleet({node: {"machines": path} for node, path in write_skewed_tables(Path()).items()})
+    fleet.summary_fields["pi-3"] = {"state": "offline"}
+    running = RecordingState(number=1, state="recording", left_s=3600)
+    fleet.recorded["pi-1"] = RecordedDataset(name="day", source="pump", kind="sensor", recordings=(running,))
+    monkeypatch.setattr(terminal, "client", fleet)
+    terminal.run_commands("data list")
+
+
 def recordings(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A recording from its start to its deletion. Simulated nodes have no sources, so their answers are given."""
 
@@ -392,9 +403,12 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         "model": {"name": "mlp"},
     }
     Path("team.json").write_text(json.dumps({"status": {"spec": team}}))
+    parts = (f"SN{number},{number * 7 % 31 / 10},{'bad' if number % 3 else 'good'}\n" for number in range(60))
+    Path("parts.csv").write_text("serial,width,verdict\n" + "".join(parts))
     monkeypatch.setattr("fogctl.marl_replay._load_policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
     terminal.run_commands(
         "doctor",
+        "train ./parts.csv --label verdict --write parts.yaml",
         "predict digits.safetensors rows.csv",
         "replay team.json --episodes 4 --out team.svg",
         "paper run fcddt-table4",
@@ -414,6 +428,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         modules,
         asking,
         statistics,
+        data_sets,
         recordings,
         rollouts,
         loops,

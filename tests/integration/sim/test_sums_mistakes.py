@@ -84,8 +84,7 @@ def test_a_recording_that_is_too_short_gets_a_note(tmp_path):
 @pytest.mark.parametrize(
     ("model", "error"),
     [
-        ({"input_shape": [4]}, r"; set model\.classes$"),
-        ({"classes": 2}, r"; set model\.input_shape$"),
+        ({"classes": 2}, r"data set rows not found"),
         ({"input_shape": [16000], "classes": 2}, r"for WAV files, set `model\.input_shape: \[1, 16000\]`"),
     ],
 )

@@ -11,10 +11,11 @@ from math import prod
 from typing import Annotated, Final
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import ColumnKind
+from fog_common.wire.data.table_patterns import TablePatterns
 from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.types import (
     MAX_ITEMS,
@@ -24,6 +25,7 @@ from fog_common.wire.types import (
     Moment,
     NonNegativeInt,
     ShortStr,
+    ShortStrs,
     Text,
     Texts,
 )
@@ -49,6 +51,31 @@ BinLimits = Annotated[dict[ShortStr, tuple[Moment, Moment]], Meta(max_length=MAX
 StatsBytes = Annotated[bytes, Meta(max_length=MAX_STATS_BYTES)]
 
 
+class OutlineRequest(Struct, frozen=True):
+    """The settings of a job that decide which examples it gets from a data set."""
+
+    data: Builtins
+    """The keys of the job's section `data` that say how the files are read."""
+    loss: ShortStr
+    input_shape: Dims = ()
+    """The job's `model.input_shape`, if it states one."""
+    is_pretrained: bool = False
+
+
+class ExampleOutline(Struct, frozen=True):
+    """The examples that a job would get on one node."""
+
+    shape: Dims
+    classes: NonNegativeInt | None
+    """The number of classes, or of a regression's targets. It is None if the node does not tell."""
+    class_names: ShortStrs = ()
+    """The names that the node may tell. There are none if the labels are the numbers of the classes."""
+    is_image: bool = False
+    """Whether the examples are image files, which the node can bring to any size."""
+    fingerprint: ShortStr = ""
+    """It is equal on nodes that have the same examples."""
+
+
 class StatsRequest(Struct, frozen=True):
     """What a node is asked to measure. The broker can read it, as it can read a job file."""
 
@@ -66,12 +93,17 @@ class StatsRequest(Struct, frozen=True):
     """The certificate of the operator, for whom the answer is encrypted."""
     limits: StatsBytes | SealedEnvelope | None = None
     """`BinLimits` as msgpack, in plain or in an encrypted envelope; None in the first query."""
+    with_patterns: bool | UnsetType = UNSET
+    """Whether the statistics of a table are to include its `patterns`."""
+    outline: OutlineRequest | UnsetType = UNSET
+    """Asks for the shape and the classes of a job's examples, in place of statistics."""
 
     def associated_data(self, content: str) -> tuple[str, ...]:
         """Return the associated data of an encrypted envelope, which then opens only if the query arrived unaltered.
 
         `content` names the field that the envelope fills: "limits" or "figures".
         """
+        outline = () if self.outline is UNSET else (msgspec.json.encode(self.outline, order="sorted").decode(),)
         return (
             "data stats",
             content,
@@ -80,6 +112,7 @@ class StatsRequest(Struct, frozen=True):
             self.label,
             str(self.min_rows),
             msgspec.json.encode(self.format).decode(),
+            *outline,
         )
 
 
@@ -157,6 +190,10 @@ class DatasetSummary(Struct, frozen=True, omit_defaults=True):
     """Why the files cannot be read."""
     objects: Annotated[dict[ShortStr, tuple[ReportedCount, ReportedCount]], Meta(max_length=MAX_ITEMS)] | None = None
     """For photos with boxes: the number of photos that show each class, and the number of its boxes."""
+    patterns: TablePatterns | None = None
+    """How a table is built, if the request asks for that and `columns` is not empty."""
+    outline: ExampleOutline | None = None
+    """The answer to `StatsRequest.outline`. The summary then has nothing else."""
 
     def __post_init__(self) -> None:
         has_impossible_shape = self.values_per_channel > 1 << 40 or not self.values_per_channel

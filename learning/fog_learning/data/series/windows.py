@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -22,6 +23,7 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.data.windows import Windowing
+from fog_common.wire.text import format_list
 from fog_learning.data.arrays import check_fits_in_memory, smallest_float_dtype
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.labels import Labels, encode_labels, normalise_label
@@ -33,16 +35,26 @@ from fog_learning.data.tables.dataset import table_conventions
 from fog_learning.data.tables.files import find_table_files
 from fog_learning.data.tables.prediction import PredictionInputs
 from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
-from fog_learning.data.train_test import HOLDOUT_FRACTION
+from fog_learning.data.train_test import HOLDOUT_FRACTION, list_visible
 from fog_learning.job.table_format import TableFormat
 
 Array = np.ndarray[Any, Any]
 
 MAX_WINDOW_VALUES: Final = 1 << 28
 """The limit on the values in all windows of a table, which is 1 GiB in float32. Each window copies its rows."""
+MAX_SEARCHED_FOLDERS: Final = 20
 NO_IDS_REASON: Final = (
     "windows have none; leave data.local out, or make the windows beforehand and store them with ids in an npz file"
 )
+
+
+def _folders_with_tables(path: Path, options: LoadOptions) -> list[str]:
+    names = []
+    for folder in filter(Path.is_dir, list_visible(path)[:MAX_SEARCHED_FOLDERS]):
+        with suppress(DataError):
+            if find_table_files(folder, LoadOptions(format=options.format)) is not None:
+                names.append(folder.name)
+    return names
 
 
 def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
@@ -53,6 +65,12 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
     """
     files = find_table_files(path, LoadOptions(format=options.format, legacy_rules=options.legacy_rules))
     assert options.windows is not None
+    if files is None and path.is_dir() and (folders := _folders_with_tables(path, options)):
+        remedy = "if each is one node's, name it under `datasets:` in that agent's configuration"
+        raise DataError(
+            f"data set {name}: {path} holds no table, but its folders do ({format_list(folders, 4)}); {remedy}",
+            f"it holds no table, but its folders do; {remedy}",
+        )
     if files is None:
         remedy = f"{TABLE_SUFFIXES_HINT}; for other data, remove the section"
         raise DataError(

@@ -19,6 +19,7 @@ from fog_common.disclosure import Problem, problem_of, public, wrap_problem
 from fog_common.sealing.vocabulary import vocabulary_of, with_vocabulary
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.inputs import MAX_COUNTED_CLASSES, ExampleSummary
+from fog_common.wire.text import format_list
 from fog_learning.core.registry import method_of
 from fog_learning.data import DataError, Dataset
 from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
@@ -262,9 +263,15 @@ def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, out
         f"data set {dataset.name} has labels up to {max_label}, the model has {outputs} outputs; set model.classes: "
         f"{max_label + 1} or more{hint}"
     )
+    full_text = text
+    if dataset.has_class_names:
+        found = f"data set {dataset.name} has {dataset.classes} classes"
+        advice = f"but the job says {outputs}; remove model.classes, or set it to {dataset.classes}"
+        text = f"{found}, {advice}"
+        full_text = f"{found} ({format_list(dataset.class_names, 3)}), {advice}"
     where = f" in column {job.data.label}" if job.data.label and dataset.features else ""
     return Problem(
-        "; ".join((text, *likely_label_mistakes(dataset))),
+        "; ".join((full_text, *likely_label_mistakes(dataset))),
         f"data set {dataset.name} has a label{where} that is too large for the model's {outputs} outputs; "
         f"check data.label, or raise model.classes; {MSE_HINT}",
         None if job.data.label else text,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Final, Literal
+from typing import Final
 
 from msgspec import UNSET
 
@@ -16,14 +16,13 @@ from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.method import ModelFacts
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.data import Dataset, LoadOptions
+from fog_learning.data.job_options import load_options
 from fog_learning.data.known import known_shape
 from fog_learning.data.private_sets import with_declared_classes
 from fog_learning.data.splits.exit_holdout import split_exit_holdout
 from fog_learning.data.splits.public import set_aside_public_rows, with_public_dataset
 from fog_learning.data.tables.columns import encoding_changes_shape, with_encoded_input_shape
-from fog_learning.job.images import ImageSection
 from fog_learning.job.sections import Data, JobFile
-from fog_learning.job.table_format import TableFormat
 from fog_learning.models import ModelSpec, Shape, resolve_model
 from fog_learning.models.exits import parse_exit_keys
 
@@ -59,37 +58,7 @@ def full_dataset(
     job: JobFile, read_dataset: ReadDataset, paths: Mapping[str, str], env: Mapping[str, str], data: Data
 ) -> Dataset:
     """Load the data set that a `data` section names, with all of its rows."""
-    missing: Literal["refuse", "drop", "keep"]
-    if data.missing in (UNSET, "refuse"):
-        missing = "refuse"
-    elif data.missing == "drop":
-        missing = "drop"
-    else:
-        missing = "keep"
-    # With `rate: live`, rows are added to the files while the job runs, so the files cannot be read lazily.
-    is_live = data.arrive is not None and data.arrive.rate == "live"
-    options = LoadOptions(
-        data.label,
-        tuple(data.features),
-        tuple(data.ignore),
-        job.regression,
-        data.id,
-        data.columns == "as_written",  # every column but the label is a feature, in the file's order
-        labelled=not job.finds_anomalies,
-        boxes=job.finds_objects,
-        format=data.format or TableFormat(),
-        windows=data.windows.windowing if data.windows else None,
-        missing=missing,
-        kinds=tuple((data.kinds or {}).items()),
-        # The job's image settings apply only to its main data set, not to another one that a view names.
-        image=(data.name == job.data.name and data.image) or ImageSection(),
-        input_shape=() if data.views else tuple(job.model.get("input_shape") or ()),
-        read_mode="whole" if is_live else "lazy",
-        hold_out_test=not job.uses_all_local_rows,
-        private=bool(job.privacy.dp),
-        legacy_rules=job.legacy_rules,
-    )
-    dataset = read_dataset(data.name, paths, env, options)
+    dataset = read_dataset(data.name, paths, env, load_options(job, data))
     # With `data.local`, each node has its own files. Otherwise all have the same data set, and each uses a part of it.
     if job.privacy.dp and data.local and not job.regression:
         dataset = with_declared_classes(dataset, job.privacy.dp.classes)

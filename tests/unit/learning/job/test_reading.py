@@ -281,9 +281,9 @@ def test_the_models_of_all_examples_fit(path: Path) -> None:
     load_job(path, fit=True)
 
 
-def test_a_job_on_local_data_must_state_its_input_shape_before_submission(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"job.yaml:\d+: model: .*set model.input_shape and model.classes"):
-        load_job(job_file(tmp_path, data="data: {name: machines, local: true}"))
+def test_a_job_on_local_data_may_leave_its_shape_to_the_nodes(tmp_path: Path) -> None:
+    job = load_job(job_file(tmp_path, data="data: {name: machines, local: true}"), fit=True)
+    assert not job.states_model_shape
 
 
 def test_the_model_fit_is_not_checked_for_a_data_set_that_only_nodes_know(tmp_path: Path) -> None:
@@ -309,12 +309,3 @@ def test_every_numeric_key_has_a_lower_bound() -> None:
 
     visit(JobFile, "")
     assert loose == []
-
-
-def test_validation_of_a_job_on_local_data_needs_input_shape_and_classes(tmp_path: Path):
-    path = tmp_path / "gait.yaml"
-    path.write_text("name: gait\nmethod: {name: fedavg}\nmodel: {name: mlp}\ndata: {name: gait, local: true}\n")
-    with pytest.raises(ConfigError, match=r"set model\.input_shape and model\.classes"):
-        load_job(path, fit=True)
-    path.write_text(path.read_text().replace("{name: mlp}", "{name: mlp, input_shape: [6], classes: 3}"))
-    assert load_job(path, fit=True).data.local
