@@ -277,7 +277,7 @@ def run_torch_commands(collector: KeyCollector) -> None:
     collector.run_commands("sim own.yaml --nodes 2 --out own", "sim plain.yaml --nodes 2 --local --out plain")
     collector.run_commands(
         "predict plain/plain.safetensors digit.json",
-        "train digits --write chosen.yaml",
+        "train digits --out chosen.yaml",
         "train digits --job plain.yaml",
         "models init digits.yaml first.safetensors",
         "architectures init digits.yaml second.safetensors",

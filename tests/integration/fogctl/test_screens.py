@@ -408,7 +408,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fogctl.marl_replay._load_policy", lambda *_: lambda seen: (0 * seen[..., 0]).astype(int))
     terminal.run_commands(
         "doctor",
-        "train ./parts.csv --label verdict --write parts.yaml",
+        "train ./parts.csv --label verdict --out parts.yaml",
         "predict digits.safetensors rows.csv",
         "replay team.json --episodes 4 --out team.svg",
         "paper run fcddt-table4",
