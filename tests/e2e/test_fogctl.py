@@ -250,5 +250,5 @@ def test_plan_shows_the_placement_and_status_compares_it_with_the_measured_time(
     assert end["plan"]["measured"]["step_s"] > 0 and end["plan"]["error"] == pytest.approx(
         (end["plan"]["predicted"]["step_s"] - end["plan"]["measured"]["step_s"]) / end["plan"]["measured"]["step_s"]
     )
-    assert fogctl.run(["job", "status", "planned"]) == 0
+    assert fogctl.run(["job", "status", "planned", "--details"]) == 0
     assert "ms measured, " in capsys.readouterr().out

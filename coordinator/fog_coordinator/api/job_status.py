@@ -153,7 +153,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
     round_usage = usage_by_round(core, job)
     slot_infos = () if job.serves else data_slots(entry)
     registered_model = core.models.get(job.name, job.registered_as)
-    has_model = job_summary.state in ENDED_STATES and bool(job.digest or job.personalised_models)
+    has_model = job.state in ENDED_STATES and bool(job.digest or job.personalised_models)
     return JobStatus(
         **msgspec.structs.asdict(job_summary),
         now=now,

@@ -135,7 +135,8 @@ def _version_facts(version: ModelVersion, has_report: bool) -> Iterator[tuple[st
         yield "outputs", _tensor_specs_text(export.signature.outputs)
         notes = (note for any_export in version.exports.values() for note in any_export.notes or ())
         for note in dict.fromkeys(notes):
-            yield "note", printable(note, 500)
+            if not (detector and detector.text in note):  # that note only repeats the facts above
+                yield "note", printable(note, 500)
     elif version.card is not None:
         yield "columns", format_names(version.card.inputs.features) if version.card.inputs is not None else ""
         yield "windows", str(version.card.inputs.windows or "") if version.card.inputs is not None else ""

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 import foglearn
 from fog_common.wire.api.requests import ReadJob
+from fog_coordinator.registry.report_text import NOT_BEATEN_REMEDY
 from fog_learning.core.baselines import baselines_of
 from fog_learning.core.evaluation_sums import pool_partial_results
 from fog_sim import worker
@@ -112,9 +113,12 @@ def test_status_result_and_model_show_the_baseline_and_the_warning(monkeypatch, 
     counts = np.bincount(labels)
     text = f"accuracy {counts.max() / len(labels):.4f} with the commonest class ({counts.argmax()})"
     result = ("job", "result", "j", "--out", str(tmp_path))
-    for words in (("job", "status", "j"), result, (*result, "--round", "1"), ("model", "show", "j")):
+    for words in (result, (*result, "--round", "1")):
         output = run(capsys, *words)[1]
         assert text in output and NOT_BEATEN_WARNING in output
+    sentence = f"the commonest class ({counts.argmax()}) gets {100 * counts.max() / len(labels):.0f} % right. {NOT_BEATEN_REMEDY}"
+    for words in (("job", "status", "j"), ("model", "show", "j")):
+        assert sentence in run(capsys, *words)[1]
     for words in (("job", "status", "j"), result):
         assert data_of(run(capsys, *words, "--json")[1])["baseline"]["beaten"] is False
     assert json.loads((tmp_path / "j.json").read_text())["baseline"]["model_value"] == status.metrics["accuracy"]
@@ -162,5 +166,6 @@ def test_sim_shows_the_baseline(meter, flags, capsys, tmp_path):
     (tmp_path / "job.yaml").write_text(json.dumps(JOB | FORECAST))
     words = ("sim", str(tmp_path / "job.yaml"), "--nodes", "2", *flags)
     best = data_of(run(capsys, *words, "--json")[1])["baseline"]["predictions"][0]
-    lines = f"baseline: rmse {best['value']:.4f} with {best['title']}\nwarning: {NOT_BEATEN_WARNING}\n"
-    assert lines in run(capsys, *words)[1]
+    output = run(capsys, *words)[1]
+    assert f"Baseline: always answering {best['title']} is off by {best['value']:.3g}. {NOT_BEATEN_REMEDY}\n" in output
+    assert ", in the unit of power (rmse on " in output

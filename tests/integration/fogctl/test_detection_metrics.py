@@ -65,6 +65,14 @@ def simulate(folder, monkeypatch):
     return simulate
 
 
+def test_the_report_counts_the_objects_found_and_the_wrong_boxes(simulate):
+    _, status = simulate({}, nodes=2)
+    hits = sum(info.hits for info in status.detection_metrics.classes)
+    wrong = sum(info.boxes for info in status.detection_metrics.classes) - hits
+    assert status.report.summary.startswith(f"{hits} of {sum(len(photo.boxes) for photo in TEST)} objects found")
+    assert f"in {len(TEST)} test photos, with {wrong} wrong box" in status.report.summary
+
+
 def objects_by_name(status):
     return {info.name: info.objects for info in status.detection_metrics.classes}
 

@@ -86,7 +86,7 @@ def test_each_run_of_several_seeds_equals_a_single_run_with_the_seeds_of_its_row
     first, second = data_of(run(capsys, *command, "--seeds", "2", "--parallel", parallel, "--json")[1])["runs"]
     assert (second["seed"], second["job_seed"], second["links"], second["level"]) == (1, 8, "wifi", "message")
     assert first["loss"] != second["loss"]
-    _, alone, _ = run(capsys, *command, "--seed", "1", "--set", "seed=8")
+    _, alone, _ = run(capsys, *command, "--seed", "1", "--set", "seed=8", "--details")
     assert alone.startswith("simulated, with links wifi at level message:") and second["log_digest"] in alone
 
 

@@ -107,7 +107,7 @@ def test_a_node_that_misses_the_only_round_is_named():
 
 def test_the_summary_speaks_of_no_steps(tmp_path, capsys):
     (tmp_path / "job.yaml").write_text(json.dumps(RIDGE))
-    _, summary, _ = fogctl(capsys, "sim", str(tmp_path / "job.yaml"), "--level", "message")
+    _, summary, _ = fogctl(capsys, "sim", str(tmp_path / "job.yaml"), "--level", "message", "--details")
     assert "bytes in all" in summary and "step" not in summary and "formula" not in summary
 
 

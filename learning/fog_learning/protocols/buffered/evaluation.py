@@ -202,6 +202,8 @@ class TrainerEvaluations(Struct, omit_defaults=True):
     ops: TrainerOps | UnsetType = UNSET
     """The names of the method's ops (`rate` is the one that evaluates), and their extra params (`numbers`)."""
     adaptation: Adaptation | UnsetType = UNSET
+    rounds: int = 0
+    """The number of the job's rounds. It is 0 in the checkpoint of an earlier release."""
     last_round: int = field(default=0, name="last")
     """The job's last round if its evaluation is special (personalised, adapted or private), and otherwise 0."""
     adapted_metrics: Metrics = field(default_factory=dict, name="adapted")
@@ -216,6 +218,7 @@ class TrainerEvaluations(Struct, omit_defaults=True):
             ops=ops,
             adaptation=job.adaptation or UNSET,
             last_round=job.train.rounds if ops or job.adaptation or job.evaluates_privately else 0,
+            rounds=job.train.rounds,
         )
 
     def step(self, event: Event, state: Ref | None) -> list[Command]:
@@ -280,12 +283,10 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         ops = self.ops or FEDAVG_OPS
         params: OpParams = {"slot": self.slot, **ops.numbers}
         adaptation_commands: list[Command] = []
-        final_params = {}
         if call.base.version == self.last_round:
             adaptation_commands = adaptation_ops(self.adaptation, refs, ("adapted", *_call_key(call)), params)
-            final_params = {
-                FINAL_EVALUATION_PARAM: 1
-            }  # differential privacy reserves part of its budget for this evaluation
+        # The final evaluation counts the answers for the report, and differential privacy reserves budget for it.
+        final_params = {FINAL_EVALUATION_PARAM: 1} if call.base.version == (self.rounds or self.last_round) else {}
         return [
             *adaptation_commands,
             RunOp(ops.rate, refs, ("evaluation", *_call_key(call)), {**params, **final_params}),

@@ -60,8 +60,9 @@ def test_each_round_and_each_long_wait_is_printed_once(capsys: pytest.CaptureFix
         status_of("preparing", 0, waits=[wait_status("waiting for pi-3: its worker is not started yet", 4.0)]),
         status_of("preparing", 0, waits=[wait_status("waiting for pi-3: its worker is not started yet", 5.0)]),
         status_of("running", 1, waits=[wait_status(update, 0.5, 20.0)]),
-        status_of("running", 2, waits=[wait_status(update, 8.0, 12.0)]),
-        status_of("running", 2, waits=[wait_status(update, 9.0, 11.0)]),
+        status_of("running", 2, waits=[wait_status(update, 4.0, 20.0)]),  # too short to mention
+        status_of("running", 2, waits=[wait_status(update, 12.0, 12.0)]),
+        status_of("running", 2, waits=[wait_status(update, 13.0, 11.0)]),
         status_of("finished", 3, line="finished after 3 of 3 rounds"),
     )
     assert [entry.round for entry in end.history] == [1, 2, 3]
@@ -71,7 +72,7 @@ def test_each_round_and_each_long_wait_is_printed_once(capsys: pytest.CaptureFix
         "training begins",
         "round 1/3  accuracy 0.9000  training loss 0.5000  4 updates  so far 2.0 KiB, 1.5 s",
         "round 2/3  accuracy 0.9000  training loss 0.5000  4 updates  so far 4.0 KiB, 3.0 s",
-        "3 of 4 updates, waiting for pi-3, closes in 12 s at the latest (for 8 s so far)",
+        "3 of 4 updates, waiting for pi-3, closes in 12 s at the latest (for 12 s so far)",
         "round 3/3  accuracy 0.9000  training loss 0.5000  4 updates  so far 6.0 KiB, 4.5 s",
         "finished after 3 of 3 rounds",
     ]
@@ -131,7 +132,7 @@ def test_the_live_view_shows_rounds_waits_and_problems() -> None:
     status = status_of(
         "running",
         2,
-        waits=[wait_status("1 of 4 updates, closes in", 8.0, 12.0)] * 9,
+        waits=[wait_status("1 of 4 updates, closes in", 18.0, 12.0)] * 9,
         problems=["pi-2: disk full [red]"],
     )
     view.show(status)

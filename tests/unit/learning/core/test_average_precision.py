@@ -23,6 +23,7 @@ from fog_learning.core.box_histograms import (
 )
 from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics, sanitise_evaluation
 from fog_learning.core.registry import METHODS
+from fog_learning.core.report_counts import without_report_counts
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Evaluation
 from fog_learning.models.boxes import Detections
@@ -162,7 +163,9 @@ def test_a_tree_gives_the_metrics_of_a_star():
         for slots in ((0, 2, 4), (1, 3, 5))
     ]
     root = EvaluationSums.add_up(heads, UNSET)
-    assert root.round_metrics(UNSET) == pytest.approx(federated_metrics(results), abs=0.002)
+    assert without_report_counts(root.round_metrics(UNSET)) == pytest.approx(
+        without_report_counts(federated_metrics(results)), abs=0.002
+    )
 
 
 @pytest.mark.parametrize("classes", [3, MAX_BOX_CLASSES])

@@ -211,7 +211,7 @@ def test_only_the_pooled_accuracy_is_clamped(metrics):
     assert federated_metrics({0: above}, metrics)["accuracy"] == 1.0
     error_bar = 1.96 * math.sqrt(2 * (16 + 1 / 12)) / 40
     assert federated_metrics({0: above, 1: below}, metrics) == pytest.approx(
-        {"accuracy": 34 / 40, "accuracy_error_bar": error_bar}, rel=1e-4
+        {"accuracy": 34 / 40, "accuracy_error_bar": error_bar, "report/examples": 40}, rel=1e-4
     )
 
 

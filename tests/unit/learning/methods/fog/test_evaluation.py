@@ -134,9 +134,9 @@ def test_evaluation_sums_added_through_heads_equal_the_flat_sums(kind: str):
     metrics, parts = PARTS[kind]
     trainers = [(Slots.of(slot), EvaluationSums((part,))) for slot, part in enumerate(parts)]
     heads = [(Slots.of(at, at + 1), EvaluationSums.add_up(trainers[at : at + 2], metrics)) for at in (0, 2)]
-    assert EvaluationSums.add_up(heads, metrics).round_metrics(metrics) == pytest.approx(
-        federated_metrics(dict(enumerate(parts)), metrics), rel=1e-12
-    )
+    flat = federated_metrics(dict(enumerate(parts)), metrics)
+    expected = {name: value for name, value in flat.items() if not name.startswith("own/examples/")}  # heads drop these
+    assert EvaluationSums.add_up(heads, metrics).round_metrics(metrics) == pytest.approx(expected, rel=1e-12)
 
 
 def test_a_member_reports_metrics_only_for_its_slots():
@@ -146,7 +146,12 @@ def test_a_member_reports_metrics_only_for_its_slots():
         (Slots.of(1, 2), EvaluationSums(({"examples": 3.0, "accuracy": 0.0},), {1: 0.0, 7: 0.3})),
         (Slots.of(3), EvaluationSums(({"examples": 1.0, "accuracy": 7.0},))),
     ]
-    assert EvaluationSums.add_up(answers, UNSET).round_metrics(UNSET) == {"accuracy": 0.25, "own/0": 1.0, "own/1": 0.0}
+    assert EvaluationSums.add_up(answers, UNSET).round_metrics(UNSET) == {
+        "accuracy": 0.25,
+        "own/0": 1.0,
+        "own/1": 0.0,
+        "report/examples": 4.0,
+    }
 
 
 def test_a_head_reports_only_possible_metrics_of_its_own_slots():

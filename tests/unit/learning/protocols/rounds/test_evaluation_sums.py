@@ -87,6 +87,9 @@ def test_each_slot_of_a_regression_has_its_own_rmse_unless_its_part_is_impossibl
         "baseline/rmse/mean/0": 1.0,
         "own/0": 2.0,
         "own/1": 3.0,
+        "own/examples/0": 5.0,
+        "own/examples/1": 5.0,
+        "report/examples": 10.0,
     }
 
 

@@ -15,6 +15,7 @@ from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metr
 from fog_learning.core.method import round_log_of
 from fog_learning.core.metric_formula import evaluate_formula, formula_variables
 from fog_learning.core.registry import METHODS
+from fog_learning.core.report_counts import without_report_counts
 from fog_learning.features.metrics import missing_metrics
 from fog_learning.training.metrics import Count, class_counts, to_op_metrics
 from fog_learning.validation.job_reader import job_from
@@ -50,7 +51,7 @@ def classified(labels, predictions):
 
 def recorded(job, *parts):
     metrics = round_log_of(job).metrics
-    return metrics.for_round_record(federated_metrics(dict(enumerate(parts)), metrics))
+    return metrics.for_round_record(without_report_counts(federated_metrics(dict(enumerate(parts)), metrics)))
 
 
 @pytest.mark.parametrize("classes", [6, 45])
@@ -173,7 +174,7 @@ def test_unexpected_metric_names_are_dropped():
         == honest
     )
     assert sanitise_evaluation(honest | {"accuracy": 50.0}, round_log_of(built_in_job(["macro_f1"])).metrics) == {}
-    assert federated_metrics({0: honest}) == {"accuracy": 0.5, "rated_loss": 1.0, "own/0": 0.5}
+    assert without_report_counts(federated_metrics({0: honest})) == {"accuracy": 0.5, "rated_loss": 1.0, "own/0": 0.5}
 
 
 def test_a_round_stays_small_however_many_names_the_nodes_return():
