@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from fog_common.errors import TimedOut as TimedOut
     from fog_common.errors import Unreachable as Unreachable
     from fog_common.wire.api.data_stats import DataStats as DataStats
+    from fog_common.wire.api.datasets import FleetDataset as FleetDataset
     from fog_common.wire.api.fleet import NodeSummary as NodeSummary
     from fog_common.wire.api.jobs import JobStatus as JobStatus
     from fog_common.wire.api.models import ModelRow as ModelRow
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
     from foglearn.connection import connect as connect
     from foglearn.connection import local_fleet as local_fleet
     from foglearn.jobs import Job as Job
+    from foglearn.local_training import train as train
     from foglearn.prediction import Prediction as Prediction
     from foglearn.registry import Registry as Registry
     from foglearn.result import Result as Result
@@ -71,6 +73,7 @@ deprecation.install()  # lets modules that have moved be imported by their old n
 _NAMES_BY_MODULE: Final = {
     "fog_common.errors": ("ConfigError", "FogError", "JobFailed", "Refused", "TimedOut", "Unreachable"),
     "fog_common.wire.api.data_stats": ("DataStats",),
+    "fog_common.wire.api.datasets": ("FleetDataset",),
     "fog_common.wire.api.fleet": ("NodeSummary",),
     "fog_common.wire.api.retraining": ("LoopStatus",),
     "fog_common.wire.api.serving": ("DriftAccepted",),
@@ -91,6 +94,7 @@ _NAMES_BY_MODULE: Final = {
     "foglearn.bundled_files": ("write_examples",),
     "foglearn.connection": ("Fleet", "connect", "local_fleet"),
     "foglearn.jobs": ("Job",),
+    "foglearn.local_training": ("train",),
     "foglearn.prediction": ("Prediction",),
     "foglearn.registry": ("Registry",),
     "foglearn.result": ("Result",),
