@@ -20,7 +20,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from fog_common import config
 from fog_common.crypto.cipher import KEY_BYTES
 from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.identity.envelopes import open_envelope
@@ -42,7 +41,7 @@ from fog_common.wire.data.examples import (
     RecentEvent,
 )
 from fog_common.wire.security.signatures import SealedEnvelope
-from fog_common.wire.text import printable
+from fog_common.wire.text import format_list, printable
 from fog_common.wire.types import decode_checked
 from foglearn.client import Client
 
@@ -125,10 +124,8 @@ def servers_of(client: Client, model: str) -> list[ModelServer]:
     jobs = [(job.job, job.serving) for job in client.ask(ListJobs(active=True)).jobs if job.serving is not None]
     served_models = sorted({serving.model for _, serving in jobs})
     if model not in served_models:
-        if not served_models:
-            raise ConfigError(f"{model} is not served; `fogctl serve {model}` starts that")
-        hint = config.unknown_name_message(model, served_models, "served model")
-        raise ConfigError(f"{hint}; `fogctl serve {model}` starts to serve it")
+        others = f", only {format_list(served_models)}" if served_models else ""
+        raise ConfigError(f"{model} is not served{others}; `fogctl serve {model}` starts to serve a trained model")
     servers = []
     for job, serving in jobs:
         if serving.model == model:
@@ -252,16 +249,20 @@ class Labeller:
         count: int = MAX_EXAMPLES,
         skip: Mapping[str, Sequence[str]] | None = None,
         mistakes: bool = False,
+        nodes: Sequence[str] = (),
     ) -> ExampleList:
         """Return about `count` examples that need a label, or with `mistakes` those whose label differs from the guess.
 
-        `skip` holds the keys of the examples that the caller has already, by node. With a `count` of 0, no node is
-        asked. Raises ConfigError if the model is not served.
+        `skip` holds the keys of the examples that the caller has already, by node. Only `nodes` are asked, or else
+        all, and none with a `count` of 0. Raises ConfigError if the model is not served.
         """
         skip = skip or {}
         servers = _one_for_each_node(servers_of(client, model))
         problems = {server.info.node: _unavailable(server) or _not_capturing(server, model) for server in servers}
-        asked = [server for server in servers if count and not problems[server.info.node]]
+        if nodes:
+            problems = {node: problem for node, problem in problems.items() if node in nodes}
+        able_nodes = {node for node, problem in problems.items() if not problem}
+        asked = [server for server in servers if count and server.info.node in able_nodes]
         action: ExampleAction = "mistakes" if mistakes else "unlabelled"
         channels = [self._channel(model, server, action) for server in asked]
         examples_by_node: list[list[NodeExample]] = []

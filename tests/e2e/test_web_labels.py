@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 from playwright.sync_api import expect
 
 from fog_agent.shared.policy import Policy
@@ -127,7 +128,18 @@ def test_touch_labels_on_a_phone_and_a_label_that_is_not_saved_says_so(browser, 
         expect(page.locator(".notice.warn")).to_contain_text("node-1: a label is not saved: this example has left")
         visitor.button("Confirm flawless").tap()
         expect(page.get_by_text("Nothing is left to label.")).to_be_visible()
+        expect_saved(visitor, 3)
         check_screen(visitor, "label-touch")
+        policy = Policy(capture=world.stores["node-1"].setup.capture)
+        world.set_policy("node-1", policy)
+        visitor.cards.first.locator("canvas").tap()
+        visitor.button("flawless").tap()
+        expect(page.get_by_role("alert")).to_have_text("2 labels not saved")
+        world.set_policy("node-1", Policy(capture=replace(policy.capture, labellers=(USER,))))
+        visitor.button("Try again").tap()
+        expect(visitor.cards.locator(".verdict")).to_have_text(["✓ flawless", "It is bent", "Not saved", "✓ flawless"])
+        expect_saved(visitor, 3)
+        assert world.stores["node-1"].labels()[keys[0]] == "flawless"
 
 
 def test_curves_rows_and_texts_are_drawn_and_many_classes_can_be_searched(browser, world):

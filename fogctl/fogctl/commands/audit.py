@@ -18,7 +18,7 @@ def audit(
     session: Session,
     lines: Annotated[int, typer.Option(min=1, max=5000, help="Number of recent entries to show.")] = 100,
 ) -> None:
-    """Show the audit log of requests that changed something or were refused, oldest first."""
+    """Show the audit log of requests that changed something, showed examples or were refused, oldest first."""
     reply = session.ask(ReadAudit(lines))
     rows = [
         (

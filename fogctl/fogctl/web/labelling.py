@@ -29,6 +29,8 @@ class ExampleChoice(Struct, frozen=True, forbid_unknown_fields=True):
     """The keys of the examples to leave out, by node."""
     mistakes: bool = False
     """Fetch the labelled examples that the model got wrong, instead of those that need a label."""
+    nodes: tuple[Id, ...] = ()
+    """Ask only these nodes, such as those that were `waiting`."""
 
 
 class NewLabels(Struct, frozen=True, forbid_unknown_fields=True):
@@ -44,7 +46,9 @@ class ServedModel(Struct, frozen=True, forbid_unknown_fields=True):
 def list_examples(context: OperationContext, arguments: ExampleChoice) -> ExampleList:
     """Fetch captured examples of a served model from the nodes that name you in `policy.capture.labellers`."""
     with context.gateway.client() as client:
-        return _labeller(context).examples(client, arguments.model, arguments.count, arguments.skip, arguments.mistakes)
+        return _labeller(context).examples(
+            client, arguments.model, arguments.count, arguments.skip, arguments.mistakes, arguments.nodes
+        )
 
 
 def label_examples(context: OperationContext, arguments: NewLabels) -> LabelsStored:

@@ -263,7 +263,8 @@ def test_a_silent_node_holds_up_no_other(world):
     listed = world.examples()
     assert len(listed.examples) == 1 and [node.node for node in listed.nodes if node.waiting] == ["node-2"]
     world.wait(10.0)
-    assert "it does not answer" in problems(world.examples())["node-2"]
+    later = world.examples(nodes=["node-2"])
+    assert later.examples == () and "it does not answer" in problems(later)["node-2"]
 
 
 def test_an_old_coordinator_is_named(world, monkeypatch):
@@ -361,7 +362,7 @@ def test_a_sound_can_be_played(world):
         assert (sound.getframerate(), sound.readframes(1)) == (8000, b"\x00\x40")
 
 
-def test_events_need_no_classes_and_no_capture_and_travel_once(world, monkeypatch, tmp_path):
+def test_events_need_no_classes_and_no_capture_and_travel_once(world, monkeypatch):
     add_sources(world, monkeypatch)
     node = world.stores["node-1"]
     world.report("node-1", capture=None)
@@ -377,3 +378,7 @@ def test_events_need_no_classes_and_no_capture_and_travel_once(world, monkeypatc
     node.events.append(("pump", Answer("id", float("inf"), 99.0, 2, {"score": float("nan")})))
     world.wait(5.0)
     assert events(world)["node-1"].events[0].values == {"score": None}
+    node.restart()
+    node.events[-1] = ("pump", Answer("id", 200.0, 99.0, 2, {"score": 1.0}))
+    world.wait(5.0)
+    assert events(world)["node-1"].events[0].values == {"score": 1.0}

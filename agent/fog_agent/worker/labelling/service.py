@@ -95,6 +95,7 @@ class LabellingService:
         self._send = send
         self._channels: dict[tuple[str, str], _Channel] = {}
         """The open channels by operator and id, with the most recently used one last."""
+        self._first_event_number = secrets.randbits(48)
         self._link_budget = TokenBucket(BYTES_PER_S, BURST_BYTES)
         self._queries = queue.Queue[ExampleQuery](MAX_PENDING_QUERIES)
 
@@ -199,6 +200,7 @@ class LabellingService:
 
     def _events(self, known_count: int) -> AnswerContent:
         count, events = self._recent_events()
+        count += self._first_event_number
         newest = [] if count == known_count else sorted(events, key=lambda event: -event[1].arrived_at)[:MAX_EVENTS]
         return AnswerContent(events=tuple(shown_event(*event) for event in newest), event_count=count)
 

@@ -163,4 +163,4 @@ class AnswerContent(Struct, frozen=True, omit_defaults=True):
     events: Annotated[tuple[RecentEvent, ...], Meta(max_length=MAX_EVENTS)] = ()
     """The latest events, newest first."""
     event_count: NonNegativeInt = 0
-    """The number of events since the worker started."""
+    """It rises with each event. It begins at a random number, so that a restart of the worker changes it too."""

@@ -26,7 +26,7 @@ function progressTiles({ version, labelled, judged, right, loop }) {
 }
 
 function loopLine({ model, loop }) {
-  if (loop && loop.state !== "stopped") return `The loop: ${loop.line}`;
+  if (loop && loop.state !== "stopped") return loop.labels_needed && loop.state === "watching" ? "The loop retrains the model once it has enough labels." : `The loop: ${loop.line}`;
   return `No loop retrains ${model} on these labels yet. \`${commandLine(["loop", "start", model])}\` starts one.`;
 }
 
@@ -61,6 +61,7 @@ function ClassBar({ sheet, needed }) {
   const [text, setText] = useState("");
   const card = sheet.selected;
   const keys = classKeys(sheet.classes);
+  const unsaved = sheet.cards.filter((each) => each.problem).length;
   const matches = sheet.classes.filter((name) => name.toLowerCase().includes(text.trim().toLowerCase()));
   const choose = (name) => {
     setText("");
@@ -77,6 +78,7 @@ function ClassBar({ sheet, needed }) {
         <button disabled=${!card} onClick=${() => sheet.move(1)}>Skip<kbd aria-hidden="true">→</kbd></button>
         ${needed > 0 && html`<span class="muted needed">about ${needed} to go</span>`}
       </div>
+      ${unsaved > 0 && html`<p class="row"><span class="badge bad" role="alert">${count(unsaved, "label")} not saved</span><button onClick=${() => sheet.saveAgain()}>Try again</button></p>`}
       <div class="row classes">
         ${sheet.classes.length > MAX_BUTTONS && html`<input type="search" aria-label="Find a class" placeholder="Find a class" value=${text} onInput=${(event) => setText(event.target.value)} onKeyDown=${onKeyDown} />`}
         ${matches.slice(0, MAX_BUTTONS).map(
@@ -144,7 +146,7 @@ function Examples({ model, mistakes }) {
   const isWide = sheet.cards.some((card) => !card.jpeg);
   return html`
     <${Heading} name=${mistakes ? `Mistakes of ${model}` : `Label ${model}`} about=${about}>
-      <a href="#/${mistakes ? "label" : "mistakes"}/${path}">${mistakes ? "Label examples" : "Its mistakes"}</a>${modelLink(model, "The model's page")}
+      <a href="#/${mistakes ? "label" : "mistakes"}/${path}">${mistakes ? "Label examples" : "Its mistakes"}</a><span class="label-links">${modelLink(model, "The model's page")}</span>
     <//>
     ${progress && html`<div class="label-progress">${progressTiles(progress)}${!mistakes && html`<p class="muted">${sentence(loopLine(progress))}</p>`}</div>`}
     ${notice(capital(sheet.error || (error?.status < 500 ? error.message : "")), "bad")}

@@ -7,7 +7,7 @@ const MAX_LABELS = 100;
 const WAITING_RETRY_MS = 500;
 const EMPTY_RETRY_MS = 10000;
 
-/** A card is an example with `chosen` (its label on this screen), `label` (that on its node), and `problem`. */
+/** A card is an example with `chosen` (its label on this screen), `label` (that on its node), and the `problem` with an `unsaved` one. */
 export class Sheet {
   cards = [];
   classes = [];
@@ -34,7 +34,8 @@ export class Sheet {
     clearTimeout(this.#retry);
   }
 
-  async load() {
+  /** Ask all nodes for more examples, or only these. */
+  async load(only = []) {
     if (this.isLoading || this.#isClosed) return;
     clearTimeout(this.#retry);
     this.#retry = null;
@@ -43,11 +44,12 @@ export class Sheet {
     for (const card of this.cards) if (this.mistakes || card.label === null) (skip[card.node] ??= []).push(card.key);
     let fresh = [];
     try {
-      const list = await post("examples.list", { model: this.model, skip, mistakes: this.mistakes });
+      const list = await post("examples.list", { model: this.model, skip, mistakes: this.mistakes, nodes: only });
       const known = new Set(this.cards.map((card) => card.id));
       fresh = list.examples.map((example) => ({ ...example, id: `${example.node} ${example.key}`, chosen: example.label }));
       fresh = fresh.filter((card) => !known.has(card.id) && known.add(card.id));
-      Object.assign(this, { nodes: list.nodes, classes: [...new Set([...this.classes, ...list.classes])], error: "" });
+      const nodes = [...(only.length ? this.nodes.filter(({ node }) => !only.includes(node)) : []), ...list.nodes];
+      Object.assign(this, { nodes, classes: [...new Set([...this.classes, ...list.classes])], error: "" });
     } catch (error) {
       Object.assign(this, { nodes: this.nodes ?? [], error: error.message });
     }
@@ -57,18 +59,24 @@ export class Sheet {
     this.selected ??= fresh[0] ?? null;
     this.isLoading = false;
     const again = (action, delay) => (this.#retry = setTimeout(() => ((this.#retry = null), action()), delay));
-    if (!this.error && this.nodes.some((node) => node.waiting)) again(() => this.load(), WAITING_RETRY_MS);
+    const waiting = this.error ? [] : this.nodes.filter((node) => node.waiting).map(({ node }) => node);
+    if (waiting.length) again(() => this.load(this.#needsMore() ? [] : waiting), WAITING_RETRY_MS);
+    else if (only.length) this.#loadIfNeeded();
     else if (!fresh.length) again(() => this.#loadIfNeeded(), EMPTY_RETRY_MS);
     this.onChange();
   }
 
   #following(card) {
     const following = card ? this.cards.slice(this.cards.indexOf(card) + 1) : [];
-    return this.mistakes ? following : following.filter((each) => each.chosen === null);
+    return this.mistakes ? following : following.filter((each) => each.chosen === null && !each.problem);
+  }
+
+  #needsMore() {
+    return this.#following(this.selected).length < AHEAD;
   }
 
   #loadIfNeeded() {
-    if (this.#retry === null && this.#following(this.selected).length < AHEAD) this.load();
+    if (this.#retry === null && this.#needsMore()) this.load();
   }
 
   /** With null, nothing is selected until more examples arrive. */
@@ -97,6 +105,13 @@ export class Sheet {
     this.select(this.#following(card)[0] ?? null);
   }
 
+  saveAgain() {
+    const failed = this.cards.filter((card) => card.problem);
+    for (const card of failed) Object.assign(card, { chosen: card.unsaved, problem: "" });
+    for (const { node } of failed) this.#save(node);
+    this.onChange();
+  }
+
   /** One request at a time for each node, so that a correction cannot overtake the slip. */
   async #save(node) {
     if (this.#savingNodes.has(node)) return;
@@ -112,7 +127,7 @@ export class Sheet {
         const problem = problems.get(card.key) ?? "";
         card.isInDoubt = Boolean(problem); // the node may have stored it, and only its answer was lost
         if (!problem) card.label = labels[at].label;
-        else if (card.chosen === labels[at].label) Object.assign(card, { problem, chosen: card.label });
+        else if (card.chosen === labels[at].label) Object.assign(card, { problem, unsaved: card.chosen, chosen: card.label });
       });
       this.onChange();
     }
