@@ -142,6 +142,7 @@ def torch_backend(
     weights: Mapping[str, str] | None = None,
     inherited: Inputs | None = None,
     try_export: bool = False,
+    paths: Mapping[str, str] | None = None,
 ) -> tuple[Backend, OpCosts]:
     """Open the backend with the job's real ops, and return it with their costs.
 
@@ -153,6 +154,7 @@ def torch_backend(
         weights: Weight files by name, like an agent's `weights:` section.
         inherited: The input shape, scaling and classes of the model that the job retrains (`retrain.model`).
         try_export: Whether a Learner's preflight, its check before the job starts, also tries the export to ONNX.
+        paths: The data sets of a built-in model by name, like an agent's `datasets:` section.
     """
     if method_of(job).serves:  # the job answers inference requests
         backend = open_backend("onnx", job, slots, roster_size, simulated=True)
@@ -163,12 +165,12 @@ def torch_backend(
     elif job.learner is not UNSET:
         backend, costs = _learner_backend(job, slots, roster_size, allow_models, weights, try_export)
     elif job.fits_from_sums:
-        backend, costs = _sums_backend(job, slots, roster_size, weights=weights, inherited=inherited)
+        backend, costs = _sums_backend(job, slots, roster_size, weights=weights, inherited=inherited, paths=paths)
     elif job.finds_objects:
-        backend, costs = _detector_backend(job, slots, roster_size, weights)
+        backend, costs = _detector_backend(job, slots, roster_size, weights=weights, paths=paths)
     else:
         backend, costs = _model_backend(
-            job, slots, roster_size, allow_models=allow_models, weights=weights, inherited=inherited
+            job, slots, roster_size, allow_models=allow_models, weights=weights, inherited=inherited, paths=paths
         )
     if job.strategy is UNSET:
         return backend, costs
@@ -205,11 +207,11 @@ def _sums_backend(
 
 
 def _detector_backend(
-    job: JobFile, slots: dict[str, int], roster_size: int, weights: Mapping[str, str] | None
+    job: JobFile, slots: dict[str, int], roster_size: int, **backend_options: Any
 ) -> tuple[Backend, OpCosts]:
     from fog_learning.training.backends.detector import DetectorBackend
 
-    backend = DetectorBackend(job, slots, roster_size, evaluates=True, weights=weights)
+    backend = DetectorBackend(job, slots, roster_size, evaluates=True, **backend_options)
     costs = model_costs(job, backend.spec, backend.rows.test_count(), roster_size)
     return backend, replace(costs, steps_of=lambda slot: job.train.steps_for(backend.count_rows(slot), 1))
 

@@ -32,6 +32,7 @@ from fog_learning.data.loading import innermost_folder, load_dataset
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.files import find_table_files
 from fog_learning.data.tables.reader import open_table
+from fog_learning.data.train_test import list_visible
 
 MAX_NAMES_SHOWN: Final = 10
 """The maximum number of classes, and of columns, that the summary names."""
@@ -55,11 +56,9 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
         problem = problem_of(error).unsealed if headers_only else str(error)
         if problem != str(error):  # details were withheld, so say how to see them on the node
             problem += f"; {RUN_CHECK_HINT}"
-        return DatasetContents(
-            name,
-            notes=_describe_table(Path(path).expanduser(), headers_only) if is_ambiguous else (),
-            problem=problem,
-            open=is_ambiguous,
+        notes = _describe_table(Path(path).expanduser(), headers_only) if is_ambiguous else ()
+        return msgspec.structs.replace(
+            _describe_in_spite_of_error(name, path), notes=notes, problem=problem, open=is_ambiguous
         )
     has_boxes = are_boxes(dataset.train_y)
     class_count = len(dataset.class_names) if has_boxes else dataset.classes
@@ -75,7 +74,43 @@ def describe_dataset(name: str, path: str, headers_only: bool = False) -> Datase
         dataset.features[:MAX_NAMES_SHOWN],
         dataset.notes,
         has_boxes=has_boxes or msgspec.UNSET,
+        kind=_kind_of(dataset),
+        labels=msgspec.UNSET if dataset.features else _labels_of(dataset),
     )
+
+
+def _kind_of(dataset: Dataset) -> str:
+    if dataset.image or are_boxes(dataset.train_y):
+        return "photos"
+    if dataset.sound:
+        return "sounds"
+    return "table" if dataset.features else "arrays"
+
+
+def _labels_of(dataset: Dataset) -> str:
+    if are_boxes(dataset.train_y):
+        return "boxes"
+    if dataset.classes == 1 and not dataset.class_names:
+        return "none"
+    # Collections for finding defects have only good examples to train on, and the defects among those to test on.
+    trains_on_one_class = len(np.unique(dataset.train_y)) == 1
+    return "none" if trains_on_one_class and len(np.unique(dataset.test_y)) > 1 else "classes"
+
+
+def _describe_in_spite_of_error(name: str, path: str) -> DatasetContents:
+    """Return what can be said of files that a job with default settings cannot read, because it expects classes."""
+    with suppress(DataError, OSError):
+        folder = innermost_folder(Path(path).expanduser())
+        files = list_visible(folder) if folder.is_dir() else [folder]
+        if not any(file.suffix.lower() == ".npz" for file in files):
+            is_table = not holds_box_labels(folder) and find_table_files(folder) is not None
+            return DatasetContents(name, kind="table" if is_table else msgspec.UNSET)
+        for labels, options in (("numbers", LoadOptions(regression=True)), ("none", LoadOptions(labelled=False))):
+            with suppress(DataError):
+                arrays = load_dataset(name, {name: path}, {}, replace(options, read_mode="headers"))
+                rows = len(arrays.train_y), len(arrays.test_y)
+                return DatasetContents(name, *rows, arrays.input_shape, kind="arrays", labels=labels)
+    return DatasetContents(name)
 
 
 def load_if_boxes(name: str, path: str, options: LoadOptions) -> Dataset | None:

@@ -1,4 +1,4 @@
-"""The jobs that `fogctl data recordings` suggests learn from data that is laid out as a node records it."""
+"""The jobs that `fogctl train` chooses learn from data that is laid out as a node records it."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-import yaml
 
 import foglearn
 from fog_common.wire.data.recordings import RecordedDataset, RecordingState
-from fogctl.show.recordings import WINDOW_ROWS, job_file_lines
+from foglearn.choosing.series import WINDOW_ROWS
 from foglearn.demo.plant import READINGS_PER_S, Pump
+from foglearn.training import choose_job
+from support.data_fleet import DataFleet
 
 QUANTITIES = ("current", "flow", "pressure", "rpm")
 STEPS = 18 * READINGS_PER_S
@@ -25,9 +26,9 @@ def readings(mode: str, seed: int) -> np.ndarray:
     return np.array([[reading[name] for name in QUANTITIES] for reading in map(source.reading, range(STEPS))])
 
 
-def windows(mode: str) -> torch.Tensor:
-    rows = readings(mode, seed=9)
-    return torch.from_numpy(rows.reshape(-1, WINDOW_ROWS, len(QUANTITIES)).transpose(0, 2, 1).copy())
+def windows(mode: str, length: int = WINDOW_ROWS) -> torch.Tensor:
+    rows = readings(mode, seed=9)[: STEPS // length * length]
+    return torch.from_numpy(rows.reshape(-1, length, len(QUANTITIES)).transpose(0, 2, 1).copy())
 
 
 def record(folder: Path, classes: tuple[str, ...]) -> RecordedDataset:
@@ -53,20 +54,21 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
 
     def run(*classes: str):
-        datasets = {"node-1": record(tmp_path / "pumps", classes)}
-        job = yaml.safe_load("\n".join(job_file_lines(datasets)))
+        fleet = DataFleet().add("node-1", tmp_path / "pumps", recorded=record(tmp_path / "pumps", classes))
+        job = choose_job(fleet, "pumps").job
         return foglearn.simulate(job, 1, local=True).result().load()
 
     return run
 
 
-def test_a_short_recording_of_a_healthy_pump_reveals_a_clogged_one(train):
-    model = train("")
+@pytest.mark.parametrize("class_name", ["", "normal"])
+def test_a_short_recording_of_a_healthy_pump_reveals_a_clogged_one(train, class_name):
+    model = train(class_name)
     assert model(windows("fault")).min() > 10 * model.threshold
     assert model.is_anomaly(model(windows("normal"))).float().mean() < 0.25
 
 
 def test_recordings_of_two_classes_give_a_classifier(train):
     model = train("fault", "normal")
-    assert model(windows("fault")).argmax(1).unique().tolist() == [0]
-    assert model(windows("normal")).argmax(1).unique().tolist() == [1]
+    assert model(windows("fault", 64)).argmax(1).unique().tolist() == [0]
+    assert model(windows("normal", 64)).argmax(1).unique().tolist() == [1]

@@ -1,4 +1,4 @@
-"""What `fogctl data record` and its neighbours print, and that the job file which they print is valid."""
+"""What `fogctl data record` and its neighbours print."""
 
 from __future__ import annotations
 
@@ -6,14 +6,12 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
-import yaml
 
 from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.data.recordings import RecordedDataset, RecordingState
-from fog_learning.validation.job_reader import job_from
 from fogctl import app
 from fogctl.session import Session
-from fogctl.show.recordings import job_file_lines, next_step_lines
+from fogctl.show.recordings import next_step_lines
 
 RECORD = ["data", "record", "pump", "--as", "day", "--for", "1.5h"]
 
@@ -42,51 +40,19 @@ def coordinator(monkeypatch) -> SimpleNamespace:
     return client
 
 
-@pytest.mark.parametrize(
-    ("recorded", "model"),
-    [
-        (dataset(), {"name": "kmeans", "features": "values", "input_shape": [1, 30]}),
-        (
-            dataset(quantities=tuple(f"q{number}" for number in range(64))),
-            {"name": "kmeans", "features": "values", "input_shape": [64, 16]},
-        ),
-        (
-            dataset("good", "bad", "good", quantities=("y", "on", "1", 'a: "b", #c')),
-            {"name": "ridge", "input_shape": [4, 30], "classes": 2},
-        ),
-        (dataset("good", kind="camera"), {"name": "kmeans", "source": "facebook/dinov2-small"}),
-        (dataset("good", "bad", kind="camera"), {"name": "ridge", "source": "facebook/dinov2-small", "classes": 2}),
-        (
-            dataset("good", "bad", kind="camera", private=True),
-            {"name": "cnn", "input_shape": [3, 64, 64], "classes": 2},
-        ),
-    ],
-)
-def test_the_printed_job_file_is_valid_and_fits_the_recording(recorded, model):
-    text = "\n".join(job_file_lines({"pi-1": recorded, "007": recorded}))
-    spec = yaml.safe_load(text)
-    job = job_from(spec)
-    assert spec["model"] == model
-    assert ("the extra `models`" in text) == ("source" in model)
-    assert job.nodes.select.names == ["pi-1", "007"] and bool(job.privacy.dp) == recorded.private
-    assert not recorded.private or spec["privacy"]["dp"]["classes"] == ["bad", "good"]
-    assert recorded.kind == "camera" or tuple(job.data.features) == recorded.quantities
-    assert recorded.kind == "camera" or job.data.windows.length == model["input_shape"][1]
-
-
-def test_no_job_file_is_printed_that_the_budget_would_forbid():
+def test_no_training_is_suggested_that_the_budget_would_forbid():
     text = " ".join(next_step_lines(report(dataset("good", "bad", private=True))))
-    assert "privacy budget of pump" in text and "fogctl submit" not in text
+    assert "privacy budget of pump" in text and "fogctl train" not in text
 
 
-def test_wait_outlasts_a_restart_of_the_node_and_prints_the_job(coordinator, capsys):
+def test_wait_outlasts_a_restart_of_the_node_and_prints_the_next_command(coordinator, capsys):
     running = report(dataset(state="recording"))
     coordinator.replies += [RecordingReport(pending=("pi-1",)), running, running, report(absent="offline")]
     coordinator.replies.append(report(dataset()))
     assert app.run([*RECORD, "--wait", "--on", "site=hall", "--on", "label.line=3"]) == 0
     first, repeated = coordinator.requests[:2]
     assert first == repeated and (first.duration_s, first.sites, first.labels) == (5400, ("hall",), {"line": "3"})
-    assert "fogctl serve day --source pump" in capsys.readouterr().out
+    assert capsys.readouterr().out.endswith("Next: `fogctl train day`\n")
 
 
 @pytest.mark.parametrize(

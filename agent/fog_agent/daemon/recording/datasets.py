@@ -31,7 +31,7 @@ class RecordedDatasets(Struct, frozen=True):
 
     def table_contents(self, name: str) -> DatasetContents:
         """Describe a sensor's data set without reading it, since its examples depend on the windows of a job."""
-        text = f"readings of {self.sources[name]}; `fogctl data recordings {name}` shows them, and a job file"
+        text = f"readings of {self.sources[name]}; `fogctl data recordings {name}` shows them"
         return DatasetContents(name, problem=text, open=True)
 
     def added_to(self, config: AgentConfig) -> AgentConfig:

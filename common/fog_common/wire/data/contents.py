@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from fog_common.wire.types import MAX_ITEMS, Dims, Names, NonNegativeInt, Text, Texts
+from fog_common.wire.types import MAX_ITEMS, Dims, Names, NonNegativeInt, ShortStr, Text, Texts
 
 
 class DatasetContents(Struct, frozen=True):
@@ -33,6 +33,12 @@ class DatasetContents(Struct, frozen=True):
     """
     has_boxes: bool | UnsetType = UNSET
     """Whether the rows are photos with boxes around their objects. `counts` then counts boxes."""
+    kind: ShortStr | UnsetType = UNSET
+    """One of `photos`, `sounds`, `arrays` and `table`. It may be known in spite of a `problem`."""
+    labels: ShortStr | UnsetType = UNSET
+    """What the training examples are labelled with: `classes`, `numbers`, `boxes` or `none`. A job decides that for a
+    table.
+    """
 
     @property
     def text(self) -> str:

@@ -27,6 +27,7 @@ from fog_common.wire.data.data_stats import (
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.lazy import BLOCK_VALUES
+from fog_learning.data.stats.patterns import find_patterns
 from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns
 from fog_learning.data.tables.reader import Column
 
@@ -39,7 +40,11 @@ MAX_MAGNITUDE: Final = 1e90
 
 
 def measure_dataset(
-    source: DatasetColumns, min_rows: int, limits: Mapping[str, tuple[float, float]], withhold_classes: bool = False
+    source: DatasetColumns,
+    min_rows: int,
+    limits: Mapping[str, tuple[float, float]],
+    withhold_classes: bool = False,
+    with_patterns: bool = False,
 ) -> DatasetSummary:
     """Summarise a data set, leaving out anything that describes too few rows.
 
@@ -49,6 +54,7 @@ def measure_dataset(
         limits: The range of the equal-width bins, for each column that should get a histogram.
         withhold_classes: Describe neither the label nor any column that may hold classes, since the operator chooses
             which one is the label.
+        with_patterns: Also describe how a table is built.
     """
     if source.rows < min_rows:
         return DatasetSummary(source.rows if source.rows >= MIN_REPORTED_COUNT else None)
@@ -76,7 +82,13 @@ def measure_dataset(
             columns[name] = replace(summary, moments=moments, bin_runs=bin_runs)
     objects = None if withhold_classes or source.objects is None else _reported_objects(source.objects)
     # The notes are the loader's remarks for the user on the files.
-    return DatasetSummary(source.rows, source.shape, source.label, columns, source.notes[:20], objects=objects)
+    summary_of_all = DatasetSummary(
+        source.rows, source.shape, source.label, columns, source.notes[:20], objects=objects
+    )
+    is_table = not source.shape and source.objects is None
+    if not (with_patterns and is_table):
+        return summary_of_all
+    return replace(summary_of_all, patterns=find_patterns(source, withhold_classes))
 
 
 def _reported_objects(objects: Mapping[str, tuple[int, int]]) -> dict[str, tuple[int, int]]:

@@ -14,6 +14,7 @@ from typing import Final
 
 import numpy as np
 
+from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
 from fog_learning.data.box_targets import label_classes, photos_by_class
@@ -23,6 +24,7 @@ from fog_learning.data.loading import innermost_folder, load_dataset
 from fog_learning.data.sounds.folders import holds_mostly_recordings, holds_recordings
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
 from fog_learning.data.tables.files import TrainTestFiles, find_table_files
+from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, open_table
 from fog_learning.data.train_test import list_visible
 from fog_learning.job.images import ImageSection
@@ -98,7 +100,14 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) 
     label_name = label or (label_candidates[0] if len(label_candidates) == 1 else "")
     kept_names, truncation_notes = _limit_columns(list(positions), label_name)
     # This maps the position of each column to read to its kind, where None has the kind inferred.
-    table = table_source.read(dict.fromkeys(positions[name] for name in kept_names))
+    kinds: dict[int, ColumnKind | None] = dict.fromkeys(positions[name] for name in kept_names)
+    try:
+        table = table_source.read(kinds)
+    except DataError:
+        # The readings of a long table may be numbers for some quantities, and words for others.
+        if not (quantity_columns(kept_names) and (value_name := value_column(kept_names))):
+            raise
+        table = table_source.read(kinds | {positions[value_name]: "word"})
     columns = {name: table.columns[positions[name]] for name in kept_names}
     if _header_may_be_data(columns, format):
         columns = {f"column {positions[name] + 1}": column for name, column in columns.items()}

@@ -47,12 +47,12 @@ def find_counters(columns: Mapping[str, Array]) -> list[str]:
         with np.errstate(all="ignore"):  # values may be infinite
             is_directed, may_number_rows = _screen([columns[name] for name in batch])
             for name, directed, distinct in zip(batch, is_directed, may_number_rows, strict=True):
-                if _is_counter(_split_words(name), columns[name], directed, distinct):
+                if _is_counter(split_words(name), columns[name], directed, distinct):
                     counters.append(name)
     return counters
 
 
-def _split_words(name: str) -> str:
+def split_words(name: str) -> str:
     """Return a name as lower-case words, so that `SeqNo` and `seq_no` both become `seq no`."""
     return " ".join(re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z]{2})(?=[A-Z])", " ", name).lower()))
 

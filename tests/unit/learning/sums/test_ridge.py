@@ -6,7 +6,7 @@ from sklearn.datasets import load_digits, load_iris
 
 from fog_common.disclosure import problem_of
 from fog_common.errors import OpError
-from fog_learning.job.sums import SumsParameters
+from fog_learning.job.sums import RidgeParameters
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT, ridge_spec
 from fog_learning.models.sums_outputs import outputs_of
 from fog_learning.protocols.secure.ops.encoding import BUFFER_BOUND, BUFFER_STEP
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 def model_for(x, y, classes=None, shape=None):
     regression = y.dtype.kind == "f"
     outputs = classes or (y.shape[1] if regression else int(y.max()) + 1)
-    return Ridge(ridge_spec(SumsParameters(features="values"), shape or x.shape[1:], outputs), regression=regression)
+    return Ridge(ridge_spec(RidgeParameters(features="values"), shape or x.shape[1:], outputs), regression=regression)
 
 
 def update_of(model, *batches):
@@ -314,3 +314,27 @@ def test_any_damaged_sum_gives_a_finite_model_or_an_error(data):
             except OpError:
                 continue
             assert all(np.isfinite(array.astype(np.float32)).all() for array in weights.values())
+
+
+def fit_with_random_features(x, y, is_masked=False):
+    model = Ridge(ridge_spec(RidgeParameters(random_features=128), x.shape[1:], 2))
+    start = model.initial_weights()
+    sums = model.local_sums(start, 1, [Batch(x, y)], 1)
+    updates = [Update({}, len(x), {name: total / len(x) for name, total in sums.items()})]
+    return model.aggregate(start, Updates(masked(updates) if is_masked else updates), {})
+
+
+@pytest.mark.parametrize("is_masked", [False, True])
+def test_random_features_learn_a_tolerance_band(is_masked):
+    x, new_x = np.random.default_rng(0).normal(size=(2, 1000, 3))
+    weights = fit_with_random_features(x, (np.abs(x[:, 0]) > 1).astype(int), is_masked)
+    assert (outputs_of(weights, new_x).argmax(1) == (np.abs(new_x[:, 0]) > 1)).mean() > 0.9
+
+
+def test_random_features_that_do_not_help_leave_the_linear_model():
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(1000, 6))
+    y = (x[:, 0] + x[:, 1] + rng.normal(size=1000) > 0).astype(int)
+    weights = fit_with_random_features(x, y)
+    assert not weights[LINEAR_WEIGHT][:, 6:].any()
+    np.testing.assert_allclose(probabilities_of(weights, x), probabilities_of(fit(x, y), x), atol=1e-3)
