@@ -147,7 +147,8 @@ def _capturing_nodes(client: Client, serving_job: str, model: str) -> list[str]:
         return nodes
     if serving is None or not any(server.state == "answering" for server in serving.nodes):
         raise Refused(f"no node answers with {model} now; see `fogctl job status {serving_job}`")
-    raise Refused(f"no node captures the requests to {model}, so none can be labelled; {labelling_setup(model, ())}")
+    setup = labelling_setup(model, (), client.user)
+    raise Refused(f"no node captures the requests to {model}, so none can be labelled; {setup}")
 
 
 def _loop_settings(client: Client, model: str, job: dict[str, Any], nodes: list[str], log: Log) -> dict[str, Any]:

@@ -129,7 +129,8 @@ class ServedModel:
         if self._loop is None:
             return NextStep("Train a new version on data like today's.", f"fogctl model show {model}")
         if not self._loop.current_cycle and (needed := labels_for_next_cycle(self._loop, self._labels)):
-            return self._labelling_step(f"To retrain it, label {format_more_examples(needed, self._noun)}")
+            more = format_more_examples(needed, self._noun)
+            return self._labelling_step(f"To retrain it, label {more}{self._labels.copies_remark}")
         return NextStep("Its loop has the labels for a new version. See how far it is.", f"fogctl loop status {model}")
 
     def _can_retrain(self) -> bool:
@@ -147,7 +148,7 @@ class ServedModel:
         if rollout.worse_nodes:
             text = f"{new} is clearly worse on {names(list(rollout.worse_nodes))}. Compare them before you promote it."
             return NextStep(text, f"fogctl rollout {self._model}")
-        return NextStep(f"Let {new} answer.", f"fogctl rollout {self._model} --promote")
+        return NextStep(f"Let the better version, {new}, answer.", f"fogctl rollout {self._model} --promote")
 
     def _drift(self) -> Iterator[AttentionItem]:
         servers_by_cause: dict[str, list[ServingNodeInfo]] = {}

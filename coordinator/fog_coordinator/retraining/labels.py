@@ -88,6 +88,13 @@ class FleetLabels(Struct, frozen=True):
         correct_count = sum(capture.judged * (capture.accuracy or 0.0) for capture in self.captures.values())
         return correct_count / self.scored_count
 
+    @property
+    def copies_remark(self) -> str:
+        """A clause that explains why so many labels are needed, or '' if they yield about as much as usual."""
+        if self.held_out_share >= DEFAULT_HELD_OUT_SHARE / 2:
+            return ""
+        return f"; it takes so many because nearly equal {self.noun}s count only once, so more variety helps"
+
     def count_new_since(self, used_label_counts: Mapping[str, int]) -> int:
         """Return how many stored labels are new, given each node's label total that earlier cycles have used."""
         # `labels_total` counts all labels ever received, and `labelled` only those that the node still stores.
@@ -127,7 +134,8 @@ def check_triggers(now: float, loop: Loop, labels: FleetLabels) -> tuple[bool, s
             f"{capacity} examples ({MAX_COMPARED_ROWS} each)"
         )
     if needed := labels_for_next_cycle(loop, labels):
-        return False, labelling_order(settings.model, needed, labels.noun, labels.captures.values()) + drift_suffix
+        order = labelling_order(settings.model, needed, labels.noun, labels.captures.values())
+        return False, order + labels.copies_remark + drift_suffix
     failures = len(list(itertools.takewhile(lambda cycle: cycle.phase == "failed", reversed(loop.cycles))))
     retry_delay_s = min(MAX_RETRY_S, RETRY_S * 2 ** (failures - 1)) if failures else 0.0
     pause_s = max(trigger.rest_s, retry_delay_s)

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.api.serving import ServingInfo
 from fogctl.commands.jobs import AtMostOption, show_serving_progress
 from fogctl.commands.jobs import stop as stop_job
@@ -18,7 +19,7 @@ from fogctl.jobfile import SetOption
 from fogctl.serving_job import serving_spec
 from fogctl.session import Session
 from fogctl.show.output import write_note, write_wrapped
-from foglearn.job_polling import brief_status
+from foglearn.job_polling import RequestClient, brief_status
 from foglearn.serving_jobs import find_serving_job
 
 COMMAND_NAME: Final = "serve"
@@ -162,15 +163,15 @@ def serve(
             write_note(f"warning: {reply.note}")
         show_serving_progress(session, client, reply.job, at_most)
         if not session.out.json and (serving := brief_status(client, reply.job).serving) is not None:
-            write_wrapped(_next_step(serving))
+            write_wrapped(_next_step(client, serving))
 
 
-def _next_step(serving: ServingInfo) -> str:
+def _next_step(client: RequestClient, serving: ServingInfo) -> str:
     from fog_learning.serving.inference.checks import labelling_problem
 
     can_label = serving.signature is not None and labelling_problem(serving.signature) is None
     is_split = bool(serving.exits) or any(server.cut for server in serving.nodes)
-    if can_label and not is_split:
+    if can_label and not is_split and client.ask(ReadModel(f"{serving.model}:{serving.version}")).version.job:
         return (
             f"Next: `fogctl loop start {serving.model}` improves it as you label its answers, "
             "and `fogctl status` shows what needs attention."

@@ -133,7 +133,7 @@ def test_a_script_stops_a_serving_job_that_was_started_again(world, terminal):
     assert "s serves m:1" in run(terminal, "serve --stop m:7", code=2)
     run(terminal, "serve --stop m")
     for job in ("serve-m", "serve-m-2"):
-        assert "Next: `fogctl loop start m`" in run(terminal, "serve m")
+        assert run(terminal, "serve m").endswith("Next: `fogctl status` shows what needs attention.")  # m:1 was pushed
         run(terminal, "job stop serve-m")
         assert world.status(job)["state"] == "finished"
     assert "no job serves m" in run(terminal, "serve --stop m", code=2)
@@ -141,6 +141,8 @@ def test_a_script_stops_a_serving_job_that_was_started_again(world, terminal):
 
 def test_a_loop_reuses_the_job_of_the_served_version(world, terminal, fleet):
     serve_trained(world, terminal)
+    run(terminal, "serve --stop m")
+    assert "Next: `fogctl loop start m`" in run(terminal, "serve m")
     world.report_labels(0)
     world.wait(12)
     assert run(terminal, "loop start m --set gate.promote=auto").splitlines() == [
@@ -163,7 +165,9 @@ def test_a_loop_that_cannot_work_is_refused_at_once(world, terminal, fleet):
     serve_trained(world, terminal)
     world.report(capture=None)
     world.wait(12)
-    assert "add `capture: {models: [m], labellers: [YOU]}`" in run(terminal, "loop start m", code=4)
+    assert f"add `capture: {{models: [m], labellers: [{terminal.client.user}]}}`" in run(
+        terminal, "loop start m", code=4
+    )
     run(terminal, "job rm m --yes")
     assert "was removed" in run(terminal, "loop start m", code=4)
 
@@ -183,3 +187,4 @@ def test_the_labels_needed_count_the_gate_from_the_start(world, labelled, held_o
     world.start_loop(trigger={"labels": 100})
     labels = FleetLabels({"pi": CaptureState(labelled=labelled, held_out=held_out, labels_total=labelled)})
     assert labels_for_next_cycle(world.coordinator.core.loops.by_model["m"], labels) == needed
+    assert ("count only once" in labels.copies_remark) == (needed > 250)

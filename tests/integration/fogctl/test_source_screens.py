@@ -60,7 +60,7 @@ def test_serve_says_where_the_events_appear(fogctl):
     out, _ = fogctl("serve m --source belt --events plant --hold 2")
     assert has_row(out, "node-1 belt live 5 0.08 s 0 0 40 sent") and "node-3" not in out
     assert "events: each change that lasts 2 s, on the broker plant, as hall/alarms/+/m/belt/events\n" in out
-    assert out.endswith("  mosquitto_sub -v -t hall/alarms/+/m/belt/+\n")
+    assert "  mosquitto_sub -v -t hall/alarms/+/m/belt/+\nNext: " in out
 
 
 def test_serve_quotes_the_topic_for_the_shell(world, fogctl):

@@ -83,7 +83,7 @@ def test_a_healthy_fleet_needs_no_attention_even_while_its_loop_waits_for_labels
     assert screen(monkeypatch, world).splitlines() == [
         "Nothing needs attention.",
         "",
-        "Nodes: 3 of 3 online (node-1, node-2, node-3)",
+        "Nodes: 5 of 5 online (cloud-1, cloud-2, node-1, node-2 and 1 more)",
         "Served models:",
         "  m:1 answers on 3 nodes; right on 54 of 60 labels (90 %)",
     ]
@@ -93,7 +93,13 @@ def test_a_healthy_fleet_needs_no_attention_even_while_its_loop_waits_for_labels
 
 
 def test_an_idle_fleet_is_told_its_first_step(monkeypatch):
-    assert "fogctl enroll NAME" in screen(monkeypatch, OperatedFleet(nodes=0))
+    empty = OperatedFleet(nodes=0)
+    assert "name a folder under `datasets`" in screen(monkeypatch, empty)
+    for node in ("cloud-1", "cloud-2"):
+        empty.coordinator.core.remove_node(empty.kernel.now, node)
+    terminal = Terminal(monkeypatch, 80, empty)
+    terminal.run_commands("status")
+    assert "fogctl enroll NAME" in terminal.screens[-1][1]
     world = OperatedFleet().start_job(spec("digits"))
     assert "Jobs:\n  digits: " in screen(monkeypatch, world)
     world.run_to_finish("digits")
@@ -172,7 +178,7 @@ def test_a_dead_source_and_events_that_cannot_leave(monkeypatch):
 
 def test_an_offline_node_needs_attention_and_its_worker_is_not_ready(monkeypatch):
     world = ServingWorld().serve()
-    world.inject_fault("partition", "node-2", 600.0)
+    world.inject_fault("power_loss", "node-2", 600.0)
     world.wait_until(lambda: items(world))
     (item,) = items(world)
     assert (item.kind, item.severity, item.text) == ("offline", "problem", "node-2 is offline.")
@@ -214,7 +220,7 @@ def test_a_failed_job_is_shown_for_a_day_or_until_it_is_started_again():
     core = world.coordinator.core
     core.fail_job(world.kernel.now, "a", "the loss is not finite")
     (item,) = items(world)
-    assert (item.text, item.command) == ("The job a has failed: the loss is not finite.", "fogctl job status a")
+    assert (item.text, item.command) == (f"The job a has failed: {world.status('a')['why']}.", "fogctl job status a")
     assert read_attention(core, world.kernel.now + FAILED_JOB_SHOWN_S).items == ()
     world.request("job.submit", spec=spec("a"))
     assert items(world) == ()

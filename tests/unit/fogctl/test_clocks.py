@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from fog_common.errors import Refused
+from fog_common.wire.api.attention import AttentionItem, AttentionList
 from fog_common.wire.api.fleet import Pong
 from fog_common.wire.api.requests import EnrolNodes
 from fog_common.wire.clocks import DAY_S, format_utc
@@ -66,7 +67,12 @@ def test_doctor_names_the_clock_that_disagrees_with_the_others(
 
 
 def test_doctor_fails_once_for_the_coordinators_disk():
-    client: Any = SimpleNamespace(ask=lambda _: pong(time.time(), disk="it is full", troubles=("it is full",)))
+    item = AttentionItem(kind="coordinator", severity="problem", text="It is full.", next_step="Mend it.")
+    replies = {
+        "ping": pong(time.time(), disk="it is full", troubles=("it is full",)),
+        "attention": AttentionList(now=time.time(), items=(item,)),
+    }
+    client: Any = SimpleNamespace(ask=lambda request: replies[request.command])
     assert [(check.name, check.state) for check in doctor._check_coordinator(client)] == [
         ("coordinator", "ok"),
         ("disk", "failed"),

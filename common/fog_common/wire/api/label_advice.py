@@ -19,16 +19,14 @@ def format_more_examples(count: int, noun: str) -> str:
     return f"about {count} more {noun}{'' if count == 1 else 's'}"
 
 
-def labelling_setup(model: str, captures: Iterable[CaptureState | None]) -> str | None:
+def labelling_setup(model: str, captures: Iterable[CaptureState | None], user: str = "YOU") -> str | None:
     """Return what to add before `fogctl label` works on any of these nodes, as an order, or None if it works."""
     capturing = [capture for capture in captures if capture is not None]
     if not capturing:
-        setting = f"capture: {{models: [{model}], labellers: [YOU]}}"
+        setting = f"capture: {{models: [{model}], labellers: [{user}]}}"
         return f"add `{setting}` under `policy` in agent.yaml of the serving nodes, and restart their agents"
     if not any(capture.has_labellers for capture in capturing):
-        return (
-            "add `labellers: [YOU]` under `policy.capture` in agent.yaml of the serving nodes, and restart their agents"
-        )
+        return f"add `labellers: [{user}]` under `policy.capture` in agent.yaml of the serving nodes, and restart their agents"
     return None
 
 
