@@ -129,6 +129,11 @@ def test_a_loop_is_started_its_version_waits_and_serving_is_stopped(browser, wor
         assert visitor.run_action("Start a loop") == "fogctl loop start m"
         assert asked == [{"model": "m"}]
     world.start_loop(gate={"promote": "manual"})
+    world.wait(10.0)
+    with visiting(browser, world) as visitor:
+        visitor.open("models/m")
+        link = visitor.card("Loop").get_by_role("link", name="Label about 300 more")
+        expect(link).to_have_attribute("href", "#/label/m")
     world.report_labels(100)
     world.wait_until(lambda: world.loop.state == "gating")
     world.wait(60.0)

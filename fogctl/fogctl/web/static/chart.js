@@ -91,8 +91,13 @@ export function TimeChart({ name, times, step, lines, format, most = Infinity })
     points: { show: false, size: 6, fill: colour(tint ?? `series-${at % 6}`), filter: (chart, series) => lonePoints(chart.data[series]) },
     value: legend(format),
   });
+  // Without the pointer, the time is that of the newest values, which may be older than the chart's right edge.
+  const shownTime = ({ data }, value, _, at) => {
+    const time = at == null ? data?.[0]?.findLast((_, index) => data[1][index] != null) : value;
+    return time == null ? "–" : moment(time).slice(step < 600 ? 11 : 5, 16);
+  };
   const options = () => ({
-    series: [{ label: "Time", value: legend((at) => moment(at).slice(step < 3600 ? 11 : 5, 16)) }, ...lines.map(line)],
+    series: [{ label: "Time", value: shownTime }, ...lines.map(line)],
     axes: [axis(tick, { size: 28, space: 70, grid: { show: false }, incrs: CLOCK_STEPS }), axis(format, { size: 62 })],
     scales: {
       x: { range: (chart) => [Math.min(chart.data[0][0], chart.data[0].at(-1) - LEAST_STEPS * step), chart.data[0].at(-1)] },

@@ -77,6 +77,7 @@ export function Loop({ model, loop, canStart }) {
   }
   const { state, cycles, privacy, labels_needed: needed } = loop;
   const isStopped = state === "stopped";
+  const label = !isStopped && needed > 0 && html`<a href="#/label/${model}">Label about ${needed} more</a>`;
   const spent = privacy?.unit && [lineageText(privacy), `its own job spent ε ${short(privacy.epsilon_spent)} per ${privacy.unit}`];
   const stop = html`
     <${Action} name="Stop" subject="the loop of ${model}" about="A cycle that is under way ends. Serving and capture go on."
@@ -89,10 +90,9 @@ export function Loop({ model, loop, canStart }) {
     ["Outcome", (row) => html`${badge(row.phase)} ${sentence(row.outcome)}`, "text"],
   ];
   return html`
-    <${Card} name="Loop" tools=${[badge(state), isStopped ? canStart && startLoop(model) : stop]}>
+    <${Card} name="Loop" tools=${[label, badge(state), isStopped ? canStart && startLoop(model) : stop]}>
       <div class="body">
         <p>${sentence(loop.line)}</p>
-        ${!isStopped && needed > 0 && html`<p><a href="#/label/${model}">Label about ${count(needed, "more example")}</a></p>`}
         ${spent && html`<p>Privacy of the served version: ${spent.filter(Boolean).join("; ")}.</p>`}
       </div>
       ${cycles.length > 0 && html`<${Table} rows=${[...cycles].reverse()} first=${5} id=${(row) => row.number} columns=${columns} />`}
