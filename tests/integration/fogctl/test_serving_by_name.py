@@ -3,17 +3,19 @@
 import contextlib
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
 import foglearn
+from fog_common.config import Document
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.requests import StartRollout, SubmitJob
 from fog_common.wire.serving.monitoring import CaptureState
 from fog_coordinator.retraining.labels import FleetLabels, labels_for_next_cycle
-from foglearn.loops import names_model, start_loop_of
+from foglearn.loops import _loop_settings, names_model, read_loop, start_loop_of
 from support.loops import WORSE, LoopWorld
 from support.operated import spec
 from support.serving import ServingWorld, serving_job
@@ -188,3 +190,27 @@ def test_the_labels_needed_count_the_gate_from_the_start(world, labelled, held_o
     labels = FleetLabels({"pi": CaptureState(labelled=labelled, held_out=held_out, labels_total=labelled)})
     assert labels_for_next_cycle(world.coordinator.core.loops.by_model["m"], labels) == needed
     assert ("count only once" in labels.copies_remark) == (needed > 250)
+
+
+@pytest.mark.parametrize(
+    ("holders", "old_rows", "names", "note"),
+    [
+        (("a", "b", "cam"), 0.5, ["a", "b", "cam"], None),
+        (("a", "b"), 0.5, ["a", "b"], "not on cam, so labels from there only test"),
+        (("b",), 0.0, ["a", "b", "cam"], "learn from the labels alone"),
+    ],
+)
+def test_a_loop_adapts_to_the_capturing_nodes_that_lack_the_data(holders, old_rows, names, note):
+    nodes = [SimpleNamespace(node=name, datasets=("parts",)) for name in holders]
+    client = SimpleNamespace(ask=lambda request: SimpleNamespace(nodes=nodes))
+    job = {
+        "method": {"name": "fedavg"},
+        "model": {"name": "ridge", "input_shape": [4], "classes": 3},
+        "data": {"name": "parts", "local": True},
+        "evaluation": {"where": "federated"},
+        "nodes": {"select": {"names": ["a", "b"]}},
+    }
+    notes = []
+    file = read_loop(Document(_loop_settings(client, "m", job, ["a", "cam"], notes.append), ""), lambda text: None)
+    assert (file.old_rows, list(file.job["nodes"]["select"]["names"])) == (old_rows, names)
+    assert [note in text for text in notes] == ([True] if note else [])
