@@ -135,7 +135,7 @@ def _choose(
     survey: Survey, label: str, task: str, name: str, changes: Mapping[str, Any], select: NodeSelector
 ) -> ChosenJob:
     if task and task not in TASKS:
-        raise ConfigError(f"--task: {config.unknown_name_message(task, TASKS, 'task')}")
+        raise ConfigError(f"--task: {config.unknown_name_message(task, list(TASKS), 'task')}")
     name = validate_id(name, "--name") if name else survey.name
     given = _with_changes({}, changes)
     given_data = given["data"] if isinstance(given.get("data"), dict) else {}

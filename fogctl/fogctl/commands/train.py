@@ -226,7 +226,7 @@ def _train_here(session: Session, data: str, spec: dict[str, Any], details: bool
     with tempfile.TemporaryDirectory(dir=".", prefix=".foglearn-") as folder:
         run.result().save(folder).replace(file)
     status = run.status
-    for note in status.notes:
+    for note in status.notes or ():
         session.out.note(f"note: {note}")
     for warning in status.warnings:
         write_note(f"warning: {warning}")
