@@ -57,7 +57,7 @@ def command_help(command: Any, context: Any) -> str:
     for option in parameters:
         if option not in arguments:
             is_rare = option.opts[0] in rare_options or (bool(rare_options) and option.opts[0] == "--debug")
-            heading = "More options" if is_rare else option.rich_help_panel or "Options"
+            heading = "More options" if is_rare else getattr(option, "rich_help_panel", None) or "Options"
             sections.setdefault(heading, []).append((_option_term(option), _option_text(option)))
     usage = " ".join([context.command_path, *map(_argument_term, arguments), "[OPTIONS]"])
     return _page(usage, command, sections)

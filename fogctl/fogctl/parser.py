@@ -116,12 +116,13 @@ class _Program(_Group):
         meant = _MEANT_BY.get(word, word.removesuffix("s"))
         if name := next((name for name in (word, meant) if name in self.table.commands), None):
             return [name]
+        parsers: Mapping[str, Any] = self.commands
         subcommands = [
             f"{group} {name}"
             for group, entry in self.table.commands.items()
             if entry.target.endswith(":app")
             for name in dict.fromkeys((word, meant))
-            if name in self.commands[group].commands and not self.commands[group].commands[name].hidden
+            if name in parsers[group].commands and not parsers[group].commands[name].hidden
         ]
         return subcommands[:MAX_SUGGESTIONS] or _similar(word, list(self.table.commands))
 
