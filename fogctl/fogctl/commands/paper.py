@@ -189,8 +189,7 @@ def _run_experiment(
     earlier_run_count = len(runner.finished)
     try:
         with ProgressView() as view:
-            if not session.out.json:
-                runner.on_progress = partial(_show_progress, view, experiment.name)
+            runner.on_progress = partial(_show_progress, view, experiment.name)
             outcome = experiment.run(settings)
     except BaseException as error:
         if runs := list(runner.finished.values())[earlier_run_count:]:
