@@ -537,9 +537,10 @@ class Machine(Struct, kw_only=True):
     def latest_metrics(self) -> Metrics:
         """Return the metrics of the newest closed round, or an empty dict before the first. Pure.
 
-        Only the root is asked. By default the metrics come from the state's `round_log`.
+        Only the root is asked. By default the metrics come from the state's `round_log`, which adds the counts of the
+        newest evaluation, so that a job that is stopped has a report too.
         """
-        return dict(getattr(self._round_log(), "latest_metrics", {}))
+        return dict(getattr(self._round_log(), "result_metrics", {}))
 
     def serving(self) -> ServingState | None:
         """Return the task's serving state, or None if it does not serve a model. Pure.

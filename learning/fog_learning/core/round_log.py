@@ -226,8 +226,13 @@ class RoundLog(Struct):
         return self.unrated.get(round_number) or self.rated.get(round_number) or newest
 
     def finish(self, weights: Ref) -> list[Command]:
-        """Finish the job with these weights, the metrics of the newest round and the newest class counts."""
+        """Finish the job with these weights and the `result_metrics`."""
         self.over = True
+        return [Finish({"weights": weights}, self.result_metrics)]
+
+    @property
+    def result_metrics(self) -> Metrics:
+        """The metrics of the newest round, with the newest class counts and the counts for the model's report."""
         metrics = self.latest_metrics
         if self.classes is not UNSET:
             counts_round, class_counts = self.classes
@@ -242,7 +247,7 @@ class RoundLog(Struct):
         if self.object_classes is not UNSET:
             values_round, class_values = self.object_classes
             metrics = without_breakdowns(metrics) | {CLASS_COUNTS_ROUND: float(values_round)} | class_values
-        return [Finish({"weights": weights}, self._with_report_counts(metrics))]
+        return self._with_report_counts(metrics)
 
     def _keep_report_counts(self, round_number: int, counts: Metrics) -> None:
         is_newest = self.report_counts is UNSET or round_number >= self.report_counts[0]
