@@ -44,9 +44,11 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
         return _draft_without_statistics(survey, label, task)
     is_long = any(series.layout for series in facts.series)
     if label and label not in facts.names:
+        if len(in_other_case := [name for name in facts.names if name.casefold() == label.casefold()]) == 1:
+            return draft_for_table(survey, in_other_case[0], task, format)
         if not is_long:
             names = [printable(name, 64) for name in facts.names]
-            raise ConfigError(f"--label: {config.unknown_name_message(label, names, 'column')}")
+            raise ConfigError(f"--label {printable(label, 64)}: {config.unknown_name_message(label, names, 'column')}")
         return draft_for_series(survey, facts, label, task or "forecast", [])  # the label is one of its quantities
     if not label and task is None and facts.label and facts.has_one_class:
         task = "anomalies"

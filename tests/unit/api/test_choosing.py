@@ -160,6 +160,10 @@ def test_ids_times_and_leaks_are_no_features(tmp_path):
     assert data == {"name": "parts", "label": "verdict", "ignore": ["serial", "counter", "checked", "defect", "code"]}
 
 
+def test_the_label_may_be_typed_in_another_case(tmp_path):
+    assert here(parts(tmp_path / "parts.csv"), label="Verdict")["data"]["label"] == "verdict"
+
+
 def test_a_number_is_predicted_without_its_copy_in_another_unit(tmp_path):
     target = noise(0) + noise(1)
     job = here(table(tmp_path / "t.csv", a=noise(0), b=["", *noise(2)[1:]], f=target * 1.8 + 32, target=target))
