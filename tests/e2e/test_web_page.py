@@ -111,6 +111,26 @@ def test_a_job_is_submitted_paused_resumed_and_downloaded_on_the_page(visitor, f
 
 
 @slow
+def test_a_data_set_is_trained_on_without_a_job_file_and_its_model_is_served(visitor, fogctl):
+    page = visitor.page
+    page.get_by_role("link", name="Data", exact=True).first.click()
+    expect(visitor.row("Data sets", "parts")).to_contain_text(MARKUP)
+    page.get_by_role("link", name="Train on parts").click()
+    page.get_by_label("Name of the model").fill("chosen")
+    expect(page.locator(".command")).to_have_text("fogctl train parts --name chosen")
+    visitor.button("Train").dblclick()
+    visitor.expect_state("finished")
+    expect(visitor.card("Report")).to_contain_text(fogctl("job", "status", "chosen")["report"]["summary"])
+    expect(visitor.card("Confusion matrix").get_by_role("rowheader")).to_have_text([MARKUP, "good"])
+    check_screen(visitor, "trained-job")
+    assert [job["job"] for job in fogctl("job", "list")["jobs"] if job["job"].startswith("chosen")] == ["chosen"]
+    visitor.run_action("Serve")
+    visitor.expect_state("served")
+    assert page.url.endswith("#/models/chosen")
+    fogctl("job", "stop", "serve-chosen")
+
+
+@slow
 def test_the_page_labels_and_drains_a_node_and_serves_and_rolls_out_a_model(visitor, fleet, fogctl):
     for lr in (0.1, 0.2):
         visitor.plan(job("gate", lr=lr))
@@ -297,6 +317,8 @@ def test_every_screen_fits_a_phone(visitor, trained):
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
     for path in (
         "",
+        "data",
+        "train/parts",
         "jobs",
         "jobs/parts",
         "jobs/serve-parts",

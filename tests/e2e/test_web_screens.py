@@ -97,7 +97,7 @@ def test_what_needs_attention_leads_the_fleet_screen_with_its_next_steps(visitor
     for name, target in (("Label", "#/label/m"), ("m", "#/models/m"), ("a", "#/jobs/a"), ("node-2", "#/nodes/node-2")):
         expect(card.get_by_role("link", name=name, exact=True).first).to_have_attribute("href", target)
     assert visitor.run_action("Promote") == "fogctl rollout --job s --promote"
-    assert visitor.run_action("Accept") == "fogctl drift m --accept --on node=node-1,node-2"
+    assert visitor.run_action("Accept") == "fogctl drift m --accept --node node-1,node-2"
     assert visitor.run_action("Start a loop") == "fogctl loop start m"
     assert steered == [{"job": "s", "action": "promote"}]
     assert accepted == [{"job": "s", "nodes": ["node-1", "node-2"], "forget": False}]
@@ -277,6 +277,14 @@ def test_the_train_form_asks_its_question_and_hands_the_job_file_to_submit(visit
     visitor.open("train/washers")
     expect(page.get_by_role("group", name="What shall the model do?")).to_be_visible()
     expect(visitor.button("Train")).to_be_disabled()
+    page.get_by_text("Choose another task or column").click()
+    page.get_by_label("Column of a table").fill("oil level")
+    page.get_by_label("Column of a table").press("Enter")
+    page.get_by_label("Task", exact=True).select_option("forecast")
+    expect(page.locator(".command")).to_have_text("fogctl train washers --label 'oil level' --task forecast")
+    expect(visitor.button("Train")).to_be_enabled()
+    check_screen(visitor, "train-wishes")
+    page.reload()
     page.get_by_label("Find unusual rows").check()
     expect(page.locator(".command")).to_have_text("fogctl train washers --task anomalies")
     page.get_by_label(f"Predict {MARKUP}").check()

@@ -3,10 +3,18 @@ import { refusal } from "../action.js";
 import { post, postPatiently, session } from "../api.js";
 import { commandLine } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../preact.js";
-import { Card, Heading, joined, nodeLink, notice, sentence, working } from "../widgets.js";
+import { Card, Heading, joined, nodeLink, notice, select, sentence, working } from "../widgets.js";
 import { PREPARING, editJobFile } from "./submit.js";
 
 const OPTIONS = ["label", "task", "name"];
+const TASKS = [
+  ["", "as the data suggests"],
+  ["classes", "tell classes apart"],
+  ["numbers", "predict a number"],
+  ["anomalies", "report what is unusual"],
+  ["forecast", "forecast a time series"],
+  ["boxes", "find objects in photos"],
+];
 
 /** The answer of `train.choose` to these arguments, as {chosen} or {error}; {} until it has come. */
 function useChoice(options, isAllowed, attempt) {
@@ -35,11 +43,12 @@ const choices = ({ question, answer }, at, choose, disabled) => html`
 
 export function Train({ name: dataset }) {
   const [answered, setAnswered] = useState([]); // {question, answer} in the order of asking
+  const [wishes, setWishes] = useState({ label: "", task: "" });
   const [name, setName] = useState("");
   const [attempt, setAttempt] = useState(0);
   const [{ busy, failure }, setProgress] = useState({});
   const isSubmitting = useRef(false); // a second click comes before the button is drawn as disabled
-  const latest = (key) => answered.findLast(({ answer }) => answer[key])?.answer[key] ?? "";
+  const latest = (key) => answered.findLast(({ answer }) => answer[key])?.answer[key] ?? wishes[key];
   const options = { dataset, label: latest("label"), task: latest("task"), name: name.trim() };
   const refused = session.simulated ? "This is a simulated run, which has ended." : refusal("submit");
   const { chosen, error, token } = useChoice({ ...options, name: "" }, !refused, attempt);
@@ -60,6 +69,20 @@ export function Train({ name: dataset }) {
     }
   }
 
+  function wish(change) {
+    setAnswered([]);
+    setWishes({ ...wishes, ...change });
+  }
+
+  const otherChoice = html`
+    <details key="wishes">
+      <summary>Choose another task or column</summary>
+      <fieldset class="wishes" disabled=${busy}>
+        <label>Task${select("Task", wishes.task, (task) => wish({ task }), TASKS)}</label>
+        <label>Column of a table to predict<input autocapitalize="off" onChange=${(event) => wish({ label: event.target.value.trim() })}
+          onKeyDown=${(event) => event.key === "Enter" && (event.preventDefault(), event.target.blur())} /></label>
+      </fieldset>
+    </details>`;
   const questions = [...answered, ...(chosen?.question ? [{ question: chosen.question }] : [])];
   const ask = (each, at) => choices(each, at, (answer) => setAnswered([...answered.slice(0, at), { ...each, answer }]), busy);
   const flags = OPTIONS.flatMap((key) => (options[key] ? [`--${key}`, options[key]] : []));
@@ -82,6 +105,7 @@ export function Train({ name: dataset }) {
                 autocapitalize="off" disabled=${busy} onInput=${(event) => setName(event.target.value)} />
             </label>`
           }
+          ${!refused && otherChoice}
           <pre class="command">${commandLine(["train", dataset, ...flags])}</pre>
           ${notice(refused)}${notice(error ?? failure, "bad")}
           ${busy && working(chosen.job.model?.source ? PREPARING : "Submitting the job…")}
