@@ -44,14 +44,16 @@ nav:
       - index.md
       - limitations.md
   - Tutorials:
+      - tutorials/photos.md
+      - tutorials/alarms.md
       - tutorials/first-job.md
       - tutorials/own-code.md
       - tutorials/serve-a-model.md
-      - tutorials/photos.md
-      - tutorials/alarms.md
       - tutorials/real-machines.md
   - How-to guides:
       - Train:
+          - how-to/train-on-your-data.md
+          - how-to/demo.md
           - how-to/train.md
           - how-to/sums.md
           - how-to/data.md
@@ -82,7 +84,9 @@ nav:
           - how-to/serve.md
           - how-to/photos-and-sound.md
           - how-to/roll-out.md
+          - how-to/model-page.md
           - how-to/drift.md
+          - how-to/label.md
           - how-to/loop.md
           - how-to/mqtt-requests.md
       - Cameras and sensors:

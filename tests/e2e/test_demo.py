@@ -77,7 +77,7 @@ def test_the_default_demo_prints_every_json_field_that_users_parse(commands: Com
 @pytest.mark.slow
 def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: CommandRunner):
     (commands.home / "short.yaml").write_text(SHORT)
-    completed = commands.run("fogctl demo --broker embedded --agents 2 --job short.yaml")
+    completed = commands.run("fogctl demo --broker embedded --agents 2 --job short.yaml --details")
     assert completed.returncode == 0, completed.stderr
     assert completed.stderr.startswith("broker embedded on 127.0.0.1:")
     assert [f"round {number}/3" in completed.stdout for number in (1, 2, 3)] == [True, True, True]

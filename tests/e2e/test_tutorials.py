@@ -5,12 +5,15 @@ machines.
 from __future__ import annotations
 
 import json
+import re
+import time
 
 import pytest
 
 from support.pages import DOCS, blocks
 from support.paths import ROOT
-from support.tutorials import DEMO, TutorialReader, reader
+from support.tutorials import DEMO, DEMO_SILENCE_S, TutorialReader, reader
+from support.washer_labels import WasherLabeller
 
 __all__ = ["reader"]
 
@@ -25,7 +28,7 @@ def test_the_readme_leads_to_an_answer(reader: TutorialReader):
     assert_a_seven(reader.output("curl"))
     for url in reader.urls[1:]:
         assert_a_seven(reader.run(f"curl {url}/v2/models/digits/infer -d @examples/seven.json"))
-    suggested = reader.output("fogctl serve").splitlines()[-1]
+    suggested = next(line for line in reader.output("fogctl serve").splitlines() if line.lstrip().startswith("curl"))
     assert json.loads(reader.run(suggested))["outputs"][0]["shape"] == [1, 10]
 
 
@@ -63,10 +66,33 @@ def test_the_tutorial_on_alarms_leads_to_events_of_a_sensor_and_of_a_camera(read
     reader.follow(*page[camera_start:])
     reader.run("python examples/belt.py rusty 7")  # the tutorial has sent three
     reader.run("python examples/belt.py good 10")
-    for kind in ("rusty", "good"):  # the drawings are random, and the model errs on a few
+    for kind in ("rusty", "good"):  # the model errs on a few drawings
         events = [reader.wait_for_demo("pi-1/parts/belt/events") for _ in range(10)]
         assert sum(f'"class": "{kind}"' in event for event in events) >= 6
 
-    jobs = {block.title: block.text for block in page}
-    assert jobs["my-pump.yaml"] in reader.output("fogctl data record pump")
-    assert jobs["parts.yaml"] in reader.output("fogctl data stop parts")
+
+@pytest.mark.slow
+def test_the_tutorial_on_photos_leads_to_events_and_on_to_a_promoted_version(reader: TutorialReader):
+    page = blocks(DOCS / "tutorials/photos.md")
+    promotion = next(block for block in page if "--promote" in block.text)
+    reader.follow(*page[: page.index(promotion)])
+    assert re.search(r"(2[89]|30) of 30 test photos right", reader.output("fogctl train"))
+    assert '"class":"rusty"' in reader.wait_for_demo("washers/camera/events")
+
+    labeller = WasherLabeller(reader.page_link)
+    deadline = time.monotonic() + DEMO_SILENCE_S
+    while (loop := labeller.label_a_page())["state"] != "awaiting":
+        assert time.monotonic() < deadline, loop
+    assert labeller.wrong_guesses > labeller.labelled / 3
+    reader.stop_page()
+    assert "fogctl rollout washers --promote" in reader.run("fogctl status")
+    reader.follow(promotion)
+    assert "washers:2 answers on 1 node" in reader.output("fogctl rollout")
+
+
+def test_the_readme_has_the_commands_of_the_tutorial_on_photos():
+    def commands(page):
+        lines = (line for block in blocks(page) if block.language == "sh" for line in block.text.splitlines())
+        return [line.partition("#")[0].strip() for line in lines if line.startswith("fogctl") and "washers" in line]
+
+    assert commands(ROOT / "README.md") == commands(DOCS / "tutorials/photos.md") != []

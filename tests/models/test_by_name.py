@@ -8,12 +8,8 @@ from bench import pretrained
 from bench.serving.memory import estimates_and_peaks
 
 from support.example_projects import fleet_with_client, fogctl
-from support.pages import DOCS, blocks
 from support.pretrained import post, serve_model, train_and_load, write_photos, write_texts
 from support.real_data import real_data
-from support.tutorials import reader
-
-__all__ = ["reader"]
 
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")
@@ -43,9 +39,3 @@ def test_the_served_answer_is_that_of_the_trained_model_and_its_memory_is_estima
     )
     record_property("figures", (difference, memory))
     assert difference < 1e-3 and all(1.0 <= estimate / peak <= 1.5 for estimate, peak in memory.values())
-
-
-def test_the_tutorial_leads_from_photos_to_an_answer(reader, record_property):
-    reader.follow(*blocks(DOCS / "tutorials/photos.md"))
-    assert '"data":["cracked"]' in reader.output("curl")
-    record_property("printed", reader.printed)

@@ -38,6 +38,8 @@ class TutorialReader:
         self.demo: subprocess.Popen[str] | None = None
         self.agent: subprocess.Popen[str] | None = None
         self.demo_output = ""
+        self.page: subprocess.Popen[str] | None = None
+        self.page_link = ""
         self._exports: dict[str, str] = {}
         self._demo_lines = queue.SimpleQueue[str]()
 
@@ -91,6 +93,15 @@ class TutorialReader:
         while not re.search(rf"{node} .*online", self.run("fogctl node list")):
             assert self.agent.poll() is None, "the agent has ended"
 
+    def _start_page(self, line: str) -> None:
+        self.page = self.commands.start(f"{line} --no-browser", stdout=subprocess.PIPE)
+        self.page_link = next(printed for printed in self.page.stdout if printed.startswith("http"))
+
+    def stop_page(self) -> None:
+        self.page.send_signal(signal.SIGINT)
+        self.page.communicate(timeout=TIMEOUT_S)
+        assert self.page.returncode == 0
+
     def _with_ports(self, text: str) -> str:
         """Put the ports of the demo's two brokers in place of the example ports."""
         if "PLANT_PORT" not in self._exports:
@@ -112,6 +123,8 @@ class TutorialReader:
             self._start_demo("fogctl demo --stay" if line == DEMO else line)
         elif line.startswith("fog-agent run"):
             self._start_agent(line)
+        elif line.startswith("fogctl label"):
+            self._start_page(line)
         elif name := re.match(r"export (\w+)=", line):
             self.commands.environment[name[1]] = self._exports[name[1]]
         elif not line.startswith((". .venv/bin/activate", "pip install")):

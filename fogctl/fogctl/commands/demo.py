@@ -80,12 +80,12 @@ def demo(
         int | None,
         typer.Option(
             "--nodes",
+            "--agents",
             min=1,
             max=64,
             help="Number of nodes with data (default: as many as the job names, otherwise 4).",
         ),
     ] = None,
-    agents: Annotated[int | None, typer.Option("--agents", min=1, max=64, hidden=True)] = None,
     seed: Annotated[int | None, typer.Option("--seed", help="Override the job's seed.")] = None,
     sites: Annotated[
         int,
@@ -145,7 +145,7 @@ def demo(
     job_options = {"--job": job, "--name": name, "--set": sets, "--out": out, "--details": details}
     network_options = {"--sites": sites, "--unequal": unequal}
     if sensor:
-        fleet_options = {"--nodes": nodes, "--agents": agents, "--data": data_paths, "--state": state}
+        fleet_options = {"--nodes": nodes, "--data": data_paths, "--state": state}
         other_options = job_options | fleet_options | network_options | {"--allow-model": allow_model}
         _refuse_options("--sensor has its own fleet and job", other_options)
     if state is not None:
@@ -176,7 +176,7 @@ def demo(
         else:
             _refuse_options("with --data or an earlier --state, the demo trains only a --job", job_options)
             require_extra("demo", "sqlalchemy", "numpy", purpose="the demo")
-        wanted_count = nodes or agents or (spec and spec["nodes"]["count"]) or node_count_of(list(own_paths.values()))
+        wanted_count = nodes or (spec and spec["nodes"]["count"]) or node_count_of(list(own_paths.values()))
         node_count = max(wanted_count or 0, len(earlier.datasets)) or DEFAULT_NODE_COUNT
         fleet = _describe_fleet(
             session, folder, node_count, broker, sites, unequal, allow_model or (), earlier.port, stays
@@ -213,7 +213,9 @@ def demo(
             lines += result_file_lines(data["result"])
         if keep:
             lines.append(f"kept in {folder}")
-        if stays:
+        if not stays:
+            lines += ["", "Next, with your own photos or table: `fogctl demo --data PATH`"]
+        else:
             with contextlib.suppress(KeyboardInterrupt):
                 session.out.result({**data, "broker_address": fleet.broker_config.address_text}, lines)
                 if not session.out.json:
@@ -354,7 +356,7 @@ def _train(out: Output, fleet: LocalFleet, spec: dict[str, Any], details: bool) 
     Raises JobFailed with the reason if the job fails.
     """
     from fog_learning.job.base_weights import with_local_weights
-    from fogctl.show.watch import summary_lines
+    from fogctl.show.summary import training_summary_lines
     from fogctl.watching import follow_job
     from foglearn.submission import submit
 
@@ -370,9 +372,12 @@ def _train(out: Output, fleet: LocalFleet, spec: dict[str, Any], details: bool) 
     broker_bytes = {name: dict(counter.bytes) for name, counter in fleet.traffic_counters.items()}
     stray_bytes = sum(counter.stray_bytes for counter in fleet.traffic_counters.values())
     data = summary_json(status, broker_name, len(fleet.agents))
+    if status.report:
+        data.setdefault("report", reply_to_json(status.report))  # a Learner's metric may have this name
     if notes := _with_withheld_notes(status, fleet).notes:
         data["notes"] = list(notes)
-    lines = ["", *summary_lines(status, details, ("broker", broker_name)), *broker_traffic_lines(broker_bytes)]
+    summary = training_summary_lines(status, details, next_command="", extra_rows=[("broker", broker_name)])
+    lines = ["", *summary, *broker_traffic_lines(broker_bytes)]
     if broker_bytes:
         data |= {"broker_bytes": broker_bytes, "stray_bytes": stray_bytes}
         lines.append(

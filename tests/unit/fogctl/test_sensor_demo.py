@@ -49,7 +49,7 @@ def test_a_clogged_pump_gives_less_flow_at_the_same_speed():
     assert statistics.mean(clogged["flow"]) == pytest.approx(0.75 * statistics.mean(normal["flow"]), rel=0.01)
 
 
-@pytest.mark.parametrize("options", ["--job a.yaml", "--agents 3", "--sites 2", "--unequal", "--set a=1", "--out a"])
+@pytest.mark.parametrize("options", ["--job a.yaml", "--nodes 3", "--sites 2", "--unequal", "--set a=1", "--out a"])
 def test_an_option_of_the_training_demo_is_refused_by_name(options: str, capsys: pytest.CaptureFixture[str]):
     option, *values = options.split()
     assert app.run(["demo", "--sensor", option, *values]) == 2
