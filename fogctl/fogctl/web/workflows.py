@@ -40,7 +40,7 @@ from fogctl.web.gateway import Gateway
 from foglearn import exporting, files, loops, submission
 from foglearn.choosing.examples import PHOTO_BASE
 from foglearn.datasets import list_datasets
-from foglearn.job_completion import JobCompleter, complete_job
+from foglearn.job_completion import JobCompleter
 
 EXPORT_TIMEOUT_S: Final = 240.0
 """How long to wait for a node's export. Browsers abandon a request after five minutes."""
@@ -109,7 +109,6 @@ def check_job(context: OperationContext, arguments: JobText) -> JobCheck:
             try:
                 # A plan needs the prepared model, and a read-only viewer must not make this machine fetch or export it.
                 if source := _hub_model(spec):
-                    complete_job(client, spec)  # only for its errors
                     waits = f"The job file is correct. It has no plan yet, since {source} is prepared when you submit."
                     return JobCheck(warnings=warnings, waits=waits)
                 return JobCheck(warnings=warnings, plan=submission.plan(client, spec))

@@ -9,10 +9,12 @@ from urllib.parse import urlencode
 import pytest
 from jsonschema import Draft202012Validator
 
+from fog_common.errors import ConfigError
 from fogctl.session import Session
 from fogctl.web.app import POLL_PERIOD_S, ResponseCache
 from fogctl.web.openapi import openapi_document
 from fogctl.web.operations import API_PREFIX, MAX_JSON_BYTES, OPERATIONS
+from fogctl.web.workflows import HUB_MODELS
 from support import few
 from support.cli import JOB, run
 from support.operated import spec
@@ -100,6 +102,43 @@ def test_a_job_file_cannot_ship_the_servers_folders(api, tmp_path, monkeypatch):
             {"text": "name: x\nmethod: {name: fedavg}\nevaluation: {where: federated}\n" + section},
         )
         assert status == 400 and "use `fogctl submit`" in answer["error"]["message"]
+
+
+def photo_job(source):
+    model = f"model: {{name: ridge, source: {source}, classes: 3}}"
+    return f"name: washers\nmethod: {{name: fedavg}}\n{model}\ndata: {{name: washers}}\n"
+
+
+def test_a_job_file_may_name_a_model_that_foglearn_chooses_which_only_submitting_fetches(api, monkeypatch):
+    fetched = []
+
+    def fetch(model, *_):
+        fetched.append(model["source"])
+        raise ConfigError("the hub is out of reach")
+
+    monkeypatch.setattr("foglearn.pretrained.export_base", fetch)
+    for source in HUB_MODELS:
+        found = api.data("jobfile.check", {"text": photo_job(source)})
+        assert found["problem"] == "" and f"{source} is prepared when you submit" in found["waits"]
+    assert fetched == []
+    _, answer = api.send("POST", "jobfile.submit", {"text": photo_job("facebook/dinov2-small")})
+    assert fetched == ["facebook/dinov2-small"] and "out of reach" in answer["error"]["message"]
+
+
+@pytest.mark.parametrize(
+    "source", ["ours/private", "facebook/dinov2-small@main", "facebook/dinov2-small/..", "../base", "[a]", "5"]
+)
+def test_any_other_source_of_a_model_is_refused_with_its_line(api, source):
+    found = api.data("jobfile.check", {"text": photo_job(source)})
+    assert found["line"] == 3 and "downloads only facebook/dinov2-small and" in found["problem"]
+    assert api.send("POST", "jobfile.submit", {"text": photo_job(source)})[0] == 400
+
+
+def test_a_folder_with_the_name_of_a_permitted_model_is_not_read(api, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "facebook/dinov2-small").mkdir(parents=True)
+    status, answer = api.send("POST", "jobfile.submit", {"text": photo_job("facebook/dinov2-small")})
+    assert status == 400 and "is a folder where `fogctl ui` runs" in answer["error"]["message"]
 
 
 def test_files_are_uploaded_and_downloaded_and_samples_are_answered(api):
