@@ -75,6 +75,7 @@ def run_here(
     status = replace(
         status,
         state=FINISHED,
+        line=FINISHED,
         version="",
         notes=_without_fleet(status.notes or ()),
         warnings=_without_fleet(status.warnings or ()),
