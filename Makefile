@@ -131,7 +131,7 @@ test-claims: $(READY)
 
 test-ui: $(READY)
 	@command -v chromium >/dev/null || { echo "make test-ui needs Chromium: apt install chromium" >&2; exit 2; }
-	$(BIN)/python -m pytest --tier chaos tests/integration/fogctl/web tests/e2e/test_web_page.py $(ARGS)
+	$(BIN)/python -m pytest --tier chaos tests/integration/fogctl/web tests/e2e/test_web_*.py $(ARGS)
 
 $(CLUSTER_ENGINES)/.ready: tests/cluster/engines.txt
 	@command -v micromamba >/dev/null || { echo "this target installs its servers from conda-forge, and needs micromamba on the PATH" >&2; exit 2; }

@@ -161,6 +161,7 @@ nav:
           - results/placement-accuracy.md
           - results/time-series.md
           - results/sums.md
+          - results/first-week.md
           - results/detectors.md
           - results/anomalies.md
       - The papers:

@@ -54,7 +54,7 @@ def train(
     sets: SetOption = None,
     write: Annotated[
         Path | None,
-        typer.Option("--out", "--write", metavar="FILE", help="Write the chosen job to a new file, and train nothing."),
+        typer.Option("--out", metavar="FILE", help="Write the chosen job to a new file, and train nothing."),
     ] = None,
     job: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Train on this machine with this job file, as from --out.")
