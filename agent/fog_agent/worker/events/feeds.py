@@ -30,7 +30,7 @@ class Feeds:
                 worker,
                 partial(open_source, name, config, setup.brokers),
                 partial(_open_publisher, setup, model, name, plan) if plan.events else None,
-                reports_counts="class_counts" not in setup.withhold,
+                reports_counts="class_counts" not in setup.withhold and not setup.privacy_budgets,
             )
             for name, config in setup.sources.items()
             if name in plan.sources

@@ -15,8 +15,10 @@ from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.base import Example
 from fog_agent.sources.image_rows import WHOLE_IMAGE, model_inputs
 from fog_agent.sources.photo_folder import PhotoFolder
+from fog_agent.worker.events import feeds
 from fog_agent.worker.events.feed import Feed
 from fog_agent.worker.events.objects import object_fields
+from fog_common.privacy.budget import PrivacyBudget
 from fog_common.runtime.serving_events import ServedVersions
 from fog_common.wire.serving.sources import SourceHealth
 from fog_learning.methods.serve.plan import Plan
@@ -145,6 +147,19 @@ def first_report(plan: Plan, reports_counts: bool = True):
 def test_a_feed_reports_the_counts_unless_the_node_withholds_them():
     assert first_report(Plan(min_score=0.1)).counts == {"dog": 2, "cat": 1}
     assert first_report(Plan(), reports_counts=False).counts is UNSET
+
+
+@pytest.mark.parametrize(
+    ("withhold", "budgets", "expected"),
+    [((), {}, True), (("class_counts",), {}, False), ((), {"door": PrivacyBudget(epsilon=8)}, False)],
+)
+def test_a_privacy_budget_keeps_the_counts_on_the_node_as_withholding_does(monkeypatch, withhold, budgets, expected):
+    allowed = []
+    monkeypatch.setattr(feeds, "Feed", lambda *_, reports_counts: allowed.append(reports_counts))
+    sources = {"door": SimpleNamespace(kind="rtsp")}
+    setup = SimpleNamespace(sources=sources, brokers={}, withhold=withhold, privacy_budgets=budgets)
+    feeds.Feeds(None, setup, "pets", SimpleNamespace(sources=("door",), events=None))
+    assert allowed == [expected]
 
 
 def test_a_version_without_a_chosen_class_fails_instead_of_counting_none():
