@@ -6,6 +6,7 @@ collects the answer once it has arrived. Both are encrypted, so the audit log ca
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from msgspec import Struct
@@ -19,7 +20,7 @@ from fog_coordinator.state.effects import EffectQueue, SendToNode
 from fog_coordinator.state.nodes.node import Node
 
 MAX_OPEN_ORDERS: Final = 256
-"""Beyond this number, the least recently polled order is dropped."""
+"""Beyond this number, the user with the most orders loses the least recently polled one."""
 KEEP_S: Final = 60.0
 """An order and its answer are kept this long, so that a client that has missed the reply gets it again."""
 ORDERS_PER_S: Final = 8.0
@@ -44,27 +45,41 @@ class OpenOrder(Struct):
     resend_after_s: float = FIRST_RESEND_S
     answer: ExampleAnswer | None = None
 
+    @property
+    def awaits_answer(self) -> bool:
+        """Whether it was sent, and its answer has not come."""
+        return self.answer is None and self.resend_at > self.opened_at
+
 
 class ExampleRelay:
-    """The latest order of each channel. Messages to nodes are queued in `effects`, for the caller to send."""
+    """The latest order of each channel, and the earlier ones whose answers the audit log still awaits.
+
+    Messages to nodes are queued in `effects`, for the caller to send.
+    """
 
     def __init__(self, effects: EffectQueue, audit: AuditTrail) -> None:
         self._effects = effects
         self._audit = audit
-        self._orders: dict[tuple[str, str, str], OpenOrder] = {}
-        """By user, node and channel, in the order of the last poll."""
+        self._orders: dict[tuple[str, str, str, str], OpenOrder] = {}
+        """By user, node, channel and ticket, in the order of the last poll."""
         self._rate_limit = RateLimit(2 * ORDERS_PER_S, ORDERS_PER_S)
 
     def fetch(self, now: float, user: str, node: Node, order: ExampleOrder) -> RelayedExamples:
         """Return the node's answer, the reason why none will come, or an empty reply that means "poll again"."""
-        self._orders = {key: kept for key, kept in self._orders.items() if now < kept.opened_at + KEEP_S}
-        key = (user, node.node, order.channel)
+        channel = (user, node.node, order.channel)
+        key = (*channel, order.ticket)
         open_order = self._orders.pop(key, None)
-        if open_order is None or open_order.order.ticket != order.ticket:
+        if open_order is None or now >= open_order.opened_at + KEEP_S:
             open_order = OpenOrder(order, opened_at=now, resend_at=now)
+        self._orders = {
+            other: kept
+            for other, kept in self._orders.items()
+            if now < kept.opened_at + KEEP_S and (other[:3] != channel or kept.awaits_answer)
+        }
         self._orders[key] = open_order
         if len(self._orders) > MAX_OPEN_ORDERS:
-            del self._orders[next(iter(self._orders))]
+            ((busiest_user, _),) = Counter(other[0] for other in self._orders).most_common(1)
+            del self._orders[next(other for other in self._orders if other[0] == busiest_user)]
         if open_order.answer is not None:
             return RelayedExamples(open_order.answer)
         if reason := _absence(node, order, waited_s=now - open_order.opened_at):
@@ -77,7 +92,7 @@ class ExampleRelay:
 
     def on_answer(self, now: float, answer: ExampleAnswer) -> None:
         """Store and audit the first answer to an order. The caller has verified the sender."""
-        for (user, node, _), open_order in self._orders.items():
+        for (user, node, _, _), open_order in self._orders.items():
             if (node, open_order.order.ticket) == (answer.node, answer.ticket) and open_order.answer is None:
                 open_order.answer = answer
                 self._record(now, user, open_order.order, answer)

@@ -16,13 +16,14 @@ from fog_agent.worker.labelling import service
 from fog_common.errors import ConfigError, Refused
 from fog_common.identity.authority import CertificateAuthority
 from fog_common.privacy.budget import PrivacyBudget
-from fog_common.wire.api.requests import API_REQUESTS
+from fog_common.wire.api.requests import API_REQUESTS, RelayExamples
 from fog_common.wire.control import messages
-from fog_common.wire.data.examples import ExampleAnswer, ExampleLabel, ExampleQuery, NamedValue
+from fog_common.wire.data.examples import ExampleAnswer, ExampleLabel, ExampleOrder, ExampleQuery, NamedValue
 from fog_common.wire.data.media import SoundInput
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_common.wire.serving.sources import SourceState
 from fog_coordinator.security.operators import Operators
+from fog_coordinator.telemetry.example_relay import MAX_OPEN_ORDERS
 from foglearn import labelling
 from foglearn.client import Signer
 from support.identities import keyring
@@ -131,6 +132,21 @@ def test_an_operator_who_may_only_read_labels_where_a_node_names_them(world):
     assert label(world, key, "bent") == {}
 
 
+def test_a_labeller_needs_no_right_to_run_jobs_on_the_node(world):
+    (key,) = world.stores["node-1"].capture(photos(1))
+    world.set_policy("node-1", Policy(operators=("ada",), capture=CapturePolicy(models=("*",), labellers=(USER,))))
+    assert label(world, key, "bent") == {}
+
+
+def test_an_operator_who_was_removed_cannot_use_an_open_channel(either):
+    (key,) = either.stores["node-1"].capture(photos(1))
+    assert either.examples().examples and label(either, key, "bent") == {}
+    order = either.messages[-2].order
+    either.coordinator.core.operators = Operators({"ada": "admin"})
+    with pytest.raises(Refused):
+        either.client.ask(RelayExamples("node-1", order))
+
+
 @pytest.mark.parametrize(
     ("holder", "reason"),
     [
@@ -195,6 +211,30 @@ def test_a_lost_answer_is_sent_again_and_a_restart_opens_the_channel_again(eithe
     node.restart()
     assert label(either, second, "bent") == {}
     assert either.audited() == [("examples.label", "m on node-1", "done", 2)]
+
+
+def test_labels_whose_answer_comes_after_the_next_order_are_audited(world):
+    first, second = world.stores["node-1"].capture(photos(2))
+    late = []
+    world.intercept = lambda message: late.append(message) if getattr(message, "labelled", 0) else message
+    assert "has not answered" in label(world, first, "bent")[first]
+    world.intercept = lambda message: message
+    assert label(world, second, "bent") == {}
+    world.coordinator.core.example_relay.on_answer(world.kernel.now, late[0])
+    assert world.audited() == [("examples.label", "m on node-1", "done", 2)]
+
+
+def test_one_operators_many_orders_push_out_none_of_another(world):
+    core, now = world.coordinator.core, world.kernel.now
+    relay, node = core.example_relay, core.node_table.get("node-1")
+    order = ExampleOrder("ticket", "channel", "s", "m", "open")
+    relay.fetch(now, "anna", node, order)
+    for number in range(2 * MAX_OPEN_ORDERS):
+        relay.fetch(now, "bert", node, replace(order, ticket=f"t{number}", channel=f"c{number}"))
+    answer = ExampleAnswer("node-1", "ticket", b"key")
+    relay.on_answer(now, answer)
+    assert relay.fetch(now, "anna", node, order).answer == answer
+    assert len(relay._orders) == MAX_OPEN_ORDERS
 
 
 def test_a_label_is_refused_with_its_reason_and_corrected_only_on_purpose(world):
