@@ -16,13 +16,14 @@ from fog_common import config
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT, ExampleOutline, OutlineRequest
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data import dataset_search_paths
-from fog_learning.data.base import Dataset
+from fog_learning.data.base import Dataset, LoadOptions
 from fog_learning.data.box_targets import are_boxes
 from fog_learning.data.images.folders import IMAGES
 from fog_learning.data.job_options import load_options
-from fog_learning.data.loading import load_dataset
+from fog_learning.data.loading import innermost_folder, load_dataset
 from fog_learning.data.sounds.folders import RECORDINGS
 from fog_learning.data.stats.source import MAX_NAME_CHARS
+from fog_learning.data.tables.files import TrainTestFiles, find_table_files
 from fog_learning.job.sections import JobFile
 
 
@@ -68,12 +69,20 @@ def outline_examples(
         class_count,
         tuple(name[:MAX_NAME_CHARS] for name in names[:MAX_ITEMS]),
         is_image=bool(dataset.image),
-        fingerprint=_fingerprint(dataset, dataset_search_paths(name, paths, env)),
+        fingerprint=_fingerprint(dataset, dataset_search_paths(name, paths, env), options),
     )
 
 
-def _fingerprint(dataset: Dataset, paths: list[Path]) -> str:
-    """Return 16 bits that are equal for copies of one data set. They are too few to confirm a guess of its values."""
+def _fingerprint(dataset: Dataset, paths: list[Path], options: LoadOptions) -> str:
+    """Return 16 bits that are equal for copies of one data set. They are too few to confirm a guess of its values.
+
+    A table's are those of its files. If they were those of the examples, an operator could ask for 16 bits on each
+    column, which is enough to find the row that has a rare value.
+    """
+    has_columns = bool(dataset.features) or options.windows is not None
+    path = next((path for path in paths if path.exists()), None)
+    if has_columns and path and (table := find_table_files(innermost_folder(path), LoadOptions(format=options.format))):
+        return _table_fingerprint(table)
     digest = blake3(repr((len(dataset.train_y), len(dataset.test_y), dataset.class_names)).encode())
     if dataset.image or dataset.sound or are_boxes(dataset.train_y):
         # Decoders differ between machines, but the sizes of the files do not.
@@ -84,4 +93,13 @@ def _fingerprint(dataset: Dataset, paths: list[Path]) -> str:
         for array in (dataset.train_x, dataset.train_y):
             if isinstance(array, np.ndarray) and array.dtype != object:
                 digest.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    return str(digest.hexdigest(2))
+
+
+def _table_fingerprint(files: TrainTestFiles) -> str:
+    digest = blake3()
+    for path in (*files.train, *files.test):
+        with path.open("rb") as file:
+            while block := file.read(1 << 20):
+                digest.update(block.replace(b"\r", b""))  # a copy may have other line ends
     return str(digest.hexdigest(2))
