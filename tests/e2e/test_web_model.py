@@ -116,6 +116,13 @@ def test_a_model_that_is_not_served_has_its_report_and_serve_and_a_base_has_no_b
         expect(visitor.row("Versions", "idle:2")).to_contain_text("the gate rejected it")
         check_screen(visitor, "model-idle")
         heading = visitor.page.locator(".heading")
+        for place, note in (
+            (heading, f"This skips idle:2 (the gate rejected it {MARKUP})."),
+            (visitor.row("Versions", "idle:2"), f"idle:2 is set aside: the gate rejected it {MARKUP}."),
+        ):
+            place.get_by_role("button", name="Serve").click()
+            expect(visitor.page.get_by_role("dialog")).to_contain_text(note)
+            visitor.button("Close").click()
         assert visitor.run_action("Serve", heading) == "fogctl serve idle:1 --precision float32"
         expect(visitor.row("Versions", "idle:1")).to_contain_text("served")
 

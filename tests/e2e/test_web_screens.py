@@ -12,8 +12,11 @@ from fog_common.wire.api.baselines import Baseline, TrivialPrediction
 from fog_common.wire.api.class_metrics import ClassInfo, ClassMetrics
 from fog_common.wire.api.datasets import DatasetCopy, DatasetList, FleetDataset
 from fog_common.wire.api.reports import ConfusedPair, ModelReport, NodeResult
+from fog_common.wire.api.requests import ReadAttention
 from fog_common.wire.data.contents import DatasetContents
+from fog_common.wire.serving.monitoring import CaptureState, DriftState, LabelCounts
 from foglearn.training import Answer, ChosenJob, Question
+from support.loops import LoopWorld
 from support.page import MARKUP, PHONE, answer_with, browser, check_screen, signed_in
 from support.web import busy_world, web_server
 
@@ -102,6 +105,29 @@ def test_what_needs_attention_leads_the_fleet_screen_with_its_next_steps(visitor
     assert steered == [{"job": "s", "action": "promote"}]
     assert accepted == [{"job": "s", "nodes": ["node-1", "node-2"], "forget": False}]
     assert begun == [{"model": "m"}]
+
+
+def test_the_coordinators_own_items_have_their_buttons(visitor, monkeypatch):
+    def expect_buttons(*names):
+        world.wait(12)
+        show_attention(visitor, *world.coordinator.ask(ReadAttention()).items)
+        expect(visitor.card("Needs attention").locator(".row > button, .row > .button")).to_have_text(list(names))
+
+    world = LoopWorld(monkeypatch)
+    models = world.coordinator.core.models
+    models._write_record("m", 1, msgspec.structs.replace(models.get("m", 1), job="m", metrics={"accuracy": 0.9}))
+    world.report(capture=CaptureState(has_labellers=True))
+    world.report("node-2", drift=DriftState("drifting", 9, 0.4, "top probability", 3.0, "changed"))
+    expect_buttons("Label", "Accept")
+    world.report("node-2", drift=DriftState("steady"))
+    world.report_labels(20, accuracy=0.1)
+    expect_buttons("Start a loop")
+    world.start_loop(trigger={"labels": 100}, gate={})
+    expect_buttons("Label")
+    world.report(label_counts=LabelCounts(60, 5, 1, 45))
+    world.report_labels(300, accuracy=0.1)
+    world.wait_until(lambda: world.coordinator.ask(ReadAttention()).items[-1].kind == "promotion")
+    expect_buttons("Promote", "Promote")
 
 
 def test_a_models_page_shows_only_its_own_items_and_a_long_list_is_folded(visitor):

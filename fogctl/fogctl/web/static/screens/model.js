@@ -10,7 +10,7 @@ import { Activity, Events } from "./model_activity.js";
 import { Report } from "./report.js";
 import { Errors, Rollout, ServingNodes, Trial, withRollout } from "./serving.js";
 import { Sources } from "./sources.js";
-import { Versions, canServe, mainVersion, serve } from "./versions.js";
+import { Versions, canServe, mainVersion, serve, setAsideNote } from "./versions.js";
 
 const FEW_LABELS = 30;
 
@@ -88,7 +88,7 @@ export function Model({ name }) {
   return html`
     <${Heading} name=${model} state=${status && (status.state === "running" ? "served" : status.state)} about=${about}>
       ${jobs.length > 1 && select("Serving job", job, setChosenJob, jobNames)}
-      ${status ? status.started_at != null && stopServing(job, model) : canServe(version) && !version.set_aside && serve(version.model, "primary")}
+      ${status ? status.started_at != null && stopServing(job, model) : canServe(version) && !version.set_aside && serve(version.model, "primary", null, setAsideNote(version, versions))}
     <//>
     <${Attention} model=${model} />
     ${version.is_base && notice("This is a pretrained base. Jobs train on top of it, and it gives no answers of its own.", "plain")}

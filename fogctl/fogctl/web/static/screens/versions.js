@@ -3,9 +3,10 @@ import { Action } from "../action.js";
 import { post } from "../api.js";
 import { items, metric, moment, size } from "../format.js";
 import { html } from "../preact.js";
-import { Card, Table, chips, jobLink } from "../widgets.js";
+import { Card, Table, chips, jobLink, notice } from "../widgets.js";
 
 const EXPORTING = "The version is exported for serving first, unless it has been.";
+const MOST_SKIPPED = 3;
 const STATE_TONES = { served: "good", waiting: "busy", "set aside": "warn" };
 
 export const nameOf = (row) => row.model.split(":")[0];
@@ -25,7 +26,16 @@ export function stateOf(row) {
 /** Of a model's versions, the newest first: the one that is served, or else the one that `fogctl serve NAME` takes. */
 export const mainVersion = (rows) => rows.find((row) => stateOf(row) === "served") ?? rows.find((row) => canServe(row) && !row.set_aside) ?? rows[0];
 
-export function serve(model, kind, onServed) {
+/** Says why the version is set aside, or else which newer ones are skipped for it. `rows` are newest first. */
+export function setAsideNote(row, rows = []) {
+  if (row.set_aside) return `${row.model} is set aside: ${row.set_aside}.`;
+  const newer = rows.slice(0, Math.max(0, rows.indexOf(row))).filter((each) => each.set_aside);
+  const named = newer.slice(0, MOST_SKIPPED).map((each) => `${each.model} (${each.set_aside})`);
+  const more = newer.length > MOST_SKIPPED ? ` and ${newer.length - MOST_SKIPPED} more` : "";
+  return newer.length ? `This skips ${named.join(", ")}${more}.` : "";
+}
+
+export function serve(model, kind, onServed, note) {
   const fields = {
     on: { label: "Nodes, one condition on each line", lines: 3, placeholder: "tier=edge\nsite=hall-2\nlabel.line=3" },
     precision: { label: "Precision", options: ["float32", "float16", "int8"] },
@@ -46,10 +56,13 @@ export function serve(model, kind, onServed) {
     ...(hold === "" ? [] : ["--hold", hold]),
   ];
   const about = "Without a condition, all nodes of the tiers thing and edge serve it, or all that have one of the cameras or sensors.";
-  return html`<${Action} name="Serve" kind=${kind} subject=${model} about=${about} fields=${fields} run=${run} command=${command} wait=${EXPORTING} />`;
+  return html`
+    <${Action} name="Serve" kind=${kind} subject=${model} about=${about} fields=${fields} run=${run} command=${command} wait=${EXPORTING}>
+      ${notice(note)}
+    <//>`;
 }
 
-function rollOut(model, jobs) {
+function rollOut(model, jobs, note) {
   const share = { type: "number", required: true, min: 0, max: 100, step: "any" };
   const fields = {
     job: { label: "Serving job", options: jobs },
@@ -63,16 +76,16 @@ function rollOut(model, jobs) {
     post("rollout", { job, model, policy: { canary: canary / 100, min_requests: Number(requests), min_agreement: agreement / 100 } });
   return html`
     <${Action} name="Roll out" subject=${model} fields=${fields} command=${command} run=${run} wait=${EXPORTING}
-      about="Canary nodes run real requests through both versions. If the gates pass, all nodes switch." />`;
+      about="Canary nodes run real requests through both versions. If the gates pass, all nodes switch.">${notice(note)}<//>`;
 }
 
 /** `jobs` are those that serve the model. */
 export function Versions({ versions, jobs }) {
   function action(row) {
     if (!canServe(row) || stateOf(row) === "waiting") return null;
-    if (!jobs.length) return serve(row.model);
+    if (!jobs.length) return serve(row.model, "", null, setAsideNote(row));
     const others = jobs.filter(({ serving }) => `${serving.model}:${serving.version}` !== row.model).map((job) => job.job);
-    return others.length > 0 && rollOut(row.model, others);
+    return others.length > 0 && rollOut(row.model, others, setAsideNote(row));
   }
   const columns = [
     ["Version", (row) => html`<b>${row.model}</b> ${stateBadge(stateOf(row))} ${chips(row.tags)}`],
