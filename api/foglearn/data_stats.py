@@ -31,6 +31,7 @@ from fog_learning.data.stats.pooling import bin_limits
 from fog_learning.job.table_format import TableFormat
 from foglearn.client import Client
 from foglearn.datasets import missing_dataset_message
+from foglearn.long_work import long_work
 
 MAX_CONCURRENT_NODES: Final = 32
 """The maximum number of nodes with an outstanding request."""
@@ -128,17 +129,19 @@ class StatsCollector:
         """Ask the nodes in `limits`, each with its encoded bin limits, until all have answered or been given up on."""
         unasked = iter(limits)
         pending = dict[str, tuple[StatsRequest, float]]()
-        while True:
-            for node in islice(unasked, MAX_CONCURRENT_NODES - len(pending)):
-                pending[node] = (self._request_for(node, limits[node]), self._client.now() + self._wait_s)
-            if not pending:
-                return
-            for node, (request, deadline) in list(pending.items()):
-                relayed = self._client.ask(ReadDataStats(node, request))
-                if relayed.answer is not None or relayed.absent or self._client.now() >= deadline:
-                    del pending[node]
-                    self._record_answer(node, request, relayed)
-            time.sleep(POLL_S if pending else 0.0)
+        done_count = 0
+        with long_work(f"reading {printable(self._base_request.data, 64)}", "nodes") as report:
+            while done_count < len(limits):
+                report(done_count, len(limits))
+                for node in islice(unasked, MAX_CONCURRENT_NODES - len(pending)):
+                    pending[node] = (self._request_for(node, limits[node]), self._client.now() + self._wait_s)
+                for node, (request, deadline) in list(pending.items()):
+                    relayed = self._client.ask(ReadDataStats(node, request))
+                    if relayed.answer is not None or relayed.absent or self._client.now() >= deadline:
+                        del pending[node]
+                        done_count += 1
+                        self._record_answer(node, request, relayed)
+                time.sleep(POLL_S if pending else 0.0)
 
     def _request_for(self, node: str, limits: bytes | None) -> StatsRequest:
         """Return the request for one node, with a new random id in `ticket`."""

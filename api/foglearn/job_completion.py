@@ -27,6 +27,7 @@ from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from, missing_shape_keys, nodes_can_complete
 from fog_learning.validation.startable import check_startable
 from foglearn.client import Client
+from foglearn.data_stats import READ_TIMEOUT_S
 from foglearn.datasets import by_reason, missing_dataset_message
 from foglearn.outlines import Outlines, collect_outlines, outline_request
 
@@ -36,6 +37,9 @@ Changes = dict[str, Any]
 DEFAULT_PHOTO_SIZE: Final = (224, 224)
 """The size for photos that differ between nodes, or are too large. One node chooses the same if its photos differ."""
 MAX_PHOTO_PIXELS: Final = 1_000_000
+SHORT_READ_TIMEOUT_S: Final = 20.0
+"""How long the nodes get to read their data for a job that can also run without their answers."""
+_OPEN_KEYS: Final = ("data.local", "evaluation.where", "model.input_shape", "model.classes")
 
 
 class JobCompleter:
@@ -72,12 +76,23 @@ class JobCompleter:
         data_nodes = self._data_nodes(job, self._nodes)
         if not data_nodes:
             return job_spec(job)
-        changes, class_names = self._find_changes(spec, job, self._nodes, data_nodes)
-        completed = _with_changes(spec, changes)
+        roots = _possible_roots(job, self._nodes, data_nodes)
+        try:
+            changes, class_names = self._find_changes(spec, job, roots, data_nodes)
+            completed = _with_changes(spec, changes)
+            if changes:
+                check_startable(completed)
+        except ConfigError as error:
+            if not _runs_as_written(job, roots):
+                raise
+            self._log_once(
+                f"warning: each node uses only a part of its {job.data.name}, although their copies differ, "
+                f"because `data.local: true` would fail: {error}"
+            )
+            return job_spec(job)
         if changes:
             source = format_list([node.node for node in data_nodes], 4)
             self._log_once(f"filled in from {job.data.name} on {source}: {_describe(changes, class_names)}")
-            check_startable(completed)
         return job_spec(completed)
 
     def _data_nodes(self, job: JobFile, nodes: Sequence[NodeSummary]) -> list[NodeSummary]:
@@ -89,7 +104,7 @@ class JobCompleter:
             lacking = [node.node for node in selected if name not in node.datasets and node.state == ONLINE]
             if lacking and not (job.nodes.select.names or job.retrain):
                 self._log_once(f"left out, for lack of a data set {name}: {format_list(lacking, 4)}")
-            return [node for node in holders if node.state == ONLINE or job.nodes.select.names] or holders
+            return [node for node in holders if _takes_work(node) or job.nodes.select.names] or holders
         if others := [node.node for node in nodes if name in node.datasets]:
             problem = f"{name} is on {format_list(others, 4)}, which the job does not select; change nodes.select"
         else:
@@ -102,35 +117,39 @@ class JobCompleter:
         return []
 
     def _find_changes(
-        self, spec: dict[str, Any], job: JobFile, nodes: Sequence[NodeSummary], data_nodes: Sequence[NodeSummary]
+        self, spec: dict[str, Any], job: JobFile, roots: Sequence[NodeSummary], data_nodes: Sequence[NodeSummary]
     ) -> tuple[Changes, tuple[str, ...]]:
         """Return the keys to fill in, and the names of the classes."""
-        roots = _possible_roots(job, nodes, data_nodes)
         roots_with_data = [node for node in roots if job.data.name in node.datasets]
-        needs_shape = bool(missing_shape_keys(job)) and (job.data.local or not roots_with_data)
-        evaluates_at_root = job.evaluation.at_root and not method_of(job).rates_at_slots
-        runs_as_written = not needs_shape and bool(roots_with_data or not evaluates_at_root)
+        runs_as_written = _runs_as_written(job, roots)
+        wait_s = SHORT_READ_TIMEOUT_S if runs_as_written else READ_TIMEOUT_S
         changes: Changes = {}
         if "local" not in spec.get("data", {}) and _may_be_local(spec, job):
-            copies_differ = self._outlines_of(job, data_nodes).copies_differ if len(data_nodes) > 1 else None
+            outlines = self._outlines_of(job, data_nodes, wait_s) if len(data_nodes) > 1 else Outlines()
+            copies_differ = outlines.copies_differ
             # Equal copies stay partitioned, or one node would test on what another has trained on.
             if copies_differ or (copies_differ is None and not runs_as_written):
                 changes["data.local"] = True
+            elif copies_differ is None and outlines.reasons and known_shape(job.data.name) is None:
+                self._log_once(
+                    f"each node uses a part of its {job.data.name}; if their copies differ, set `data.local: true` "
+                    f"({by_reason(outlines.reasons)[0]})"
+                )
         is_local = job.data.local or bool(changes)
         # A root without a slot has the data set only because someone gave it a test set.
         has_test_set = any(node not in data_nodes for node in roots_with_data)
         if "where" not in spec.get("evaluation", {}) and job.evaluation.at_root and not has_test_set:
             is_new_local_job = is_local and (bool(changes) or not runs_as_written)
-            if evaluates_at_root and not roots_with_data:
+            if _evaluates_at_root(job) and not roots_with_data:
                 _require_federated(spec, job, changes, roots)
                 changes["evaluation.where"] = "federated"
             elif is_new_local_job and _may_evaluate_federated(spec, job, changes):
                 changes["evaluation.where"] = "federated"
         # With `data.local`, the size of photos gives the shape, so the nodes are asked about the job as it is by now.
         keys = missing_shape_keys(_with_changes(spec, changes))
-        if not (keys and (is_local or needs_shape)) and "data.local" not in changes:
+        if not (keys and (is_local or not roots_with_data)) and "data.local" not in changes:
             return changes, ()
-        outlines = self._outlines_of(job, data_nodes)
+        outlines = self._outlines_of(job, data_nodes, wait_s)
         _require_enough_outputs(job, outlines.by_node)
         shape_changes, class_names = _shape_changes(job, keys, outlines)
         if "model.classes" in keys and not job.privacy.dp:
@@ -142,7 +161,7 @@ class JobCompleter:
             _require_same_classes(job, outlines.by_node)
         return changes | shape_changes, class_names
 
-    def _outlines_of(self, job: JobFile, data_nodes: Sequence[NodeSummary]) -> Outlines:
+    def _outlines_of(self, job: JobFile, data_nodes: Sequence[NodeSummary], wait_s: float) -> Outlines:
         not_asked = ""
         if job.privacy.dp:
             not_asked = "it is not asked, because under privacy.dp its answer would get no noise"
@@ -150,9 +169,9 @@ class JobCompleter:
             not_asked = "the data set is well known"
         elif not self._asks_nodes:
             not_asked = "it is not asked, because this page may only read"
-        key = repr((job.data.name, outline_request(job), not_asked, [node.node for node in data_nodes]))
+        key = repr((job.data.name, outline_request(job), wait_s, not_asked, [node.node for node in data_nodes]))
         if key not in self._outlines:
-            self._outlines[key] = collect_outlines(self._client, job, data_nodes, not_asked)
+            self._outlines[key] = collect_outlines(self._client, job, data_nodes, wait_s, not_asked)
         return self._outlines[key]
 
     def _log_once(self, text: str) -> None:
@@ -186,6 +205,34 @@ def complete_from_this_machine(
     return job_spec(completed)
 
 
+def completed_like(stated: dict[str, Any], completed: dict[str, Any], earlier: dict[str, Any]) -> dict[str, Any]:
+    """Return the job `completed` with the values that the job `earlier` has for the keys that `stated` leaves open."""
+    spec = dict(completed)
+    for dotted_key in _OPEN_KEYS:
+        section, key = dotted_key.split(".")
+        if section in spec and key not in stated.get(section, {}):
+            spec[section] = {name: value for name, value in spec[section].items() if name != key}
+            if key in earlier.get(section, {}):
+                spec[section][key] = earlier[section][key]
+    return spec
+
+
+def _runs_as_written(job: JobFile, roots: Sequence[NodeSummary]) -> bool:
+    """Whether the job can run with the defaults of the keys that it leaves out."""
+    root_has_data = any(job.data.name in node.datasets for node in roots)
+    if missing_shape_keys(job):
+        return root_has_data and not job.data.local
+    return root_has_data or not _evaluates_at_root(job)
+
+
+def _evaluates_at_root(job: JobFile) -> bool:
+    return job.evaluation.at_root and not method_of(job).rates_at_slots
+
+
+def _takes_work(node: NodeSummary) -> bool:
+    return node.state == ONLINE and not node.draining
+
+
 def _is_selected(job: JobFile, node: NodeSummary) -> bool:
     select = job.nodes.select
     matches_name_or_tier = node.node in select.names if select.names else not select.tier or node.tier in select.tier
@@ -199,7 +246,7 @@ def _possible_roots(job: JobFile, nodes: Sequence[NodeSummary], data_nodes: Sequ
     if any(role.name == method.root and role.bound == "slot" for role in method.roles):
         return list(data_nodes)
     needs_torch = job.evaluation.at_root and not job.trains_with_numpy
-    candidates = [node for node in nodes if node.state == ONLINE and (node.torch or not needs_torch)]
+    candidates = [node for node in nodes if _takes_work(node) and (node.torch or not needs_torch)]
     if job.placement is not None:  # costs decide, so it may be any that the section admits
         constraints = job.placement.constraints_for(method.root)
         candidates = [node for node in candidates if constraints.admits(node.node, node.tier, node.site, node.labels)]

@@ -7,12 +7,14 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Literal, NamedTuple
 
+Unit = Literal["samples", "bytes", "seconds", "nodes"]
+
 
 class Progress(NamedTuple):
     title: str
     done: float
     total: float
-    unit: Literal["samples", "bytes", "seconds"]
+    unit: Unit
 
 
 Listener = Callable[[Progress | None], None]
@@ -31,7 +33,7 @@ def listening(listener: Listener) -> Iterator[None]:
 
 
 @contextmanager
-def long_work(title: str, unit: Literal["samples", "bytes", "seconds"]) -> Iterator[Callable[[float, float], None]]:
+def long_work(title: str, unit: Unit) -> Iterator[Callable[[float, float], None]]:
     """Yield the function with which the work inside the block reports how much is done, and of how much."""
     listener = _listener.get()
     try:

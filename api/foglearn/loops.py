@@ -34,10 +34,12 @@ from fog_learning.serving.inference.checks import labelling_problem
 from fog_learning.validation.job_reader import job_from_document, stated_spec
 from fog_learning.validation.job_warnings import collect_warnings
 from foglearn.client import Client
+from foglearn.job_completion import complete_job
 from foglearn.job_polling import brief_status, poll_brief_status
 from foglearn.jobfile import to_yaml_types
+from foglearn.pretrained import with_pretrained_base
 from foglearn.projects import Log, ship_projects
-from foglearn.submission import prepare, print_note
+from foglearn.submission import print_note
 
 TRIGGER_LABELS: Final = 100
 """The new labels that a cycle needs in a loop without a file. That is fewer than the gate's first test takes, so the
@@ -236,6 +238,9 @@ def submit_loop(
     `key` is the private key that signs the code, unless `unsigned` is set. Raises the errors of
     `foglearn.submission.submit`.
     """
-    job = prepare(client, file.job, log or print_note, push=True)
+    # Complete the job as a cycle runs it. The nodes that capture take part, whether or not they have the data set.
+    job = complete_job(client, file.cycle_job(file.model), log or print_note)
+    job = {key: value for key, value in job.items() if key != "retrain"}
+    job = with_pretrained_base(job, client, push=True, log=log or print_note)
     job = ship_projects(client, job, key, unsigned, log or warnings.warn)
     return client.ask(StartLoop(file.model, msgspec.to_builtins(replace(file, job=job))))

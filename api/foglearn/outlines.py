@@ -23,7 +23,7 @@ from fog_common.wire.versions import MIN_VERSION_FOR_OUTLINES, is_before
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import Data, JobFile
 from foglearn.client import Client
-from foglearn.data_stats import READ_TIMEOUT_S, StatsCollector
+from foglearn.data_stats import StatsCollector
 from foglearn.datasets import announced_contents, contents_of_first_nodes
 
 MAX_ASKED_NODES: Final = 32
@@ -68,7 +68,9 @@ def outline_request(job: JobFile) -> OutlineRequest:
     )
 
 
-def collect_outlines(client: Client, job: JobFile, nodes: Sequence[NodeSummary], not_asked: str = "") -> Outlines:
+def collect_outlines(
+    client: Client, job: JobFile, nodes: Sequence[NodeSummary], wait_s: float, not_asked: str = ""
+) -> Outlines:
     """Ask these nodes, which all have the job's data set. With a reason in `not_asked`, use only their announcements."""
     announced = announced_contents(client, nodes, job.data.name)
     if announced is None:
@@ -89,7 +91,7 @@ def collect_outlines(client: Client, job: JobFile, nodes: Sequence[NodeSummary],
         elif not_asked:
             outlines.reasons[node.node] = not_asked
     askable = [node.node for node in nodes if node.node not in outlines.reasons]
-    _ask(client, job, _most_different(askable, contents), outlines)
+    _ask(client, job, _most_different(askable, contents), wait_s, outlines)
     fingerprints = [outline.fingerprint for outline in outlines.by_node.values()]
     sizes = {dataset.rows + dataset.test_rows for dataset in contents.values()}
     if len(set(fingerprints)) > 1 or len(sizes) > 1:
@@ -116,7 +118,7 @@ def _most_different(names: Sequence[str], contents: Mapping[str, DatasetContents
     return list(dict.fromkeys([*sorted(first_by_form.values()), *names]))[:MAX_ASKED_NODES]
 
 
-def _ask(client: Client, job: JobFile, names: Sequence[str], outlines: Outlines) -> None:
+def _ask(client: Client, job: JobFile, names: Sequence[str], wait_s: float, outlines: Outlines) -> None:
     """Ask these nodes, and add their answers to `outlines`."""
     if not names:
         return
@@ -126,7 +128,7 @@ def _ask(client: Client, job: JobFile, names: Sequence[str], outlines: Outlines)
         certificate=client.signer.keys.certificate if client.signer is not None else b"",
         outline=outline_request(job),
     )
-    collector = StatsCollector(client, request, READ_TIMEOUT_S)
+    collector = StatsCollector(client, request, wait_s)
     try:
         collector.run_round(dict.fromkeys(names))
     except Refused as error:  # an operator who may only read can still plan

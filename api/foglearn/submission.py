@@ -5,24 +5,29 @@ A `spec` is a validated job file as a plain dict.
 
 from __future__ import annotations
 
+import re
 import secrets
 import sys
 import warnings
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.errors import FogError, Refused
+from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.wire.api.jobs import JobSubmitted
 from fog_common.wire.api.models import split_reference
 from fog_common.wire.api.plans import DryRun
 from fog_common.wire.api.requests import PlanJob, ReadJob, SubmitJob
 from foglearn.client import Client
+from foglearn.job_polling import brief_status
 from foglearn.projects import Log, ship_projects
 from foglearn.serving_jobs import choose_version
+
+TOKEN_IN_USE: Final = re.compile(r"token: it was used for another job \(([a-z0-9-]+)\)")
+"""How a coordinator refuses a token that comes with another spec than before."""
 
 
 def submit(
@@ -43,14 +48,29 @@ def submit(
     Without it, progress goes to standard error, and a file that is left out is a warning. The errors are those of
     `complete_job` and of `ship_projects`, which uploads the code.
     """
-    spec = prepare(client, spec, log or print_note, push=True)
+    stated_spec = spec
+    spec = prepare(client, stated_spec, log or print_note, push=True)
     shipped_spec = ship_projects(client, spec, key, unsigned, log or warnings.warn)
-    submitted = client.ask(SubmitJob(shipped_spec, token or secrets.token_hex(16)))
+    submitted = _submit_once(client, stated_spec, shipped_spec, token or secrets.token_hex(16))
     if submitted.note:
         warn(submitted.note)
     for text in _ineffective_key_warnings(client, spec, submitted.job):
         warn(text)
     return submitted
+
+
+def _submit_once(client: Client, stated_spec: dict[str, Any], spec: dict[str, Any], token: str) -> JobSubmitted:
+    """Submit a completed job. A repetition finds the first job, even if the nodes now fill in other values."""
+    from foglearn.job_completion import completed_like
+
+    try:
+        return client.ask(SubmitJob(spec, token))
+    except ConfigError as refusal:
+        if match := TOKEN_IN_USE.search(str(refusal)):
+            with suppress(ConfigError):
+                earlier_spec = brief_status(client, match[1]).spec
+                return client.ask(SubmitJob(completed_like(stated_spec, spec, earlier_spec), token))
+        raise
 
 
 def prepare(client: Client, spec: dict[str, Any], log: Log, push: bool = False) -> dict[str, Any]:

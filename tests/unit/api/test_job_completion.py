@@ -11,11 +11,14 @@ from PIL import Image
 import foglearn
 from fog_common.errors import ConfigError
 from fog_common.identity.authority import CertificateAuthority
-from fog_common.wire.api.requests import ReadDataStats
+from fog_common.wire.api.data_stats import RelayedStats
+from fog_common.wire.api.requests import ReadDataStats, StartLoop
 from fog_common.wire.data.data_stats import DatasetSummary
 from foglearn import submission
 from foglearn.job_completion import JobCompleter
-from foglearn.jobfile import checked_spec
+from foglearn.jobfile import checked_spec, document_of
+from foglearn.long_work import listening
+from foglearn.loops import read_loop, submit_loop
 from support.announcing_fleet import AnnouncingFleet
 from support.box_photos import draw_photos, write_box_photos
 from support.cli import run
@@ -143,6 +146,54 @@ def test_a_full_job_whose_server_is_a_data_node_runs_as_written_and_no_node_is_a
     model = {"name": "mlp", "input_shape": [2], "classes": 3}
     assert complete(fleet, model, {"local": True}) == (True, "central", [2], 3)
     assert asked_nodes(fleet) == []
+
+
+def test_a_drained_server_is_not_counted_on(fleet):
+    fleet.summary_fields = {"cloud-1": {"draining": True}}
+    model = {"name": "mlp", "input_shape": [2], "classes": 3}
+    assert complete(fleet, model, {"local": True}) == (True, "central", [2], 3)
+
+
+def test_a_job_that_runs_as_written_is_not_refused_because_old_nodes_cannot_complete_it(tmp_path):
+    longer = write_table(tmp_path / "2.csv", {"current": range(1500), "heat": range(1500), "label": ["idle"] * 1500})
+    fleet = fleet_of(table(tmp_path / "1.csv", 1), longer)
+    del fleet.paths["cloud-1"]
+    fleet.summary_fields = {node: {"version": "0.2.0"} for node in fleet.paths}
+    notes = []
+    assert complete(fleet, "mlp", WINDOWS, notes=notes) == (False, "central", None, None)
+    assert notes[-1].startswith("warning: each node uses only a part of its pump, although their copies differ")
+
+
+def test_a_job_that_runs_as_written_waits_only_briefly_for_silent_nodes_and_says_so(fleet, monkeypatch):
+    def ask(request):
+        if not isinstance(request, ReadDataStats):
+            return AnnouncingFleet.ask(fleet, request)
+        fleet.requests.append(request)
+        return RelayedStats()
+
+    del fleet.paths["cloud-1"]
+    monkeypatch.setattr(fleet, "ask", ask)
+    monkeypatch.setattr(fleet, "now", lambda: 30.0 * len(asked_nodes(fleet)))
+    notes, reports = [], []
+    with listening(reports.append):
+        assert complete(fleet, "mlp", WINDOWS, notes=notes) == (False, "central", None, None)
+    assert asked_nodes(fleet) == ["pi-1", "pi-2"]
+    assert reports == [("reading pump", 0, 2, "nodes"), None]
+    assert notes[0].endswith("if their copies differ, set `data.local: true` (pi-1, pi-2: no answer within 20 s)")
+
+
+def test_a_loop_is_completed_and_leaves_no_node_out(fleet, monkeypatch):
+    def ask(request):
+        return request if isinstance(request, StartLoop) else AnnouncingFleet.ask(fleet, request)
+
+    fleet.paths["pi-3"] = {}
+    monkeypatch.setattr(fleet, "ask", ask)
+    notes = []
+    request = submit_loop(fleet, read_loop(document_of({"model": "pump", "job": job("mlp")})), log=notes.append)
+    started_job = request.spec["job"]
+    assert (started_job["data"]["local"], started_job["model"]["classes"]) == (True, 3)
+    assert "retrain" not in started_job
+    assert [note.partition(":")[0] for note in notes] == ["filled in from pump on pi-1, pi-2"]
 
 
 def test_a_job_on_a_built_in_data_set_needs_no_request(fleet):
