@@ -194,8 +194,8 @@ class Core:
         # A project is an archive of a user's code that a job or a model needs.
         self.files.claims.append(lambda: project_digests(self.job_table, self.models))
         self.loops = LoopTable(readable_tables, fleet_state.effects)
-        mark_earlier_versions(self.models, self.job_table.jobs, self.loops.by_model.values())
         """The retraining loops, each of which retrains a served model as labels arrive."""
+        mark_earlier_versions(self.models, self.job_table.jobs, self.loops.by_model.values())
         self.files.claims.append(self.loops.digests)
         self._reconciler = Reconciler(fleet_state)
         self._watchdog = Watchdog(fleet_state)

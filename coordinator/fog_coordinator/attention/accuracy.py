@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving.monitoring import CaptureState
 from fog_coordinator.attention.wording import percent
+from fog_coordinator.registry.report_text import wilson_interval
 from fog_coordinator.retraining.labels import MIN_SCORED_LABELS
 
 MIN_DROP: Final = 0.10
@@ -25,11 +25,6 @@ class Score(NamedTuple):
     @property
     def accuracy(self) -> float:
         return self.right / self.labelled
-
-    def upper_bound(self, z: float) -> float:
-        """Return the upper end of Wilson's score interval."""
-        spread = z * math.sqrt(self.right * (1 - self.accuracy) + z**2 / 4)
-        return (self.right + z**2 / 2 + spread) / (self.labelled + z**2)
 
 
 class LowAccuracy(NamedTuple):
@@ -69,7 +64,7 @@ def _shortfall(
     """Return what the score clearly falls short of, or None."""
     if score.labelled < min_labels:
         return None
-    at_best = score.upper_bound(z)
+    _, at_best = wilson_interval(score.accuracy, score.labelled, z)
     reported = version.metrics.get("accuracy") if version is not None else None
     if version is not None and reported is not None:
         # A result on few test examples may have been luck, too.

@@ -33,9 +33,9 @@ class Wording(Struct, frozen=True, kw_only=True):
     """The title of the metric by which it is judged, such as `return of the team`."""
 
 
-def wilson_interval(share: float, examples: int) -> tuple[float, float]:
-    """Return the 95 % score interval of Wilson (1927) for a share that was observed among at least one example."""
-    weight = Z_95**2 / examples
+def wilson_interval(share: float, examples: int, z: float = Z_95) -> tuple[float, float]:
+    """Return the score interval of Wilson (1927), by default at 95 %, for a share among at least one example."""
+    weight = z**2 / examples
     centre = (share + weight / 2) / (1 + weight)
     half_width = sqrt(weight * share * (1 - share) + weight**2 / 4) / (1 + weight)
     return (0.0 if share == 0 else centre - half_width, 1.0 if share == 1 else centre + half_width)
