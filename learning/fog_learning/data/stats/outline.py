@@ -20,9 +20,10 @@ from fog_learning.data.base import Dataset, LoadOptions
 from fog_learning.data.box_targets import are_boxes
 from fog_learning.data.images.folders import IMAGES
 from fog_learning.data.job_options import load_options
+from fog_learning.data.labels import normalise_label
 from fog_learning.data.loading import innermost_folder, load_dataset
 from fog_learning.data.sounds.folders import RECORDINGS
-from fog_learning.data.stats.source import MAX_NAME_CHARS
+from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns, read_dataset_columns
 from fog_learning.data.tables.files import TrainTestFiles, find_table_files
 from fog_learning.job.sections import JobFile
 
@@ -53,6 +54,7 @@ def outline_examples(
     if request.is_pretrained and options.features:  # that column holds texts
         options = replace(options, kinds=((options.features[0], "word"),))
     dataset = load_dataset(name, paths, env, options)
+    search_paths = dataset_search_paths(name, paths, env)
     class_count: int | None = len(dataset.class_names) if are_boxes(dataset.train_y) else dataset.classes
     names = dataset.class_names
     if is_private and withhold_classes:
@@ -60,6 +62,10 @@ def outline_examples(
     # The operator chooses which column is the label, so a table's classes may be any of its values.
     if is_private and job.loss == "cross_entropy" and (dataset.features or job.data.label):
         counts = np.bincount(np.concatenate([dataset.train_y, dataset.test_y]), minlength=dataset.classes)
+        if dataset.windows is not None and dataset.windows.resampled:  # one row can label any number of windows
+            path = next(path for path in search_paths if path.exists())
+            labels = list(dataset.class_names or map(str, range(len(counts))))
+            counts *= _are_frequent(labels, dataset.windows.label, read_dataset_columns(name, path, "", options.format))
         names = tuple(name for name, count in zip(names, counts, strict=False) if count >= MIN_REPORTED_COUNT)
         reveals_rare_maximum = not dataset.class_names and counts[-1] < MIN_REPORTED_COUNT and not counts.all()
         if job.data.label and (withhold_classes or reveals_rare_maximum):
@@ -69,8 +75,21 @@ def outline_examples(
         class_count,
         tuple(name[:MAX_NAME_CHARS] for name in names[:MAX_ITEMS]),
         is_image=bool(dataset.image),
-        fingerprint=_fingerprint(dataset, dataset_search_paths(name, paths, env), options),
+        fingerprint=_fingerprint(dataset, search_paths, options),
     )
+
+
+def _are_frequent(labels: list[str], column_name: str, table: DatasetColumns) -> list[bool]:
+    """Return for each label whether enough rows have it. A long table has its labels among the other readings."""
+    label_column = table.columns.get(column_name)
+    if label_column is not None and label_column.kind == "boolean":  # its two words give nothing away
+        return [True] * len(labels)
+    frequent: set[str] = set()
+    for column in table.columns.values() if label_column is None else (label_column,):
+        values, counts = np.unique(column.values[~column.missing], return_counts=True)
+        for value in values[counts >= MIN_REPORTED_COUNT].tolist():
+            frequent.add(normalise_label(column.words[value] if column.kind == "word" else str(value)))
+    return [label in frequent for label in labels]
 
 
 def _fingerprint(dataset: Dataset, paths: list[Path], options: LoadOptions) -> str:

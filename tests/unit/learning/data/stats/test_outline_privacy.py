@@ -49,3 +49,26 @@ def test_a_rare_class_is_not_named_and_none_is_if_the_node_withholds_them(tmp_pa
     path = write_table(tmp_path / "ward.csv")
     assert outline(path, data).class_names == ("a", "b")
     assert outline(path, data, withhold_classes=True).class_names == ()
+
+
+@pytest.mark.parametrize(
+    ("labels", "is_long", "expected"),
+    [
+        (("a", "b", "secret"), False, (3, ("a", "b"))),
+        (("a", "b", "secret"), True, (3, ("a", "b"))),
+        (("0", "1", "7"), False, (None, ())),
+        (("0", "1", "1"), False, (2, ())),
+        (("0", "1", "1"), True, (2, ())),
+        (("no", "yes", "yes"), False, (2, ("no", "yes"))),
+    ],
+)
+def test_resampling_does_not_make_one_row_count_as_many(tmp_path, labels, is_long, expected):
+    rows = [(10 * row, row % 7 + 0.5, labels[2 if row == 50 else row // 100]) for row in range(200)]
+    if is_long:
+        lines = ["time,sensor,value", *(f"{time},load,{load}\n{time},state,{state}" for time, load, state in rows)]
+    else:
+        lines = ["time,load,state", *(",".join(map(str, row)) for row in rows)]
+    path = tmp_path / "ward.csv"
+    path.write_text("\n".join(lines))
+    found = outline(path, {"label": "state", "windows": {"length": 2, "step": 1, "time": "time", "period": 0.5}})
+    assert (found.classes, found.class_names) == expected
