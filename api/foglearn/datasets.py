@@ -6,7 +6,6 @@ Each agent announces what its data sets hold, so the coordinator can answer for 
 from __future__ import annotations
 
 import secrets
-import shlex
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -14,6 +13,7 @@ from typing import Final, cast, get_args
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
+from fog_common.ids import is_id
 from fog_common.wire.api.datasets import AnnouncedContents, DatasetCopy, DatasetKind, DatasetList, FleetDataset
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.requests import ListNodes, ReadContents, ReadNode, ReadRecordings
@@ -108,12 +108,14 @@ def _summarise(name: str, copies: Sequence[DatasetCopy], recorded: Collection[Re
         class_names = {recording.class_name for recording in recordings if recording.class_name}
     class_count = max([len(class_names), *(contents.classes for contents in with_classes)])
     broken = {node: contents.problem for node, contents in described.items() if contents.problem and not contents.open}
-    if not any(copy.usable for copy in copies):
-        command = f"fogctl data recordings {shlex.quote(name)}"
+    if not is_id(name):  # `fogctl train` would take it for a path or an option
+        command = f"fogctl node show {copies[0].node}"
+    elif not any(copy.usable for copy in copies):
+        command = f"fogctl data recordings {name}"
     elif len(broken) == len(copies):
         command = f"fogctl node show {copies[0].node}"
     else:
-        command = f"fogctl train {shlex.quote(name)}"
+        command = f"fogctl train {name}"
     return FleetDataset(
         name=name,
         kind=_kind(described.values(), recorded),

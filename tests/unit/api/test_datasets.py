@@ -31,6 +31,12 @@ def test_the_list_has_kind_examples_classes_problems_and_recordings(tmp_path):
     assert lines[-1] == "Next: fogctl train machines"
 
 
+@pytest.mark.parametrize("name", ["/etc", "--help", "a; reboot"])
+def test_a_name_that_no_data_set_may_have_gets_into_no_command(tmp_path, name):
+    fleet = AnnouncingFleet({"pi-1": {name: write_table(tmp_path / "rows.csv", sensor_columns(1))}})
+    assert list_datasets(fleet).datasets[0].command == "fogctl node show pi-1"
+
+
 def test_500_nodes_take_two_requests(tmp_path):
     file = write_table(tmp_path / "rows.csv", sensor_columns(1))
     fleet = AnnouncingFleet({f"pi-{number}": {"machines": file} for number in range(500)})
