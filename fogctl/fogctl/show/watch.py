@@ -72,6 +72,10 @@ SLOW_WAIT_S: Final = 3.0
 """How long a wait must last before the plain lines mention it."""
 TRANSFER_LINE_INTERVAL_S: Final = 30.0
 """Time between two plain lines on the progress of transfers."""
+SLOW_START_S: Final = 60.0
+"""How long a worker may take to start, or to fetch its files, before the view names its node."""
+FETCHING_MESSAGE: Final = "the nodes download the files that the job needs"
+_START_WAIT_PATTERN = re.compile(r"waiting for [^:]+: worker (starting|queued: (?P<file>fetching file \w+ of \S+ MB))")
 _DURATION_PATTERN = re.compile(r"\b\d+(\.\d+)? (s|min|h)\b")
 
 
@@ -97,6 +101,7 @@ class JobProgressView:
         self._warnings = WarningDeduplicator()
         self._notes = NoteDeduplicator()
         self._transfers_printed_at: float | None = None
+        self._has_printed_fetching = False
 
     def __enter__(self) -> Self:
         if self.out.is_interactive:
@@ -146,6 +151,7 @@ class JobProgressView:
                 time_left = time_left_text(status, self._history) if entry is new_rounds[-1] else None
                 write_line(_round_line(entry, status) + (f", {time_left}" if time_left else ""))
         if self._state not in ENDED_STATES:
+            self._print_fetching(status)
             self._print_slow_waits(status)
             self._print_new_problems(status)
         elif self._state == FINISHED:  # any other end is printed as an error
@@ -160,8 +166,15 @@ class JobProgressView:
                 self._printed_problems.add(mask_paths_and_numbers(problem))
                 write_line(f"problem: {problem}")
 
+    def _print_fetching(self, status: JobStatus) -> None:
+        if not self._has_printed_fetching and _is_fetching(status):
+            self._has_printed_fetching = True
+            write_line(FETCHING_MESSAGE)
+
     def _print_transfers(self, status: JobStatus) -> None:
-        if status.transfers and (
+        """Print the transfers from time to time, unless all are about to end."""
+        is_slow = any(transfer.left_s is None or transfer.left_s >= SLOW_WAIT_S for transfer in status.transfers)
+        if is_slow and (
             self._transfers_printed_at is None or status.now >= self._transfers_printed_at + TRANSFER_LINE_INTERVAL_S
         ):
             self._transfers_printed_at = status.now
@@ -193,9 +206,10 @@ class JobProgressView:
         self._last_printed_key = change_key
 
     def _notable_waits(self, status: JobStatus) -> list[WaitInfo]:
-        """Return the job's waits, without those that every round has."""
+        """Return the job's waits, without those that every start or every round has."""
         rounds = [*self._history[-MAX_ROUNDS_SHOWN:], *self._pending_rounds]
-        return [wait for wait in status.waits if not is_ordinary_wait(wait, rounds)]
+        waits = [wait for wait in status.waits if not is_ordinary_wait(wait, rounds)]
+        return [wait for wait in waits if not _is_ordinary_start(wait, status)]
 
     def render(self, status: JobStatus) -> RenderableType:
         """Build the refreshed view, with the job's progress, its last rounds and what it is waiting for."""
@@ -245,7 +259,21 @@ class JobProgressView:
         ]
         if not status.waits:
             parts.append(safe_rich_text(status.line, style="dim"))
+        elif status.state == PREPARING and not waits:
+            text = FETCHING_MESSAGE if _is_fetching(status) else STATE_MESSAGES[PREPARING]
+            parts.append(safe_rich_text(text, style="dim"))
         return Group(*parts)
+
+
+def _is_ordinary_start(wait: WaitInfo, status: JobStatus) -> bool:
+    """Whether the wait is for workers that start or fetch their files before training, and are not late."""
+    is_early = status.state == PREPARING and wait.since_s < SLOW_START_S
+    return is_early and _START_WAIT_PATTERN.fullmatch(wait.what) is not None
+
+
+def _is_fetching(status: JobStatus) -> bool:
+    matches = (_START_WAIT_PATTERN.fullmatch(wait.what) for wait in status.waits)
+    return any(match and match["file"] for match in matches)
 
 
 def model_quality_rows(status: JobStatus, details: bool = True) -> list[tuple[str, str]]:

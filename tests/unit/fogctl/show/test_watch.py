@@ -78,6 +78,35 @@ def test_each_round_and_each_long_wait_is_printed_once(capsys: pytest.CaptureFix
     ]
 
 
+FETCHING = "waiting for pi-1, pi-2: worker queued: fetching file f9d803896d6b of 88.3 MB"
+
+
+def test_an_ordinary_start_is_told_in_plain_words(capsys: pytest.CaptureFixture[str]) -> None:
+    starting = wait_status("waiting for cloud-1: worker starting", 4.0)
+    watched(
+        status_of("preparing", 0, waits=[wait_status(FETCHING, 3.0), starting]),
+        status_of("preparing", 0, waits=[wait_status(FETCHING, 4.0)]),
+        status_of("preparing", 0, waits=[starting]),
+        status_of("running", 0),
+        status_of("finished", 3),
+    )
+    assert capsys.readouterr().out.splitlines()[:3] == [
+        "workers start",
+        "the nodes download the files that the job needs",
+        "training begins",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("what", "since_s"), [(FETCHING, 61.0), ("waiting for pi-1: worker queued: the disk is full", 4.0)]
+)
+def test_a_late_or_hindered_start_names_its_nodes(
+    capsys: pytest.CaptureFixture[str], what: str, since_s: float
+) -> None:
+    watched(status_of("preparing", 0, waits=[wait_status(what, since_s)]), status_of("finished", 3))
+    assert what in capsys.readouterr().out
+
+
 def test_rounds_in_the_initial_status_are_not_printed_again(capsys: pytest.CaptureFixture[str]) -> None:
     known = status_of("running", 2)
     end = watched(known, status_of("finished", 3, line="finished after 3 of 9 rounds"), initial_status=known)
