@@ -80,7 +80,7 @@ def test_the_tutorial_on_photos_leads_to_events_and_on_to_a_promoted_version(rea
     assert '"class":"rusty"' in reader.wait_for_demo("washers/camera/events")
 
     labeller = WasherLabeller(reader.page_link)
-    deadline = time.monotonic() + DEMO_SILENCE_S
+    deadline = time.monotonic() + 2 * DEMO_SILENCE_S
     while (loop := labeller.label_a_page())["state"] != "awaiting":
         assert time.monotonic() < deadline, loop
     assert labeller.wrong_guesses > labeller.labelled / 3

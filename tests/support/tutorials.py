@@ -154,6 +154,8 @@ def reader(tmp_path: Path) -> Iterator[TutorialReader]:
     with CommandRunner(tmp_path, {"no_proxy": "127.0.0.1"}) as commands:
         reader = TutorialReader(commands)
         yield reader
+        if reader.page is not None and reader.page.poll() is None:
+            reader.stop_page()
         if reader.agent is not None:
             reader.agent.send_signal(signal.SIGINT)
             reader.agent.wait(TIMEOUT_S)

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 class LabelComparison:
     """The comparison for one rollout, whose number is `attempt`.
 
-    `store` holds the rows, and `time_share` is the share of one core that the comparison may use.
+    `store` holds the rows, and `time_share` is the share of one core that the comparison may use while the node
+    has requests to answer.
     """
 
     def __init__(self, attempt: int, store: CaptureStore, time_share: float) -> None:
@@ -40,13 +41,16 @@ class LabelComparison:
         self._scored_labels: Mapping[str, str] | None = None
         self._paused_until = 0.0
 
-    def advance(self, old_session: ModelSession, new_session: ModelSession) -> None:
+    def advance(self, old_session: ModelSession, new_session: ModelSession, is_idle: bool = False) -> None:
         """Predict as many more rows as fit into `time_share` of one second, and update `counts`.
+
+        A node that `is_idle` has no answer to delay, and somebody waits for the verdict, so it takes the whole second.
 
         All predictions are scored against the rows' current labels. Errors of the store are passed on.
         """
         started_at = time.monotonic()
-        if started_at < self._paused_until:
+        time_share = max(1.0, self._time_share) if is_idle else self._time_share
+        if started_at < self._paused_until and not is_idle:
             return
         labels = self._store.held_out_labels()
         if labels is self._scored_labels and self.counts is not None and not self.counts.pending:
@@ -56,10 +60,10 @@ class LabelComparison:
         for key in labels.keys() - self._predictions.keys():
             for inputs in self._store.inputs([key]).values():
                 self._predictions[key] = _predict_class(old_session, inputs), _predict_class(new_session, inputs)
-            if time.monotonic() - started_at > self._time_share:
+            if time.monotonic() - started_at > time_share:
                 break
         # Pause so long that this work takes up only `time_share` of the time until the next.
-        self._paused_until = started_at + (time.monotonic() - started_at) / self._time_share
+        self._paused_until = started_at + (time.monotonic() - started_at) / time_share
         correct_counts = Counter(
             (old_class == labels[key], new_class == labels[key])
             for key, (old_class, new_class) in self._predictions.items()

@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
+IDLE_AFTER_S: Final = 5.0
+"""A node counts as idle once it has answered no request for this long."""
 MAX_PENDING_FEEDBACK: Final = 32
 """How many messages with labels may wait for the thread."""
 LABELS_FAILED: Final = "an internal error kept the node from storing the labels; the worker's log has the details"
@@ -96,6 +98,7 @@ class Monitor:
                 log.warning("drift is not measured: %s", error)
         self._class_tally = ClassTally() if may_count_classes(setup) else None
         self._comparison: LabelComparison | None = None
+        self._idle_from = 0.0
         self._capture_state = CaptureState()
         self._counted_version = -1
         """The model version whose accuracy `_capture_state` holds, or -1 before the first tick."""
@@ -243,6 +246,7 @@ class Monitor:
         requests = sample.requests(served_versions.default_version)
         if not requests:
             return served_versions, deployment
+        self._idle_from = now + IDLE_AFTER_S
         signature = served_versions.signatures[served_versions.default_version]
         if signature.detector or has_independent_rows(signature):
             rows = AnsweredRows(requests, signature)
@@ -284,4 +288,4 @@ class Monitor:
         old_session = self._sessions.get(deployment.active.version)
         new_session = self._sessions.get(deployment.standby.version) if deployment.standby else None
         if old_session is not None and new_session is not None:
-            self._comparison.advance(old_session, new_session)
+            self._comparison.advance(old_session, new_session, is_idle=time.monotonic() >= self._idle_from)

@@ -54,7 +54,7 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """
     shadow_budget: Annotated[float, Meta(gt=0, le=1)] = 0.2
     """During a rollout, the fraction of its time that a canary may spend on shadowed requests, or on its labelled
-    examples.
+    examples. A node without requests works through its labelled examples at full speed.
     """
     agree_by: AgreeBy = "auto"
     """How a rollout decides whether two versions agree on the first output for an example. `class` compares the argmax,

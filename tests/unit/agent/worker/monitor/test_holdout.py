@@ -80,6 +80,19 @@ def test_copies_count_once_and_lie_on_one_side(tmp_path, rng, copies):
     assert store.state(1).judged == 100 == len(held_out) + len(inputs_of(store, "training"))
 
 
+def test_only_a_node_with_requests_pauses_between_its_comparisons(tmp_path, rng, monkeypatch):
+    store = capture(tmp_path, copies_of(rng, 100, 1).inputs, 100)
+    asked = []
+    clock = SimpleNamespace(monotonic=lambda: 0.3 * len(asked))  # each prediction takes 0.3 s
+    monkeypatch.setattr("fog_agent.worker.monitor.label_comparison.time", clock)
+    comparison = LabelComparison(1, store, 0.2)
+    row_counts = []
+    for is_idle in (False, False, True, True):
+        comparison.advance(version("a", asked), version("b", asked), is_idle)
+        row_counts.append(comparison.counts.rows)
+    assert row_counts == [1, 1, 3, 5]
+
+
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_unsure_copies_of_a_held_out_input_do_not_train(store, rng, is_upgraded):
     inputs = rng.normal(size=(100, 4))
