@@ -99,6 +99,8 @@ class ServedModel:
             text = f"{names(nodes)} cannot serve {self._model}: {group.text}"
             step = NextStep("Read the worker's log.", f"fogctl job logs {self._job.id} --node {nodes[0]}")
             yield self._item("serving", "problem", text, step, nodes)
+        if labelling_problem(self._signature):
+            return  # nobody can label this model's answers, so nothing is missed
         problems = [(node, capture.problem) for node, capture in self._labels.captures.items() if capture.problem]
         for group in group_similar(problems):
             nodes = tuple(group.nodes)

@@ -15,6 +15,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
+from fog_common.wire.data.anomalies import ANOMALY_OUTPUT
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import group_nodes_by_text
 from fogctl.show.drift_states import drift_facts
@@ -69,11 +70,15 @@ def _request_count_cells(server: ServingNodeInfo) -> tuple[str, str]:
 
 def monitor_lines(serving: ServingInfo) -> list[str]:
     """Describe data drift, and the requests that nodes have captured (stored) so that they can be labelled."""
-    node_texts = ((server.node, "; ".join(_monitor_facts(serving.model, server))) for server in serving.nodes)
+    outputs = serving.signature.outputs if serving.signature else ()
+    has_labels = all(output.name != ANOMALY_OUTPUT for output in outputs)
+    node_texts = (
+        (server.node, "; ".join(_monitor_facts(serving.model, server, has_labels))) for server in serving.nodes
+    )
     return group_nodes_by_text((node, text) for node, text in node_texts if text)
 
 
-def _monitor_facts(model: str, server: ServingNodeInfo) -> Iterator[str]:
+def _monitor_facts(model: str, server: ServingNodeInfo, has_labels: bool) -> Iterator[str]:
     """Yield phrases about one node.
 
     Drift is left out until the node has completed a window of requests. The accuracy is measured on the `judged`
@@ -81,7 +86,7 @@ def _monitor_facts(model: str, server: ServingNodeInfo) -> Iterator[str]:
     """
     if server.drift and server.drift.windows:
         yield from drift_facts(model, server)
-    if capture := server.capture:
+    if has_labels and (capture := server.capture):
         yield f"{capture.rows} captured, {capture.labelled} labelled"
         if capture.accuracy is not None:
             yield f"accuracy {capture.accuracy:.3f} on {capture.judged}"

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from fog_common.wire.api.baselines import Baseline, TrivialPrediction
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ReadAttention
 from fog_common.wire.control.link_report import LinkReport
-from fog_common.wire.serving.deployment import StoredFile
+from fog_common.wire.serving.deployment import StoredFile, TensorSpec
 from fog_common.wire.serving.monitoring import CaptureState, DriftState, LabelCounts
 from fog_coordinator.attention.accuracy import find_low_accuracy
 from fog_coordinator.attention.fleet import FAILED_JOB_SHOWN_S, read_attention
@@ -22,7 +23,7 @@ from support.drift import DriftWorld, alarm
 from support.fed_fleet import FedWorld, live_source
 from support.loops import LoopWorld
 from support.operated import OperatedFleet, spec
-from support.serving import ServingWorld
+from support.serving import SIGNATURE, ServingWorld, standin_version
 from support.terminal import SimClient, Terminal
 
 
@@ -174,6 +175,24 @@ def test_a_dead_source_and_events_that_cannot_leave(monkeypatch):
     assert dead.text == "On node-2, the source belt has failed: no �[2Jpicture."
     assert cut_off.kind == "events" and "7 events wait on disk" in cut_off.text
     assert max(map(len, screen(monkeypatch, world).splitlines())) <= 80
+
+
+def test_an_anomaly_model_is_not_blamed_for_capturing_nothing(monkeypatch):
+    world = LoopWorld(monkeypatch)
+    world.report(capture=CaptureState(problem="the disk is full"))
+    world.wait(70)
+    assert "cannot capture examples for m: the disk is full" in items(world)[0].text
+    assert "captures nothing" in screen(monkeypatch, world, "job status s")
+
+    outputs = (TensorSpec("score", "FP32", (-1,)), TensorSpec("anomaly", "BOOL", (-1,)))
+    detector = replace(SIGNATURE, outputs=outputs, classes=())
+    monkeypatch.undo()
+    monkeypatch.setattr("support.loops.standin_version", partial(standin_version, signature=detector))
+    world = LoopWorld(monkeypatch)
+    world.report(capture=CaptureState(problem="labels need a classifier"))
+    world.wait(70)
+    assert items(world) == ()
+    assert "capture" not in screen(monkeypatch, world, "job status s")
 
 
 def test_an_offline_node_needs_attention_and_its_worker_is_not_ready(monkeypatch):
