@@ -121,7 +121,11 @@ def _canary_progress(rollout: Rollout) -> str:
     if gate := rollout.policy.labels:
         compared = f"{only}{rollout.label_counts.rows} held-out labels are compared"
         if not rollout.awaits_labels:
-            return "the gate is about to test again" if rollout.tested_nodes else f"{compared} so far"
+            if rollout.tested_nodes:
+                return "the gate is about to test again"
+            if rollout.stalled or rollout.label_counts.rows >= gate.min_labels:
+                return f"{compared} so far"
+            return f"{compared} so far, of the {gate.min_labels} that the first test needs"
         return (
             f"{compared}, and the gate's first test needs {gate.min_labels}, "
             f"which takes {format_more_labels(rollout.labels_needed)}"

@@ -73,4 +73,4 @@ def _next_step(listed: ExampleList) -> list[str]:
     needed = [f"About {loop.labels_needed} more labels are needed."] if loop.labels_needed else []
     if loop.gate.promote == "auto":
         return [*needed, f"Next: fogctl loop status {listed.model}"]
-    return [*needed, f"Next, once a new version has passed: fogctl rollout {listed.model} --promote"]
+    return [*needed, f"Next, once a new version is better: fogctl rollout {listed.model} --promote"]

@@ -72,6 +72,11 @@ def test_labels_that_keep_arriving_do_not_prolong_the_wait_for_a_node_that_never
     assert rollout.label_tests[2].counts.rows == AHEAD.rows
 
 
+def test_a_comparison_under_way_says_how_far_it_must_get():
+    rollout = step(start(), LabelCounts(19, 10, 0, 9, pending=32), labels=255, elapsed_s=1.0)
+    assert "19 held-out labels are compared so far, of the 50 that the first test needs" in rollout_line("m", rollout)
+
+
 def test_a_slow_node_is_waited_for_while_it_makes_progress():
     rollout = start()
     for rows in range(20):
