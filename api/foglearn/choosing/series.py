@@ -129,7 +129,7 @@ def _window_model(
     )
     draft.details.append(f"A window has {length} readings; --set data.windows.length=… changes that.")
     if task == "anomalies" and vibrates == is_spectral:
-        kind, other = ("vibrate", "values") if vibrates else ("change slowly", "spectral")
+        kind, other = ("vibrate or come quickly", "values") if vibrates else ("change slowly", "spectral")
         draft.model_reason += (
             f" That suits readings that {kind}, as these do; the other way is --set model.features={other}."
         )
