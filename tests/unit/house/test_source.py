@@ -221,6 +221,7 @@ ALLOWED = {
     "agent/fog_agent/worker/events/publisher.py": {"time.time"},  # the time of a status
     "agent/fog_agent/daemon/recording/writers.py": {"datetime"},  # formats the time of a reading
     "agent/fog_agent/worker/monitor/drift_references.py": {"time.time"},  # the time of day, also across a restart
+    "agent/fog_agent/worker/labelling/service.py": {"time.time"},  # whether a labeller's certificate has expired
     "api/foglearn/demo/plant.py": {"time.time"},  # the made-up pump stamps its readings
     "agent/fog_agent/sources/folder_index.py": {"time.time_ns"},  # compared with the times of files
     "agent/fog_agent/shared/capture_store.py": {"time.time"},  # the age of captured rows, as in the next line

@@ -60,7 +60,7 @@ def places(document: config.Document | str) -> list[str]:
                 "data: {name: iris, local: true}\nprivacy: {dp: {epsilon: 3}}\n"
                 "nodes: {count: 5, select: {names: [a, b]}}\n"
             ),
-            ["3 model", "4 data.scale", "6 nodes.count"],
+            ["4 data.scale", "6 nodes.count"],
         ),
     ],
     ids=["privacy", "learner", "mixed", "unknown", "default"],

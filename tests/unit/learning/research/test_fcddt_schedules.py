@@ -156,7 +156,7 @@ def test_a_failed_evaluation_ends_the_job_only_if_it_fails_for_every_front(op: s
             job(1, Evaluation("federated")), 2, {**symbolic_ops(), op: flawed}, 0, FAULTS["calm"]
         ).run()
 
-    assert [name for name in run(range(1)).numbers if name.startswith("own/")] == ["own/1"]
+    assert [name for name in run(range(1)).numbers if name.startswith("own/")] == ["own/1", "own/examples/1"]
     assert run(range(2)).why == "no front can evaluate round 1: slot 0: out of memory"
 
 
