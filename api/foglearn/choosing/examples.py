@@ -27,6 +27,8 @@ MIN_TABLE_RANDOM_FEATURES: Final = 128
 PRIVATE_EPSILON: Final = 2.0
 MAX_BUDGET_SHARE: Final = 0.25
 NO_TUNING: Final = "which needs no tuning"
+ROUGH_THRESHOLD: Final = "a threshold from"
+"""The start of the warning about too few normal examples."""
 _NOUNS: Final = {"photos": "photos", "sounds": "sound clips", "arrays": "examples"}
 
 
@@ -67,7 +69,7 @@ def few_normal_examples(count: int, noun: str) -> list[str]:
     if count >= MIN_GOOD_EXAMPLES:
         return []
     return [
-        f"a threshold from {count} {noun} is rough, so expect false alarms; "
+        f"{ROUGH_THRESHOLD} {count} {noun} is rough, so expect false alarms; "
         f"collect about {MIN_GOOD_EXAMPLES} in all, under every condition that is normal"
     ]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import zip_longest
+from math import ceil
 from typing import Final
 
 from fog_common.wire.api.states import FINISHED
@@ -18,6 +19,8 @@ from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
 
 MAX_NAMED_CLASSES: Final = 5
+MAX_DATA_FACTOR: Final = 1_000_000
+"""Bounds the advice to collect more data, which a tiny share of false alarms would make infinite."""
 TOLERATED_FACTOR: Final = 1.1
 """Up to this many times the false alarms that the job asks for need no warning."""
 
@@ -37,10 +40,11 @@ def result_warnings(entry: JobEntry) -> list[str]:
         )
     examples = job.metrics.get(TOO_FEW_EXAMPLES, 0.0)
     if is_number_in_range(examples, 1.0) and 1 / (examples + 1) > TOLERATED_FACTOR * file.evaluation.false_alarm_share:
+        factor = ceil(min((1 / file.evaluation.false_alarm_share - 1) / examples, MAX_DATA_FACTOR))
         warnings.append(
             f"the threshold rests on too few held-out examples ({examples:.0f}), so expect about "
             f"{100 / (examples + 1):.2g} % false alarms, and not {100 * file.evaluation.false_alarm_share:g} %; "
-            "add normal examples"
+            f"collect about {factor} times as much data, under every condition that is normal"
         )
     # Secure aggregation has its own explanation for a metric that is missing.
     is_hidden = file.privacy.secure and MAP50 not in job.metrics

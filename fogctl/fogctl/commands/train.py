@@ -149,11 +149,14 @@ def _ask(question: Question) -> Answer:
     return answers[reply]
 
 
-def _explain(session: Session, chosen: ChosenJob) -> None:
+def _explain(session: Session, chosen: ChosenJob, will_train: bool) -> None:
+    from foglearn.choosing.examples import ROUGH_THRESHOLD
+
     for reason in chosen.reasons:
         session.out.note(reason)
     for warning in chosen.warnings:
-        write_note(f"warning: {warning}")
+        if not (will_train and warning.startswith(ROUGH_THRESHOLD)):  # the finished job warns with exact figures
+            write_note(f"warning: {warning}")
 
 
 def _checked_spec(chosen: ChosenJob) -> dict[str, Any]:
@@ -169,13 +172,13 @@ def _explained_spec(session: Session, chosen: ChosenJob) -> dict[str, Any]:
 
     spec = _checked_spec(chosen)
     require_packages(chosen)
-    _explain(session, chosen)
+    _explain(session, chosen, will_train=True)
     return spec
 
 
 def _write_job(session: Session, chosen: ChosenJob, file: Path, next_command: list[str]) -> None:
     _checked_spec(chosen)
-    _explain(session, chosen)
+    _explain(session, chosen, will_train=False)
     try:
         file.write_text(f"# `fogctl docs job-file` lists all keys.\n{chosen.yaml}", encoding="utf-8")
     except OSError as error:

@@ -523,7 +523,7 @@ def _round_line(entry: RoundInfo, status: JobStatus) -> str:
         [
             f"round {entry.round}/{status.rounds}",
             *metric_texts,
-            f"{entry.updates} updates",
+            "1 update" if entry.updates == 1 else f"{entry.updates} updates",
             f"so far {bytes_so_far(entry)}, {format_duration(entry.wall_s)}",
         ]
     )

@@ -56,6 +56,23 @@ def test_a_table_gives_a_model_and_a_next_command_that_works(capsys):
     assert command == ["fogctl", "predict", "my-parts.safetensors", "My Parts.csv"] and app.run(command[1:]) == 0
 
 
+def test_a_short_series_is_warned_about_once_and_its_period_has_a_unit(capsys):
+    flows = np.random.default_rng(0).normal(90, 1, 500)
+    lines = (f"2026-03-01T08:{row // 60:02}:{row % 60:02},{flow:.2f}\n" for row, flow in enumerate(flows))
+    Path("pump.csv").write_text("time,flow\n" + "".join(lines))
+    assert app.run(["train", "pump.csv", "--task", "anomalies"]) == 0
+    err = " ".join(capsys.readouterr().err.split())
+    assert err.count("warning: ") == 1 and "times as much data" in err and "at a period of 1 s" in err
+    assert app.run(["train", "pump.csv", "--task", "anomalies", "--out", "job.yaml"]) == 0
+    assert "warning: a threshold from 100 windows is rough" in capsys.readouterr().err
+
+
+def test_training_here_does_not_warn_about_what_a_node_sends(capsys):
+    np.savez("few.npz", x=np.random.default_rng(0).normal(size=(40, 50)).astype("float32"), y=np.arange(40) % 2)
+    assert app.run(["train", "few.npz"]) == 0
+    assert "secure_aggregation" not in capsys.readouterr().err
+
+
 def test_the_written_job_can_be_edited_and_run(capsys):
     write_parts("parts.csv")
     run_json(capsys, "train", "parts.csv", "--label", "verdict", "--out", "job.yaml")

@@ -67,6 +67,7 @@ def test_a_threshold_from_too_few_examples_says_what_to_expect(simulate, false_a
     assert code == 0
     assert text.count("too few held-out examples (40), so expect about 2.4 % false alarms, and not 1 %") == warns
     assert ("too few held-out" in text) == warns
+    assert ("collect about 3 times as much data" in text) == warns
 
 
 def test_a_small_score_keeps_three_digits():

@@ -15,7 +15,7 @@ from fog_common.disclosure import Problem
 from fog_learning.data.base import DataError
 from fog_learning.data.labels import merged_labels_note
 from fog_learning.data.series.columns import SeriesColumns
-from fog_learning.data.series.timeline import DOCS_HINT, round_period
+from fog_learning.data.series.timeline import DOCS_HINT, format_duration, round_period
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.column_warnings import column_warnings
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
@@ -50,7 +50,9 @@ def summarise_windows(columns: SeriesColumns, windows: int, width: int) -> str:
     run_starts, run_ends = series.runs.T
     lengths = run_ends - run_starts
     groups = len(set(series.groups[run_starts].tolist()))
-    gaps = f"{len(lengths) - groups} gaps" + (f", at a period of {series.period:.4g}" if series.period else "")
+    gaps = f"{len(lengths) - groups} gaps"
+    if series.period and columns.time is not None:
+        gaps += f", at a period of {format_duration(series.period, columns.time)}"
     if not windows:
         remedy = "give more rows, or train with a lower data.windows.length"
         if columns.windowing.resampled:

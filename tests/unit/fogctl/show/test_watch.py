@@ -53,6 +53,12 @@ def test_each_note_is_printed_once_when_the_nodes_have_checked_their_data(
     assert f"  note: {late_note}" in job_status_lines(end)
 
 
+def test_a_round_of_one_node_has_one_update(capsys: pytest.CaptureFixture[str]) -> None:
+    status = status_of("finished", 1)
+    watched(replace(status, history=(replace(status.history[0], updates=1),)))
+    assert "  1 update  " in capsys.readouterr().out
+
+
 def test_each_round_and_each_long_wait_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     update = "3 of 4 updates, waiting for pi-3, closes in"
     end = watched(
