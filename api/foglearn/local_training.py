@@ -21,7 +21,7 @@ from foglearn.training import announce, choose_local_job, plain_changes
 
 _NODE_PREFIX: Final = re.compile(r"\b(node|cloud)-\d+(, (node|cloud)-\d+)*: ")
 _FLEET_REMEDY: Final = re.compile(r"(, use fewer nodes)?, or set `privacy: \{secure_aggregation: true\}`")
-_ABOUT_A_SERVER: Final = "so its sums reveal"
+_ABOUT_A_SERVER: Final = "so what it sends for training reveals"
 
 
 def train(

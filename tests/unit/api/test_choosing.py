@@ -324,3 +324,8 @@ def test_a_sensors_recording_trains_on_the_quantities_that_all_nodes_have(tmp_pa
     job = valid(choose_job(fleet, "day"))
     assert job["model"] == {"name": "kmeans", "features": "values"} and job["data"]["features"] == ["on", odd]
     assert job["data"]["windows"] == {"length": 30, "step": 5, "time": "time", "group": "recording"}
+
+
+def test_secure_aggregation_can_be_set_for_photos_as_the_warning_about_few_examples_advises(tmp_path):
+    job = here(photos(tmp_path, {"good": 10, "bent": 10}), changes={"privacy.secure_aggregation": True})
+    assert job["privacy"] == {"secure_aggregation": True}

@@ -44,8 +44,9 @@ def exposure_warnings(parts: Sequence[Array], feature_count: int, class_names: S
     used_count = sum(len(rows_in_large_classes(y, MIN_EXAMPLES)) for y in parts)
     if 0 < used_count < feature_count:
         yield public(
-            f"this node has fewer examples than the {feature_count} features, so its sums reveal much about them "
-            f"to the server; to hide them, {MASK_HINT}"
+            f"this node has few examples (under {feature_count}), so what it sends for training reveals much about them "
+            "to the node that combines the results; if they are confidential, train on 3 nodes or more with "
+            "--set privacy.secure_aggregation=true"
         )
 
 

@@ -71,7 +71,8 @@ def test_a_regression_on_four_examples_sends_empty_sums(tmp_path):
 @pytest.mark.parametrize(("width", "warns"), [(30, False), (31, True)])
 def test_a_node_warns_if_it_has_fewer_examples_than_features(tmp_path, width, warns):
     warnings = node(tmp_path, *rows([10, 10, 10], width)).warnings
-    assert [f"fewer examples than the {width} features" in text for text in warnings] == [True] * warns
+    assert [f"few examples (under {width})" in text for text in warnings] == [True] * warns
+    assert all(text.endswith("--set privacy.secure_aggregation=true") for text in warnings)
 
 
 @pytest.mark.parametrize(("captured_count", "share"), [(4, 0.0), (10, 0.75)])
