@@ -148,7 +148,7 @@ class Feed:
             kind=self._kind,
             answers=self._throughput.answers,
             rate=self._throughput.rate(time.monotonic()) if health.state == "live" else 0.0,
-            lag_s=self._throughput.lag_s,
+            lag_s=self._throughput.lag_s(time.monotonic()),
             events=self._publisher.delivery() if self._publisher is not None else None,
             counts=UNSET if counts is None else reported_counts(counts),
         )

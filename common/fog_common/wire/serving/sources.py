@@ -75,7 +75,7 @@ class SourceState(SourceHealth, frozen=True, kw_only=True):
     rate: NonNegativeFloat = 0.0
     """The recent answers per second."""
     lag_s: NonNegativeFloat | None = None
-    """The recent seconds from the arrival of a frame or reading to its answer. It is null before the first answer."""
+    """The recent seconds from the arrival of a frame or reading to its answer. It is null without recent answers."""
     events: EventDelivery | None = None
     """It is null if the job publishes no events."""
     counts: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_REPORTED_CLASSES)] | UnsetType = UNSET

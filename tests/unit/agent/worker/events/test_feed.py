@@ -211,11 +211,20 @@ def test_the_rate_follows_the_recent_answers_and_is_zero_once_they_stop():
     throughput = Throughput()
     for number in range(100):
         throughput.add(number / 5, 1, lag_s=0.1234)
-    assert (throughput.rate(20.0), throughput.lag_s) == (5.0, 0.12)
+    assert (throughput.rate(20.0), throughput.lag_s(20.0)) == (5.0, 0.12)
     for number in range(30):
         throughput.add(20.0 + number, 40, lag_s=0.1)
     assert throughput.rate(50.0) == 40.0
     assert throughput.rate(100.0) == 0.0
+
+
+def test_an_idle_source_has_no_lag():
+    throughput = Throughput()
+    assert throughput.lag_s(0.0) is None
+    for second in range(260):
+        throughput.add(float(second), 1, lag_s=float(second))
+    assert throughput.lag_s(261.0) == 260.0
+    assert throughput.lag_s(300.0) is None
 
 
 def test_a_slow_source_keeps_its_rate_between_answers():
