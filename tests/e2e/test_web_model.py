@@ -104,14 +104,16 @@ def test_the_page_says_whether_a_served_model_is_right_and_what_it_is_doing(brow
 
 
 def test_a_model_that_is_not_served_has_its_report_and_serve_and_a_base_has_no_button(browser, world):
-    world.add_model(b"idle", "idle", report=REPORT)
-    world.add_model(b"worse", "idle", set_aside=f"the gate rejected it {MARKUP}")
+    world.add_model(b"idle", "idle", report=REPORT, metrics={"accuracy": 0.95})
+    world.add_model(b"worse", "idle", metrics={"accuracy": 0.9}, set_aside=f"the gate rejected it {MARKUP}")
     world.coordinator.core.models.add(ModelVersion(name="dino", source=stored_file(b"first"), is_base=True))
     with visiting(browser, world) as visitor:
         visitor.open("models/dino")
         expect(visitor.row("Versions", "dino:1")).to_contain_text("pretrained base")
         expect(visitor.button("Serve")).to_have_count(0)
+        expect(visitor.card("Versions")).not_to_contain_text("its own test")
         visitor.open("models/idle")
+        expect(visitor.card("Versions")).to_contain_text("Each version had its own test, perhaps on other examples")
         expect(visitor.card("Report")).to_contain_text("91 of 96")
         expect(visitor.row("Versions", "idle:2")).to_contain_text("the gate rejected it")
         check_screen(visitor, "model-idle")

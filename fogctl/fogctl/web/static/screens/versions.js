@@ -6,6 +6,9 @@ import { html } from "../preact.js";
 import { Card, Table, chips, jobLink, notice } from "../widgets.js";
 
 const EXPORTING = "The version is exported for serving first, unless it has been.";
+const OWN_TESTS =
+  "Each version had its own test, perhaps on other examples, so a lower result need not mean a worse model. " +
+  "A rollout compares two versions on the same examples.";
 const MOST_SKIPPED = 3;
 const STATE_TONES = { served: "good", waiting: "busy", "set aside": "warn" };
 
@@ -97,5 +100,10 @@ export function Versions({ versions, jobs }) {
     ["Created", (row) => moment(row.created_at).slice(0, -3)],
     ["", action, "number"],
   ];
-  return html`<${Card} name="Versions"><${Table} rows=${versions} first=${10} id=${(row) => row.model} columns=${columns} /><//>`;
+  const hasSeveralResults = versions.filter((row) => mainMetric(row).length > 0).length > 1;
+  return html`
+    <${Card} name="Versions">
+      <${Table} rows=${versions} first=${10} id=${(row) => row.model} columns=${columns} />
+      ${hasSeveralResults && html`<div class="body"><p class="muted">${OWN_TESTS}</p></div>`}
+    <//>`;
 }
