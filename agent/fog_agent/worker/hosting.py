@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.effects import LogMessage
 from fog_common.compat.formats import CHECKPOINT_FORMAT, FORMAT
-from fog_common.disclosure import problem_of, wrap_problem
+from fog_common.disclosure import Problem, problem_of, wrap_problem
 from fog_common.errors import FogError, OpError, WireError
 from fog_common.files.store import FileStore
 from fog_common.ids import TIERS
@@ -304,7 +304,18 @@ def notes_of(backend: Backend, setup: WorkerSetup, desired: DesiredJob) -> list[
     if setup.backend == "simulated":  # all nodes share the backend
         local_slots = _local_slot_numbers(desired, setup.node)
         slots = [slot for slot in slots if slot in local_slots]
-    return list(dict.fromkeys(note for slot in slots for note in notes_by_slot[slot])) if slots else None
+    notes = (_without_state_folder(note, setup.state_dir) for slot in slots for note in notes_by_slot[slot])
+    return list(dict.fromkeys(notes)) if slots else None
+
+
+def _without_state_folder(note: str, state_dir: str) -> str:
+    """Shorten the path with which a note on a recording begins, since the user has never named that folder."""
+    folder = f"{state_dir}/"
+    if not note.startswith(f"{folder}recordings/"):
+        return note
+    if isinstance(note, Problem):
+        return Problem(note.removeprefix(folder), note.public, note.unsealed.removeprefix(folder))
+    return note.removeprefix(folder)
 
 
 def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> Metrics:
