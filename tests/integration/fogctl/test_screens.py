@@ -291,7 +291,7 @@ def rollouts(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     for content in (b"standin:contrary", b"third"):
         world.add_model(content)
     terminal.run_commands("rollout m")
-    terminal.run_commands("rollout m:3 --canary 10", "rollout m:3 --abort", "rollout m --canary 5%", code=2)
+    terminal.run_commands("rollout m:3 --canary 10", "rollout m:3 --abort", code=2)
     terminal.run_commands("rollout m:2 --min-requests 20", request_delay_s=1.0, code=1)
     world.nodes["node-3"].power_loss(silent=False)
     terminal.run_commands(

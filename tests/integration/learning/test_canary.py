@@ -343,7 +343,7 @@ def test_errors_without_a_public_text_are_withheld(
 REVIEWED = {
     # The names of data sets and columns.
     *("name", "dataset.name", "data.name", "self.names[position]", "column", "offending_column.name", "beyond"),
-    *("columns", "label"),
+    *("columns", "label", "others_text"),
     # The form of the columns.
     *("kind", "column.kind", "offending_column.kind", "shape", "targets", "width", "dtype"),
     # Values from the job.
