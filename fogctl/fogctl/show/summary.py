@@ -42,6 +42,8 @@ def training_summary_lines(
     else:
         lines = [*brief_result_lines(status), "", _cost_line(status)]
     command = _next_command(status) if next_command is None else next_command
+    if command.startswith("fogctl serve") and not status.version.endswith(":1"):
+        lines.append(f"This is {status.version}. If an earlier one is served: `fogctl rollout {status.version}`")
     return [*lines, f"Next: `{command}`"] if command else lines
 
 

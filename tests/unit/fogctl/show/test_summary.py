@@ -46,10 +46,15 @@ def test_a_wait_for_updates_is_ordinary_unless_it_outlasts_the_rounds(what, sinc
 
 
 def test_the_summary_ends_with_the_command_that_serves_the_model():
-    status = status_of("finished", 3, report=REPORT, name="clothes", version="clothes:2")
+    status = status_of("finished", 3, report=REPORT, name="clothes", version="clothes:1")
     summary, _, costs, next_step = training_summary_lines(status)
     assert (summary, next_step) == (REPORT.summary, "Next: `fogctl serve clothes`")
     assert costs.startswith("Cost: ")
+
+
+def test_the_summary_of_a_later_version_names_it_and_its_rollout():
+    status = status_of("finished", 3, report=REPORT, name="clothes", version="clothes:11")
+    assert training_summary_lines(status)[-2].endswith("`fogctl rollout clothes:11`")
 
 
 def test_an_older_coordinator_gets_the_table():
