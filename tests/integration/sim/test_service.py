@@ -294,7 +294,7 @@ def test_a_serving_job_can_be_paused_resumed_stopped_and_removed():
     world = ServingWorld().serve()
     world.request("job.pause", job="s")
     world.wait_until(lambda: not world.answering_versions())
-    assert "`fogctl rollout m:1`" in world.expect_refusal("job.submit", spec=serving_job(name="t"))
+    assert "`fogctl job resume s`" in world.expect_refusal("job.submit", spec=serving_job(name="t"))
     world.nodes["node-1"].power_loss()
     world.request("job.resume", job="s")
     world.wait_until(lambda: len(world.answering_versions()) == 2)
