@@ -81,7 +81,7 @@ def test_the_tutorial_on_photos_leads_to_events_and_on_to_a_promoted_version(rea
 
     labeller = WasherLabeller(reader.page_link)
     deadline = time.monotonic() + 2 * DEMO_SILENCE_S
-    while (loop := labeller.label_a_page())["state"] != "awaiting":
+    while "waits to be promoted" not in (loop := labeller.label_a_page())["line"]:
         assert time.monotonic() < deadline, loop
     assert labeller.wrong_guesses > labeller.labelled / 3
     reader.stop_page()
