@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import unicodedata
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,7 +12,8 @@ from typing import Final
 
 from fog_agent.shared.config import require_utf8_path
 from fog_common.errors import ConfigError
-from fog_common.ids import is_id, validate_id
+from fog_common.ids import validate_id
+from foglearn.choosing.local_data import name_for
 
 MIN_PHOTOS_PER_CLASS: Final = 20
 """Photos are dealt to no more nodes than can each get this many of every class."""
@@ -30,7 +30,7 @@ def parse_data_options(options: Sequence[str]) -> dict[str, Path]:
         if not path_text or not os.path.exists(path):
             raise ConfigError(f"--data: there is no file or folder {path_text!r}")
         require_utf8_path(path, "--data")
-        name = validate_id(name, "--data: the name") if name else _name_of(path)
+        name = validate_id(name, "--data: the name") if name else name_for(path)
         if name in paths:
             raise ConfigError(f"--data: two data sets are called {name}; name one, as in --data other={path_text}")
         paths[name] = path
@@ -83,13 +83,3 @@ def _photos_if_nothing_else(path: Path) -> list[Path]:
         return []
     files = [file for file in walk_files(path) if file.name.lower() not in SYSTEM_FILE_NAMES]
     return files if all(file.suffix.lower() in IMAGE_SUFFIXES for file in files) else []
-
-
-def _name_of(path: Path) -> str:
-    """Return a data set's name for a file or folder, such as `line-3` for `Line 3.csv`."""
-    stem = path.name if path.is_dir() else path.name.partition(".")[0]
-    letters = unicodedata.normalize("NFKD", stem).encode("ascii", "ignore").decode()
-    name = re.sub(r"[^a-z0-9]+", "-", letters.lower()).strip("-")[:32]
-    if not is_id(name):
-        raise ConfigError(f"--data: {path.name!r} gives no name for a data set; write --data NAME={path}")
-    return name

@@ -76,12 +76,13 @@ def test_a_data_set_is_named_after_its_path_unless_it_gets_a_name(tmp_path: Path
         (["missing"], "there is no file or folder 'missing'"),
         (["a="], "there is no file or folder"),
         (["a=.", "a=."], "two data sets are called a"),
-        (["写真"], "write --data NAME="),
+        (["写真", "動画"], "name one, as in --data other=動画"),
     ],
 )
 def test_bad_data_options(options: list[str], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     Path("写真").mkdir()
+    Path("動画").mkdir()
     with pytest.raises(ConfigError, match=message):
         parse_data_options(options)
 
