@@ -4,6 +4,7 @@ import asyncio
 import json
 import random
 from collections import Counter
+from types import SimpleNamespace
 from urllib.parse import urlencode
 
 import pytest
@@ -245,7 +246,7 @@ def generated(rng, schema, key=""):
 
 
 @pytest.mark.parametrize("seed", range(12 if few.tier == "chaos" else 1))
-def test_generated_requests_get_a_documented_answer_or_a_4xx(seed):
+def test_generated_requests_get_a_documented_answer_or_a_4xx(seed, monkeypatch):
     rng, statuses = random.Random(seed), Counter()
     routes = [
         (path, method.upper(), each)
@@ -254,6 +255,8 @@ def test_generated_requests_get_a_documented_answer_or_a_4xx(seed):
         if "openapi" not in path
     ]
     with web_server(busy_world()) as api:
+        # A wait for a node ends by the simulation's clock, so that has to run meanwhile.
+        monkeypatch.setattr("foglearn.labelling.time", SimpleNamespace(sleep=api.world.wait))
         for path, method, operation in rng.sample(routes * 12, len(routes) * 12):
             parameters = [each for each in operation.get("parameters", ()) if each["in"] == "query"]
             required = [each["name"] for each in parameters if each["required"]]
