@@ -71,6 +71,10 @@ class Deployment:
             raise self._exit_error(name, completed.returncode)
         return completed.stdout
 
+    def daemon(self, machine: str, name: str) -> subprocess.Popen[bytes]:
+        """Return the process that was last started under this name."""
+        return self._machines[machine][name]
+
     def has_logged(self, name: str, text: str) -> bool:
         return text in self._log_file(name).read_text(errors="replace")
 
