@@ -51,7 +51,7 @@ def run_capture(folder: Path, arguments: argparse.Namespace) -> CommandOutput:
             {"model": model, "rows": state.rows, "size_bytes": state.size_bytes, "labelled": state.labelled}
             for model, state in states.items()
         ]
-        return {"models": stores}, lines or ["nothing is captured on this node; see `fogctl docs drift`"]
+        return {"models": stores}, lines or ["nothing is captured on this node; see `fogctl docs label`"]
     if arguments.model not in models:
         raise ConfigError(
             f"name a model of which this node has captured examples: {format_list(models) or 'there is none'}"
