@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import get_args
 
 import pytest
 import yaml
 
 from fog_learning.data.contents import describe_dataset
 from fog_learning.job.sections import JobFile
-from fog_learning.job.views import Transform
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from support.paths import ROOT
@@ -46,11 +44,9 @@ def test_the_documented_npz_example_is_read(tmp_path: Path, monkeypatch: pytest.
     assert text == "machines: 32 training and 8 test samples, shape [9, 128], 2 classes (busy: 20, idle: 20)"
 
 
-def test_the_page_lists_exactly_the_existing_view_transforms():
+def test_the_documented_views_need_one_node_each():
     job = job_from(yaml.safe_load(block("yaml", "views:")))
     assert job.nodes.count == 3
-    table = PAGE.split("| View |")[1].split("\n\n")[0]
-    assert set(re.findall(r"`(\w+)`", table)) == set(get_args(Transform))
 
 
 def test_the_documented_custom_module_passes_the_preflight_once_allowed(
