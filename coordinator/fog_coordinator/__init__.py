@@ -1,6 +1,6 @@
 """The coordinator of a fleet. Read `core.py` first; `shell/` runs it.
 
-Each folder imports only from those below it, as the table in docs/design/architecture.md lists them.
+Each folder imports only from those below it, in the order that pyproject.toml lists.
 """
 
 from fog_common.compat import deprecation
