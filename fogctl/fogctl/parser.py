@@ -12,10 +12,10 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.models import CommandInfo
 
+from fog_common.cli.conversions import skip_needless_conversions
 from fog_common.compat.version import version
 from fogctl import help_pages
 from fogctl.command_table import DESCRIPTION, EXIT_CODES, Command, CommandTable
-from fogctl.leaf_command import skip_needless_conversions
 
 _CATALOGUES: Final = ("methods", "architectures", "models")
 """The groups that list their entries if no subcommand is given."""

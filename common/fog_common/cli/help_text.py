@@ -6,12 +6,17 @@ from typing import Any
 
 from typer.core import TyperGroup
 
+from fog_common.cli.conversions import skip_needless_conversions
+
 
 class ProgramGroup(TyperGroup):
     """The top-level command group of a program, which hides the type of flags in `--help`.
 
     Newer versions of typer print `<bool>` after a flag, as if a value had to follow.
     """
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return skip_needless_conversions(super().get_params(ctx))
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         _hide_flag_types(self, ctx)

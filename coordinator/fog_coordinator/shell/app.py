@@ -24,6 +24,7 @@ from msgspec.structs import asdict, replace
 from fog_common.bus.address import parse_address
 from fog_common.bus.tls import check_plain_text, tls_context
 from fog_common.cli import error_exit, json_envelope, standard_streams
+from fog_common.cli.conversions import LightCommand
 from fog_common.cli.extras import require_extra
 from fog_common.cli.help_text import ProgramGroup
 from fog_common.compat.deprecation import alias_deprecated_names
@@ -52,8 +53,9 @@ app = typer.Typer(
         "keeps results and models, and answers fogctl."
     ),
 )
+# These paths are strings, because typer would load pydantic into the service to make a Path.
 File = Annotated[
-    Path | None,
+    str | None,
     typer.Option("--config", metavar="FILE", help="Configuration file. Without it, every key has its default."),
 ]
 Broker = Annotated[
@@ -62,7 +64,7 @@ Broker = Annotated[
 ]
 Fleet = Annotated[str | None, typer.Option("--fleet", help="Override `fleet` in the configuration.")]
 Folder = Annotated[
-    Path | None, typer.Option("--state-dir", metavar="DIR", help="Override `state_dir` in the configuration.")
+    str | None, typer.Option("--state-dir", metavar="DIR", help="Override `state_dir` in the configuration.")
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on standard output.")]
 Debug = Annotated[bool, typer.Option("--debug", help="Show a traceback for errors, and log in more detail.")]
@@ -83,7 +85,7 @@ def _options(
     """Options before the command."""
 
 
-@app.command()
+@app.command(cls=LightCommand)
 def run(
     config: File = None,
     broker: Broker = None,
@@ -269,10 +271,10 @@ def serve(config: CoordinatorConfig, warnings: Sequence[str] = ()) -> int:
 
 
 def _installed_settings(
-    config: Path | None, state: Path | None, debug: bool
+    config: Path | None, state: str | None, debug: bool
 ) -> tuple[CoordinatorConfig, Path | None, Path]:
     """Return the settings, their file and the state folder. They default to those of the installed service."""
-    if config is None and state in (None, SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
+    if config is None and (state is None or Path(state) == SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
         config = SERVICE_CONFIG
     settings, _ = _load_settings(config, None, None, state, debug)
     is_service = config is not None and config.resolve() == SERVICE_CONFIG.resolve() and not settings.state_dir
@@ -280,9 +282,10 @@ def _installed_settings(
 
 
 def _load_settings(
-    config: Path | None, broker: str | None, fleet: str | None, state: Path | None, debug: bool
+    file: str | Path | None, broker: str | None, fleet: str | None, state: str | None, debug: bool
 ) -> tuple[CoordinatorConfig, list[str]]:
     """Return the settings, in which command-line options override the file, and the warnings about the file."""
+    config = None if file is None else Path(file)
     settings, warnings = read_config(config) if config is not None else (CoordinatorConfig(), [])
     if broker is not None:
         host, port = parse_address(broker, settings.broker.has_tls)
@@ -290,7 +293,7 @@ def _load_settings(
     if fleet is not None:
         settings = replace(settings, fleet=validate_id(fleet, "--fleet"))
     if state is not None:
-        settings = replace(settings, state_dir=str(state))
+        settings = replace(settings, state_dir=str(Path(state)))
     if config is not None and settings.broker.password_file and not Path(settings.broker.password_file).is_absolute():
         password_path = config.parent / settings.broker.password_file
         if password_path.exists():

@@ -1,0 +1,35 @@
+"""Keeps typer from importing pydantic for values that need no conversion.
+
+Newer versions of typer convert each value with pydantic. Its import takes a third of a short command's time, and 9 MB
+that a service would hold for good.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from typer.core import TyperCommand
+
+
+class LightCommand(TyperCommand):
+    """A command that converts only the values that need it."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return skip_needless_conversions(super().get_params(ctx))
+
+
+def skip_needless_conversions(parameters: list[Any]) -> list[Any]:
+    """Let the values pass that have their type already, such as defaults and names, and return the parameters."""
+    for parameter in parameters:
+        if hasattr(parameter, "type_descriptor"):
+            parameter.process_value = partial(_process_value, parameter)
+    return parameters
+
+
+def _process_value(parameter: Any, ctx: Any, value: Any) -> Any:
+    if value is None and (ctx.resilient_parsing or not parameter.required):
+        value = () if parameter.multiple or parameter.nargs == -1 else None
+    elif type(value) is not parameter.type_descriptor.annotation or (isinstance(value, str) and not value.isascii()):
+        return type(parameter).process_value(parameter, ctx, value)
+    return parameter.callback(ctx, parameter, value) if parameter.callback else value
