@@ -20,6 +20,7 @@ from fog_common.compat.version import VERSION
 from foglearn.bundled_files import bundled_files
 from support.broker import require_program
 from support.paths import ROOT
+from support.tutorials import follow_to_a_sensors_alarm, reading_in
 
 PIP = (sys.executable, "-m", "pip", "--quiet")
 
@@ -41,9 +42,8 @@ def output(*command: str | Path, cwd: Path, code: int = 0) -> str:
     return ended.stderr if code else ended.stdout
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("source", "template"), [("wheel", "torch"), ("git", "sklearn")])
-def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, template: str, tmp_path: Path) -> None:
+def install(source: str, tmp_path: Path) -> tuple[Path, Path]:
+    """Install from the "wheel" or from "git", and return the installed fogctl and an empty folder to work in."""
     if source == "wheel":
         output(*PIP, "wheel", "--no-deps", ROOT, cwd=tmp_path)
         requirement = str(next(tmp_path.glob("foglearn-*.whl")))
@@ -52,7 +52,7 @@ def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, temp
         require_program("git", shutil.which("git"))
         if not (ROOT / ".git").exists():
             pytest.skip("the source is not a git checkout")
-        requirement = f"git+{ROOT.as_uri()}@{output('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"
+        requirement = f"foglearn[demo] @ git+{ROOT.as_uri()}@{output('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"
     venv.create(tmp_path / "venv", symlinks=True)
     python, fogctl = tmp_path / "venv/bin/python", tmp_path / "venv/bin/fogctl"
     output(*PIP, "--python", python, "install", "--no-deps", requirement, cwd=tmp_path)
@@ -62,7 +62,22 @@ def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, temp
     assert Path(output(python, "-c", "import foglearn; print(foglearn.__file__)", cwd=work).strip()).is_relative_to(
         tmp_path
     )
+    return fogctl, work
 
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_the_demo_and_the_tutorial_on_a_sensor_run_outside_the_checkout(source: str, tmp_path: Path) -> None:
+    fogctl, work = install(source, tmp_path)
+    with reading_in(work, PATH=os.pathsep.join([str(fogctl.parent), os.environ["PATH"]]), PYTHONPATH="") as reader:
+        assert json.loads(reader.run("fogctl demo --json"))["data"]["accuracy"] > 0.9
+        follow_to_a_sensors_alarm(reader)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("source", "template"), [("wheel", "torch"), ("git", "sklearn")])
+def test_a_new_project_and_an_example_run_outside_the_checkout(source: str, template: str, tmp_path: Path) -> None:
+    fogctl, work = install(source, tmp_path)
     for program in ("fogctl", "fog-agent", "fog-coordinator"):
         assert output(fogctl.with_name(program), "--version", cwd=work).split()[-1] == VERSION
     if ".dev" in VERSION and (ROOT / ".git").exists():  # between releases

@@ -12,7 +12,7 @@ import pytest
 
 from support.pages import DOCS, blocks
 from support.paths import ROOT
-from support.tutorials import DEMO, DEMO_SILENCE_S, TutorialReader, reader
+from support.tutorials import DEMO_SILENCE_S, TutorialReader, follow_to_a_sensors_alarm, reader
 from support.washer_labels import WasherLabeller
 
 __all__ = ["reader"]
@@ -23,10 +23,11 @@ def assert_a_seven(answer: str) -> None:
     assert body["model_version"] == "1" and body["outputs"][-1]["data"] == ["7"], body
 
 
-def test_the_readme_leads_to_an_answer(reader: TutorialReader):
-    reader.follow(*(block for block in blocks(ROOT / "README.md") if block.text.startswith(DEMO)))
-    assert_a_seven(reader.output("curl"))
-    for url in reader.urls[1:]:
+def test_the_demos_model_answers_on_every_edge_node(reader: TutorialReader):
+    for line in ("fogctl demo --stay", "export FOGLEARN_BROKER=", "fogctl serve digits --on tier=edge"):
+        reader.type(line)
+    assert len(reader.urls) == 4
+    for url in reader.urls:
         assert_a_seven(reader.run(f"curl {url}/v2/models/digits/infer -d @examples/seven.json"))
     suggested = next(line for line in reader.output("fogctl serve").splitlines() if line.lstrip().startswith("curl"))
     assert json.loads(reader.run(suggested))["outputs"][0]["shape"] == [1, 10]
@@ -54,16 +55,7 @@ def test_the_tutorials_lead_from_a_first_job_to_a_served_custom_model(reader: Tu
 
 @pytest.mark.slow
 def test_the_tutorial_on_alarms_leads_to_events_of_a_sensor_and_of_a_camera(reader: TutorialReader):
-    page = blocks(DOCS / "tutorials/alarms.md")
-    fault = next(block for block in page if "'fault'" in block.text)
-    camera_start = page.index(fault) + 1
-    reader.follow(*page[:camera_start])
-    assert "pressure" in reader.output("fog-agent check")
-    reader.wait_for_demo('pi-1/my-pump/pump/events .*"anomaly": true')
-    reader.run(fault.text.replace("'fault'", "'normal'"))
-    reader.wait_for_demo('pi-1/my-pump/pump/events .*"anomaly": false')
-
-    reader.follow(*page[camera_start:])
+    reader.follow(*follow_to_a_sensors_alarm(reader))
     reader.run("python examples/belt.py rusty 7")  # the tutorial has sent three
     reader.run("python examples/belt.py good 10")
     for kind in ("rusty", "good"):  # the model errs on a few drawings

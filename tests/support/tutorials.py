@@ -11,6 +11,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -18,9 +19,8 @@ import pytest
 import foglearn
 from support.broker import require_program
 from support.commands import TIMEOUT_S, CommandRunner
-from support.pages import Block
+from support.pages import DOCS, Block, blocks
 
-DEMO = "make demo ARGS=--stay"
 DEMO_SILENCE_S = 600
 """How long the demo may print nothing before the test fails."""
 
@@ -43,8 +43,8 @@ class TutorialReader:
         self._exports: dict[str, str] = {}
         self._demo_lines = queue.SimpleQueue[str]()
 
-    def follow(self, *blocks: Block) -> None:
-        for block in blocks:
+    def follow(self, *steps: Block) -> None:
+        for block in steps:
             if block.language == "sh":
                 for line in block.text.splitlines():
                     self.type(line.partition("#")[0].strip())
@@ -119,8 +119,8 @@ class TutorialReader:
     def type(self, line: str) -> None:
         if line.startswith("export FOGLEARN_DATA="):
             self.commands.environment["FOGLEARN_DATA"] = line.partition("=")[2].replace("$PWD", str(self.commands.home))
-        elif line == DEMO or line.startswith("fogctl demo"):
-            self._start_demo("fogctl demo --stay" if line == DEMO else line)
+        elif line.startswith("fogctl demo"):
+            self._start_demo(line)
         elif line.startswith("fog-agent run"):
             self._start_agent(line)
         elif line.startswith("fogctl label"):
@@ -143,15 +143,32 @@ class TutorialReader:
         return re.findall(r"agent-\d +answering +\w+:1 +(\S+)", self.output("fogctl serve "))
 
 
+def follow_to_a_sensors_alarm(reader: TutorialReader) -> list[Block]:
+    """Follow the tutorial on alarms until the pump's alarm has begun and ended, and return its remaining blocks."""
+    page = blocks(DOCS / "tutorials/alarms.md")
+    fault = next(block for block in page if "'fault'" in block.text)
+    camera_start = page.index(fault) + 1
+    reader.follow(*page[:camera_start])
+    assert "pressure" in reader.output("fog-agent check")
+    reader.wait_for_demo('pi-1/my-pump/pump/events .*"anomaly": true')
+    reader.run(fault.text.replace("'fault'", "'normal'"))
+    reader.wait_for_demo('pi-1/my-pump/pump/events .*"anomaly": false')
+    return page[camera_start:]
+
+
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[TutorialReader]:
-    """Yield a reader in a folder with the examples.
-
-    Afterwards, stop the demo and check that it leaves nothing behind.
-    """
+    """Yield a reader in a folder with the examples."""
     require_program("curl", shutil.which("curl"))
     foglearn.write_examples(tmp_path)
-    with CommandRunner(tmp_path, {"no_proxy": "127.0.0.1"}) as commands:
+    with reading_in(tmp_path) as tutorial_reader:
+        yield tutorial_reader
+
+
+@contextmanager
+def reading_in(folder: Path, **environment: str) -> Iterator[TutorialReader]:
+    """Yield a reader. Afterwards, stop the demo and check that it leaves nothing behind."""
+    with CommandRunner(folder, {"no_proxy": "127.0.0.1", **environment}) as commands:
         reader = TutorialReader(commands)
         yield reader
         if reader.page is not None and reader.page.poll() is None:
@@ -163,4 +180,4 @@ def reader(tmp_path: Path) -> Iterator[TutorialReader]:
         reader.demo.wait(TIMEOUT_S)
         assert reader.demo.returncode == 0
         assert commands.leftover_processes() == []
-        assert not list((tmp_path / "tmp").glob("foglearn-demo-*"))
+        assert not list((folder / "tmp").glob("foglearn-demo-*"))
