@@ -44,13 +44,19 @@ nav:
       - index.md
       - limitations.md
   - Tutorials:
-      - tutorials/photos.md
       - tutorials/alarms.md
+      - tutorials/photos.md
+      - tutorials/real-machines.md
       - tutorials/first-job.md
       - tutorials/own-code.md
       - tutorials/serve-a-model.md
-      - tutorials/real-machines.md
   - How-to guides:
+      - Cameras and sensors:
+          - how-to/sensors.md
+          - how-to/detectors.md
+          - how-to/cameras.md
+          - how-to/record.md
+          - how-to/events.md
       - Train:
           - how-to/train-on-your-data.md
           - how-to/demo.md
@@ -59,22 +65,17 @@ nav:
           - how-to/data.md
           - how-to/images.md
           - how-to/train-a-detector.md
-          - how-to/box-labels.md
           - how-to/pretrained.md
           - how-to/tables.md
-          - how-to/columns.md
           - how-to/time-series.md
           - how-to/anomalies.md
           - how-to/data-stats.md
           - how-to/learners.md
-          - how-to/export-a-learner.md
-          - how-to/own-metrics.md
           - how-to/flower.md
           - how-to/compress.md
           - how-to/large-models.md
           - how-to/privacy.md
           - how-to/stragglers.md
-          - how-to/auto-topology.md
           - how-to/contributions.md
           - how-to/manage-jobs.md
           - how-to/python.md
@@ -84,23 +85,14 @@ nav:
           - how-to/serve.md
           - how-to/photos-and-sound.md
           - how-to/roll-out.md
-          - how-to/model-page.md
           - how-to/drift.md
           - how-to/label.md
           - how-to/loop.md
-          - how-to/mqtt-requests.md
-      - Cameras and sensors:
-          - how-to/sensors.md
-          - how-to/detectors.md
-          - how-to/cameras.md
-          - how-to/record.md
-          - how-to/events.md
       - Operate:
           - how-to/install.md
           - how-to/boards.md
           - how-to/enrol.md
           - how-to/tls.md
-          - how-to/replace-ca.md
           - how-to/agent.md
           - how-to/links.md
           - how-to/coordinator.md
@@ -110,7 +102,6 @@ nav:
           - how-to/upgrade.md
       - Research:
           - how-to/simulate.md
-          - how-to/sweep.md
           - how-to/write-a-strategy.md
           - how-to/write-a-method.md
   - Methods:
@@ -119,16 +110,13 @@ nav:
       - methods/async.md
       - methods/fog.md
       - methods/personalised.md
-      - methods/multi-task.md
       - methods/distillation.md
       - methods/fcddt.md
       - methods/fpl.md
       - methods/network-aware.md
       - methods/multi-agent.md
-      - methods/environments.md
       - methods/wireless.md
       - methods/split-inference.md
-      - methods/early-exit.md
   - Reference:
       - reference/job-file.md
       - reference/features.md
@@ -147,23 +135,16 @@ nav:
       - The system:
           - results/flower-and-flare.md
           - results/performance.md
-          - results/overhead.md
           - results/scale.md
-          - results/cluster.md
           - results/retraining.md
           - results/fault-tolerance.md
           - results/links.md
           - results/serving.md
           - results/sources.md
-          - results/photo-costs.md
           - results/large-models.md
           - results/privacy.md
           - results/split-inference-costs.md
-          - results/placement-accuracy.md
-          - results/time-series.md
-          - results/sums.md
-          - results/first-week.md
-          - results/detectors.md
+          - results/accuracy.md
           - results/anomalies.md
       - The papers:
           - results/fog-learning.md
@@ -174,12 +155,9 @@ nav:
           - results/survey.md
           - results/compression.md
           - results/federated-methods.md
-          - results/wireless-links.md
-          - results/multi-agent-learning.md
   - Design:
       - design/architecture.md
       - design/recovery.md
       - design/security.md
       - design/placement.md
-      - design/sizing.md
       - Decisions: design/adr/index.md

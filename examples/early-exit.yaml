@@ -1,4 +1,4 @@
-# A CNN with side heads after its two convolutions, where easy images can exit early. See `fogctl docs early-exit`.
+# A CNN with side heads after its two convolutions, where easy images can exit early. See `fogctl docs split-inference`.
 # MNIST must be on the nodes, as for mnist-cnn.yaml. Afterwards `fogctl model export early-exit` measures the thresholds.
 name: early-exit
 method: {name: fedavg, local_steps: 100}

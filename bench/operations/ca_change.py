@@ -2,7 +2,7 @@
 
     python -m bench.operations.ca_change [--kills] [--keep FOLDER]
 
-The change follows docs/how-to/replace-ca.md. One client asks over HTTP. Another connects to the broker for each
+The change follows docs/how-to/tls.md. One client asks over HTTP. Another connects to the broker for each
 request, as `fogctl infer` does, with that command's default of 10 s. One node is away during the whole first step.
 With --kills, the coordinator, a training agent and the broker are killed after every run of `fogctl ca`.
 

@@ -1,4 +1,4 @@
-"""The CA of a live fleet is replaced as docs/how-to/replace-ca.md says."""
+"""The CA of a live fleet is replaced as docs/how-to/tls.md says."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A plain client of MQTT 3.1.1 asks a real worker, by the lines of docs/how-to/mqtt-requests.md."""
+"""A plain client of MQTT 3.1.1 asks a real worker, by the lines of docs/how-to/serve.md."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.exported import small_result
 from support.paths import ROOT
 from support.serving import serve_live
 
-PAGE = (ROOT / "docs/how-to/mqtt-requests.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/how-to/serve.md").read_text(encoding="utf-8")
 
 
 def documented_command(start: str) -> list[str]:

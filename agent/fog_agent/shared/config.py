@@ -128,11 +128,12 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     policy: Policy = Policy()
     """Which jobs may run on this node, who may receive its samples, and how much it may use. The agent enforces the
     policy whatever the coordinator places here. A key that is left out allows everything, except `modules` (code
-    shipped with jobs) and `capture` (keeping inference requests). A key without a value also allows everything, but the
-    agent warns of it, and `fog-agent check` refuses it.
+    shipped with jobs), `capture` (keeping inference requests) and `record` (recording a source). A key without a value
+    also allows everything, but the agent warns of it, and `fog-agent check` refuses it.
 
     The names of operators, nodes and sites come from the coordinator, so the policy protects against jobs but not
-    against a dishonest coordinator. Only `modules` protects against both.
+    against a dishonest coordinator. Only `modules`, a privacy budget, and `capture.labellers` on a node with a
+    certificate protect against both.
     """
     methods: tuple[str, ...] = ()
     """Learning methods from installed packages that a job may use on this node (entry points in the group

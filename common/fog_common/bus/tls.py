@@ -35,7 +35,7 @@ _ALERT_TEXTS: Final = {
     ),
     "ALERT_UNKNOWN_CA": (
         "does not know the CA of the certificate {certificate}; it belongs to another fleet, "
-        "or the CA was replaced (`fogctl docs replace-ca`)"
+        "or the CA was replaced (`fogctl docs tls`)"
     ),
     "ALERT_BAD_CERTIFICATE": "refuses the certificate {certificate}; check the broker's clock, and see its log",
     "ALERT_UNSUPPORTED_CERTIFICATE": "refuses the certificate {certificate}, which is not a client certificate",

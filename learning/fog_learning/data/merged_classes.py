@@ -17,7 +17,7 @@ def merged_class_names(names_by_node: Collection[tuple[str, ...]]) -> tuple[str,
 def box_classes_problem(names_by_node: Mapping[str, tuple[str, ...]]) -> str | None:
     """Return why the classes of the boxes on these nodes cannot be merged, or None if they can."""
     if names_by_node and not any(names_by_node.values()):
-        return "no node has a photo with a box; label the objects, see `fogctl docs box-labels`"
+        return "no node has a photo with a box; label the objects, see `fogctl docs train-a-detector`"
     numbered = [node for node, names in names_by_node.items() if names and all(map(str.isdecimal, names))]
     named = [node for node, names in names_by_node.items() if names and not any(map(str.isdecimal, names))]
     if numbered and named:

@@ -121,7 +121,12 @@ def unread_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
     if job.train.optimizer == "adam":
         yield IneffectiveKeys("train", ("momentum",), "adam has built-in momentum; only optimizer: sgd reads it")
     if evaluation.where != "federated":
-        yield IneffectiveKeys("evaluation", ("holdout",), f"only where: federated reads it, this is {evaluation.where}")
+        yield IneffectiveKeys(
+            "evaluation",
+            ("holdout",),
+            f"only where: federated reads it, this is {evaluation.where}",
+            "set where: federated",
+        )
     if evaluation.where != "central":
         yield IneffectiveKeys("evaluation", ("by",), f"only where: central reads it, this is {evaluation.where}")
     # `job.rounds` is the section for asynchronous rounds, and is None if they are synchronous.

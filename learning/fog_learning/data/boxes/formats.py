@@ -14,7 +14,7 @@ from fog_learning.data.boxes.voc import is_voc, read_voc
 from fog_learning.data.boxes.yolo import find_yolo_files, is_yolo, read_yolo
 from fog_learning.data.boxes.yolo_settings import read_settings, yaml_part_lists
 
-DOCS_HINT: Final = "see `fogctl docs box-labels`"
+DOCS_HINT: Final = "see `fogctl docs train-a-detector`"
 DETECTOR_HINT: Final = (
     f"its photos are labelled with boxes; to learn to find these objects, set `model: {{name: detector}}`; {DOCS_HINT}"
 )

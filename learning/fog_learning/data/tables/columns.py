@@ -56,7 +56,7 @@ def merge_vocabularies(
         raise ConfigError(
             f"column {empty[0][:80]} holds words, but none of them stands in {MIN_ROWS_PER_WORD} "
             "training rows of one node, so there is nothing to learn from it; "
-            "leave it out with data.ignore, or name its kind in data.kinds; see `fogctl docs columns`"
+            "leave it out with data.ignore, or name its kind in data.kinds; see `fogctl docs tables`"
         )
     if reason := vocabulary_size_problem(names, vocabulary):
         raise ConfigError(reason)

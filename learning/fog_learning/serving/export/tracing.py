@@ -45,7 +45,7 @@ _PACKED_SEQUENCE_MESSAGE: Final = (
 )
 _HIDDEN_STATE_REMEDY: Final = (
     "a served model keeps no hidden state, "
-    "so let module() return a wrapper that starts from zeros (`fogctl docs export-a-learner`)"
+    "so let module() return a wrapper that starts from zeros (`fogctl docs learners`)"
 )
 
 Inputs = Mapping[str, Tensor]

@@ -72,10 +72,10 @@ def column_problems(job: JobFile, dataset: Dataset, examples: ExampleSummary) ->
             return [
                 public(
                     f"{key} does not work with data.missing: {job.data.missing}; set data.missing: drop; "
-                    "see `fogctl docs columns`"
+                    "see `fogctl docs tables`"
                 )
             ]
-        remedy = "leave it out with data.ignore, or write it as numbers; see `fogctl docs columns`"
+        remedy = "leave it out with data.ignore, or write it as numbers; see `fogctl docs tables`"
         return [
             public(
                 f"{key} does not work with column {offending_column.name} of data set {dataset.name}, "
