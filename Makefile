@@ -49,7 +49,7 @@ TIERS ?= demo test test-claims test-ui test-tutorials test-sources test-flower t
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-sources bench-sources test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-sources bench-sources test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -80,6 +80,7 @@ help:
 	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"
 	@echo "make chaos   6 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (hours; SEED=N for other schedules)"
 	@echo "             its steps: $(CHAOS)"
+	@echo "make soak    two hours of cameras, sensors, a loop and short jobs on shaped links, with random kills (ARGS=\"--minutes 10 --seed 1\")"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make packages  the wheel and the Debian packages, into dist (ARCH=arm64 PY=3.13 for other machines)"
 	@echo "make test-packages  as root: lintian, then the commands of the tutorial for real machines, upgrade and purge on four Debian machines in namespaces"
@@ -269,6 +270,9 @@ test-slow: $(READY)
 
 test-slow-live: $(READY)
 	$(BIN)/python -m pytest --tier chaos $(LIVE)
+
+soak: $(READY)
+	$(BIN)/python -m bench.soak $(ARGS)
 
 attacks: $(READY)
 	$(BIN)/python -m bench.attacks $(ARGS)

@@ -1,0 +1,27 @@
+"""The limits on what a fleet keeps on disk. Two are set lower than by default, so that a run reaches them."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from fog_agent.daemon.node.worker_logs import MAX_LOG_BYTES
+from fog_agent.worker.events.disk_queue import MAX_QUEUE_BYTES, SEGMENTS_PER_QUEUE
+
+KEEP_JOBS: Final = 10
+CAPTURE_MB: Final = 2
+
+
+class Bound(NamedTuple):
+    """A part of a state folder that fills up to a limit, and may therefore grow while it is below that."""
+
+    max_mb: float
+    reason: str
+
+
+BOUNDS: Final = {
+    "agent.log": Bound(2 * MAX_LOG_BYTES / 1e6, "rotated between two files"),
+    "captured": Bound(1.25 * CAPTURE_MB, "policy.capture.max_mb, and a quarter for the database's own pages"),
+    "events": Bound(2 * MAX_QUEUE_BYTES / SEGMENTS_PER_QUEUE / 1e6, "one segment of the queue for each source"),
+    "journal.sqlite-wal": Bound(4.5, "SQLite's checkpoint after 1000 pages"),
+}
+"""By the name of the file or folder. All other parts must level off, as those do that `keep_jobs` and `keep` limit."""
