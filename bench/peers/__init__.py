@@ -1,4 +1,5 @@
-"""Compares foglearn with its peers, Flower and NVIDIA FLARE, on the same FedAvg jobs: `make bench-peers`.
+"""Compares foglearn with its peers: `make bench-peers`.
 
-Each system is deployed with TLS in its own Linux namespaces. docs/results/flower-and-flare.md describes the method.
+Flower and NVIDIA FLARE run the same FedAvg jobs, and LitServe and BentoML serve the same models. Each system is deployed
+in its own Linux namespaces. docs/results/flower-and-flare.md and docs/results/serving.md describe the methods.
 """

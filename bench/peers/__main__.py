@@ -1,8 +1,9 @@
-"""Measure foglearn and its peers, Flower and NVIDIA FLARE, on the same jobs, and print the table.
+"""Measure foglearn and its peers, and print the tables.
 
-A part is one measurement, such as the cost of a round, the recovery from a kill, or a round behind a bad link. A trial
-deploys one system in its own Linux namespaces, and measures the parts that share a job. Results are stored, so the
-table also shows those of earlier runs. The exit code is 1 if a measurement failed.
+Flower and NVIDIA FLARE train the same jobs, and LitServe and BentoML serve the same models. A part is one measurement,
+such as the cost of a round, the recovery from a kill, or serving. A trial deploys one system in its own Linux
+namespaces, and measures the parts that share a job. Results are stored, so the tables also show those of earlier runs.
+The exit code is 1 if a measurement failed.
 """
 
 from __future__ import annotations
@@ -24,17 +25,23 @@ from bench.peers.bad_links import LINKS
 from bench.peers.deployment import Failed
 from bench.peers.parts import PARTS
 from bench.peers.results import Result, latest
+from bench.peers.serving.servers import SERVERS
 from bench.peers.systems import OURS, SYSTEMS
-from bench.peers.table import TABLES, table, with_table
+from bench.peers.table import LAYOUTS, table, with_table
 from bench.peers.trial import ROOT, Trial
 from fog_learning.data import DataError
 
-PAGE: Final = "docs/results/flower-and-flare.md"
-JOBS: Final = (("rounds", "kill"), ("mnist",), ("large",))
+JOBS: Final = (("rounds", "kill"), ("mnist",), ("large",), ("serving",))
 """The groups of parts that share one deployment and its job."""
-ALL_PARTS: Final = [*PARTS, *LINKS]
+ALL_PARTS: Final = [*PARTS, *LINKS, "serving"]
+ALL_SYSTEMS: Final = {**SYSTEMS, **SERVERS}
 STAGGER_S: Final = 20.0
 """The time between the starts of trials that run concurrently."""
+
+
+def systems_for(part: str, systems: Sequence[str]) -> list[str]:
+    """Return those of the systems that a part compares."""
+    return [system for system in systems if system in (SERVERS if part == "serving" else SYSTEMS)]
 
 
 def trial_order(
@@ -47,8 +54,9 @@ def trial_order(
     for repeat in range(repeats):
         for job in JOBS:
             if chosen_parts := tuple(part for part in job if part in parts):
-                for offset in range(len(systems)):
-                    yield repeat, chosen_parts, systems[(repeat + offset) % len(systems)]
+                compared = systems_for(job[0], systems)
+                for offset in range(len(compared)):
+                    yield repeat, chosen_parts, compared[(repeat + offset) % len(compared)]
 
 
 def parser() -> argparse.ArgumentParser:
@@ -61,7 +69,7 @@ def parser() -> argparse.ArgumentParser:
         help="measure only these parts; the others keep their results",
     )
     parser.add_argument(
-        "--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), help="measure only these systems"
+        "--systems", nargs="+", choices=ALL_SYSTEMS, default=list(ALL_SYSTEMS), help="measure only these systems"
     )
     parser.add_argument("--repeats", type=_positive_int, default=1, help="runs of each measurement (default: 1)")
     parser.add_argument(
@@ -83,7 +91,7 @@ def parser() -> argparse.ArgumentParser:
         "--pip-args", type=shlex.split, default=[], help="further arguments for pip, e.g. PyTorch's CPU index"
     )
     parser.add_argument("--stored", action="store_true", help="measure nothing; show the stored results")
-    parser.add_argument("--docs", "--readme", action="store_true", help=f"also write the table into {PAGE}")
+    parser.add_argument("--docs", "--readme", action="store_true", help="also write the tables into docs/results")
     return parser
 
 
@@ -110,21 +118,22 @@ def measure(options: argparse.Namespace) -> bool:
             parts = [part for part in parts if part != "mnist"]
     for folder in (envs, results):
         folder.mkdir(parents=True, exist_ok=True)
-    systems = [system for system in SYSTEMS if system in options.systems] if parts else []
+    needed = {system for part in parts for system in systems_for(part, options.systems)}
+    systems = [system for system in ALL_SYSTEMS if system in needed]
     for peer in [system for system in systems if system != OURS]:
         try:
             environments.install(peer, envs / peer, options.pip_args, _log)
         except Failed as error:
             _log(f"{peer} is not measured: {error}")
             systems.remove(peer)
-    succeeded = set(systems) == set(options.systems)
+    succeeded = bool(systems) and set(systems) == needed
     run_timestamp = datetime.now(UTC).strftime("%Y-%m-%dT%H%M%S")
     cores = len(os.sched_getaffinity(0))
     finished: list[Trial] = []
 
     def run(repeat: int, chosen_parts: tuple[str, ...], system: str, nodes: int) -> None:
         environment = Path(sys.prefix) if system == OURS else envs / system
-        version = environments.version(environment, SYSTEMS[system].package)
+        version = environments.version(environment, ALL_SYSTEMS[system].package)
         result_template = Result(
             system=system,
             version=version,
@@ -147,9 +156,11 @@ def measure(options: argparse.Namespace) -> bool:
 
     trials = list(trial_order(parts, systems, options.repeats))
     for repeat, chosen_parts, system in trials:
-        run(repeat, chosen_parts, system, options.nodes)
+        run(repeat, chosen_parts, system, 1 if chosen_parts == ("serving",) else options.nodes)
     # Behind a bad link the systems mostly wait, so those trials run side by side.
-    link_trials = [((part,), system) for part in reversed(LINKS) if part in parts for system in systems]
+    link_trials = [
+        ((part,), system) for part in reversed(LINKS) if part in parts for system in systems_for(part, systems)
+    ]
     for repeat in range(options.repeats):
         threads = [threading.Thread(target=run, args=(repeat, *trial, 1), daemon=True) for trial in link_trials]
         for thread in threads:
@@ -169,21 +180,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
         )
         return 2
     succeeded = options.stored or measure(options)
-    texts = {}
-    for marker, rows in TABLES.items():
-        parts = {row.part for row in rows}
-        nodes = 1 if parts == set(LINKS) else options.nodes
-        stored = latest(options.results, nodes)
+    texts = []
+    for layout in LAYOUTS:
+        parts = {row.part for row in layout.rows}
+        stored = latest(options.results, layout.nodes or options.nodes)
         if results := [result for result in stored if result.part in parts]:
-            texts[marker] = table(results, rows)
+            texts.append((layout, table(results, layout)))
     if not texts:
         _log(f"{options.results} has no results for {options.nodes} nodes: run make bench-peers")
         return 1
-    for marker, text in texts.items():
+    for layout, text in texts:
         sys.stdout.write(f"{text}\n\n")
         if options.docs:
-            page = ROOT / PAGE
-            page.write_text(with_table(page.read_text(encoding="utf-8"), text, marker), encoding="utf-8")
+            page = ROOT / layout.page
+            page.write_text(with_table(page.read_text(encoding="utf-8"), text, layout.marker), encoding="utf-8")
     return 0 if succeeded else 1
 
 

@@ -1,4 +1,4 @@
-"""Starts, kills and measures the processes of a federated learning system that is being benchmarked.
+"""Starts, kills and measures the processes of a system that is being benchmarked.
 
 All of them run on this computer. Each is assigned to the "machine" on which it would run in production, which is a node
 or the server side, so that memory can be summed and processes can be killed by machine.
@@ -7,6 +7,7 @@ or the server side, so that memory can be summed and processes can be killed by 
 from __future__ import annotations
 
 import contextlib
+import re
 import subprocess
 import time
 from collections.abc import Callable
@@ -104,10 +105,10 @@ class Deployment:
         for daemon in self._machines.pop(machine, {}).values():
             daemon.wait(TIMEOUT_S)
 
-    def cpu_s(self) -> float:
-        """Return the user and system seconds of all daemons and their descendants, including exited descendants."""
+    def cpu_s(self, *machines: str) -> float:
+        """Return the user and system seconds of these machines, or of all. Exited descendants of daemons count too."""
         seconds = 0.0
-        for machine in self._machines:
+        for machine in machines or self._machines:
             for process in self._processes(machine):
                 with contextlib.suppress(psutil.NoSuchProcess):
                     times = process.cpu_times()
@@ -125,6 +126,22 @@ class Deployment:
                     if memory_info != psutil.Process(process.ppid()).memory_info():
                         memory[machine] += memory_info.rss / 1e6
         return memory
+
+    def pss_mb(self, machine: str) -> float:
+        """Return the summed PSS that a machine's processes would have on a computer of their own, in 10^6 bytes.
+
+        The kernel's PSS of a library shrinks if the benchmark or a coordinator maps it too, which would favour foglearn.
+        So only anonymous memory is taken from it, and each mapped file counts once, with the most that a process holds.
+        """
+        anonymous_bytes = 0
+        bytes_by_file: dict[str, int] = {}
+        for process in self._processes(machine):
+            with contextlib.suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
+                rollup = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
+                anonymous_bytes += sum(1024 * int(kib) for kib in re.findall(r"Pss_Anon:\s+(\d+)", rollup))
+                for mapped in process.memory_maps():
+                    bytes_by_file[mapped.path] = max(bytes_by_file.get(mapped.path, 0), mapped.rss - mapped.anonymous)
+        return (anonymous_bytes + sum(bytes_by_file.values())) / 1e6
 
     def _processes(self, machine: str) -> list[psutil.Process]:
         daemons = [

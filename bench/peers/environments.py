@@ -1,4 +1,4 @@
-"""Installs the peers, the systems that foglearn is compared with (Flower and FLARE), into virtual environments."""
+"""Installs the peers, the systems that foglearn is compared with, into virtual environments."""
 
 from __future__ import annotations
 
@@ -13,12 +13,17 @@ from bench.peers.deployment import Failed
 from fog_common.system.logs import last_lines
 
 INSTALL_TIMEOUT_S: Final = 1800.0
+_TRAINING: Final = ("systems", ("torch", "numpy"))
+_SERVING: Final = ("serving", ("onnxruntime", "numpy", "pillow"))
+PEERS: Final = {"flower": _TRAINING, "flare": _TRAINING, "litserve": _SERVING, "bentoml": _SERVING}
+"""For each peer, the folder with its list of versions, and the libraries that it shares with foglearn."""
 
 
 def pinned_requirements(peer: str) -> list[str]:
-    """Return every package of a peer as NAME==VERSION. torch and numpy get the versions that foglearn runs with."""
-    lines = (Path(__file__).parent / "systems" / f"{peer}.txt").read_text().splitlines()
-    shared = [f"{name}=={metadata.version(name).partition('+')[0]}" for name in ("torch", "numpy")]
+    """Return every package of a peer as NAME==VERSION. Shared libraries get the versions that foglearn runs with."""
+    folder, libraries = PEERS[peer]
+    lines = (Path(__file__).parent / folder / f"{peer}.txt").read_text().splitlines()
+    shared = [f"{name}=={metadata.version(name).partition('+')[0]}" for name in libraries]
     return [line for line in lines if not line.startswith("#")] + shared
 
 

@@ -1,4 +1,4 @@
-"""Stores and loads the results of the comparison of foglearn with Flower and FLARE.
+"""Stores and loads the results of the comparison of foglearn with its peers.
 
 There is one JSON file for each system, part (a kind of measurement, such as `rounds` or `kill`) and repeat.
 """

@@ -1,4 +1,4 @@
-"""Formats the comparison of foglearn with its peers, Flower and FLARE, as Markdown, and inserts it into a page.
+"""Formats the comparison of foglearn with its peers as Markdown, and inserts it into a page.
 
 A table has a row for each metric and a column for each system. A cell shows the median of the repeated runs.
 """
@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from bench.peers.results import Result
+from bench.peers.serving.servers import SERVERS, Server
 from bench.peers.systems import OURS, SYSTEMS
+from bench.peers.systems.base import System
 from bench.peers.workloads import MNIST_ROUNDS, MNIST_TARGET
 
 
@@ -51,8 +53,41 @@ LINK_ROWS: Final = (
     Row("idle", "month_mb", "an idle node in 30 days", "MB"),
 )
 """The rows for bad links. `flap` is a link that keeps going down, and `thin` has a very slow uplink."""
-TABLES: Final = {"bench-peers": ROWS, "bench-peers-links": LINK_ROWS}
-"""The rows of each table, by the name of the marker comments that enclose it in the docs."""
+SERVING_ROWS: Final = tuple(
+    row
+    for model, title in (("tiny", "Tiny model, 64 numbers as JSON"), ("resnet", "ResNet-18, a JPEG of 640 × 480"))
+    for row in (
+        Row("serving", f"{model}_cpu_ms", f"{title}: CPU time for an answer", "ms"),
+        Row("serving", f"{model}_latency_ms", "… median latency", "ms"),
+        Row("serving", f"{model}_rss_mb", "… memory, summed RSS", "MB"),
+        Row("serving", f"{model}_pss_mb", "… memory, PSS", "MB"),
+    )
+)
+
+
+class Layout(NamedTuple):
+    """What a table shows, and where it stands in the docs."""
+
+    marker: str
+    """The name in the two comments that enclose the table."""
+    rows: Sequence[Row]
+    page: str = "docs/results/flower-and-flare.md"
+    systems: Mapping[str, type[System | Server]] = SYSTEMS
+    setting: str = "the nodes ({nodes}) and the server side share {cores} cores"
+    nodes: int | None = None
+    """The number of nodes in its measurements, unless that is the user's choice."""
+
+
+TRAINING: Final = Layout("bench-peers", ROWS)
+SERVING: Final = Layout(
+    "bench-peers-serving",
+    SERVING_ROWS,
+    page="docs/results/serving.md",
+    systems=SERVERS,
+    setting="server and client share {cores} cores",
+    nodes=1,
+)
+LAYOUTS: Final = (TRAINING, Layout("bench-peers-links", LINK_ROWS, nodes=1), SERVING)
 
 
 class Cell(NamedTuple):
@@ -64,19 +99,19 @@ class Cell(NamedTuple):
     """
 
 
-def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
+def table(results: Sequence[Result], layout: Layout = TRAINING) -> str:
     """Return the table with its caption. The last column names each peer whose printed value is better than ours."""
     headings = []
-    for name, system in SYSTEMS.items():
+    for name, system in layout.systems.items():
         versions = _join_distinct(result.version.partition("+")[0] for result in results if result.system == name)
         headings.append(f"{system.title} {versions}".strip())
-    lines = [["", *headings, f"ahead of {OURS}"], ["---"] * (len(SYSTEMS) + 2)]
-    for row in rows:
+    lines = [["", *headings, f"ahead of {OURS}"], ["---"] * (len(layout.systems) + 2)]
+    for row in layout.rows:
         cells = {
             name: _make_cell(row, [result for result in results if (result.system, result.part) == (name, row.part)])
-            for name in SYSTEMS
+            for name in layout.systems
         }
-        lines.append([row.title, *(cell.text for cell in cells.values()), _better_peers(cells)])
+        lines.append([row.title, *(cell.text for cell in cells.values()), _better_peers(cells, layout)])
     if any(result.repeat for result in results):
         repeats = "Figures are medians, with the minimum and maximum in brackets"
     else:
@@ -84,7 +119,7 @@ def table(results: Sequence[Result], rows: Sequence[Row] = ROWS) -> str:
     commands = _join_distinct(f"`{result.command}`" for result in results)
     nodes = _join_distinct(result.nodes for result in results)
     cores = _join_distinct(result.cores for result in results)
-    caption = f"Measured by {commands}: the nodes ({nodes}) and the server side share {cores} cores. {repeats}."
+    caption = f"Measured by {commands}: {layout.setting.format(nodes=nodes, cores=cores)}. {repeats}."
     return "\n".join([caption, "", *(f"| {' | '.join(line)} |" for line in lines)])
 
 
@@ -114,9 +149,11 @@ def _make_cell(row: Row, repeats: Sequence[Result]) -> Cell:
     return Cell(text, -float(median) if row.more_is_better else float(median))
 
 
-def _better_peers(cells: dict[str, Cell]) -> str:
+def _better_peers(cells: dict[str, Cell], layout: Layout) -> str:
     costs = {name: cell.cost for name, cell in cells.items() if cell.cost is not None}
-    better = [f"**{SYSTEMS[name].title}**" for name, cost in costs.items() if OURS in costs and cost < costs[OURS]]
+    better = [
+        f"**{layout.systems[name].title}**" for name, cost in costs.items() if OURS in costs and cost < costs[OURS]
+    ]
     return ", ".join(better) or ("neither" if len(costs) == len(cells) else "unknown")
 
 

@@ -1,4 +1,4 @@
-"""Runs one trial of the comparison of foglearn with Flower and FLARE.
+"""Runs one trial of the comparison of foglearn with its peers.
 
 A trial deploys one system, takes the measurements ("parts") that share one job, and stores a result for each.
 `Trial.run` starts this module again as process 1 of new Linux namespaces, so that the trial has its own network and
@@ -24,10 +24,13 @@ from msgspec.structs import replace
 from bench.links.shaper import Shaper
 from bench.peers import bad_links, workloads
 from bench.peers.apps.workload import WORKLOAD_VARIABLE, Workload
-from bench.peers.deployment import Deployment, Failed
+from bench.peers.deployment import SERVER, Deployment, Failed
 from bench.peers.network import NODES_ADDRESS, isolated
 from bench.peers.parts import PARTS
 from bench.peers.results import Result
+from bench.peers.serving.measure import measure_server
+from bench.peers.serving.models import MODELS
+from bench.peers.serving.servers import NODE, SERVERS
 from bench.peers.systems import SYSTEMS
 from bench.peers.systems.base import System
 from fog_common.system.logs import last_lines
@@ -42,6 +45,8 @@ VARIABLES: Final = {
     "PYTHONUNBUFFERED": "1",
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
+    "BENTOML_DO_NOT_TRACK": "True",
+    "ORT_DISABLE_TELEMETRY": "1",
 }
 
 
@@ -93,14 +98,17 @@ class Trial(msgspec.Struct, frozen=True):
                 result.store(Path(self.results))
 
 
-def _deploy(trial: Trial, folder: Path, workload: Workload) -> System:
-    variables = VARIABLES | {
+def _variables(trial: Trial, folder: Path) -> dict[str, str]:
+    return VARIABLES | {
         "PATH": f"{trial.environment}/bin:{os.environ['PATH']}",
         "PYTHONPATH": str(ROOT),
         "HOME": str(folder),
         "TMPDIR": str(folder),
-        WORKLOAD_VARIABLE: json.dumps(dataclasses.asdict(workload)),
     }
+
+
+def _deploy(trial: Trial, folder: Path, workload: Workload) -> System:
+    variables = _variables(trial, folder) | {WORKLOAD_VARIABLE: json.dumps(dataclasses.asdict(workload))}
     system = SYSTEMS[trial.blank.system](Deployment(folder, trial.logs, variables), workload)
     system.deploy()
     time.sleep(SETTLE_S)
@@ -118,7 +126,25 @@ def _measure_behind_link(trial: Trial, folder: Path) -> None:
     result.store(Path(trial.results))
 
 
+def _measure_serving(trial: Trial, folder: Path) -> None:
+    """Deploy the system from scratch for each model. The name of a metric begins with that of its model."""
+    figures: dict[str, float] = {}
+    for name, make_model in MODELS.items():
+        for parent in (folder, trial.logs):
+            (parent / name).mkdir()
+        deployment = Deployment(folder / name, trial.logs / name, _variables(trial, folder / name))
+        server = SERVERS[trial.blank.system](deployment, make_model())
+        figures |= {f"{name}_{metric}": value for metric, value in measure_server(server).items()}
+        encryption = server.encryption()
+        deployment.kill(NODE)
+        deployment.kill(SERVER)
+    replace(trial.blank, part="serving", encryption=encryption, figures=figures).store(Path(trial.results))
+
+
 def _measure(trial: Trial, folder: Path) -> None:
+    if trial.parts == ("serving",):
+        _measure_serving(trial, folder)
+        return
     if trial.parts[0] in bad_links.LINKS:
         _measure_behind_link(trial, folder)
         return

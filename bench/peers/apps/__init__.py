@@ -1,4 +1,4 @@
-"""The code that Flower and NVIDIA FLARE run when they are compared with foglearn.
+"""The code that the peers run when they are compared with foglearn.
 
 It runs in their virtual environments, so it must import nothing of foglearn.
 """

@@ -16,7 +16,7 @@ from typing import Any, Final
 from safetensors.numpy import load_file
 
 from bench.peers.apps.workload import Arrays, Workload
-from bench.peers.deployment import SERVER, Failed
+from bench.peers.deployment import SERVER, Deployment, Failed
 from bench.peers.network import ON_NODES, SERVER_ADDRESS, is_listening
 from bench.peers.systems.base import PORT, System
 from bench.peers.workloads import SEED
@@ -55,6 +55,31 @@ def job_file(workload: Workload) -> dict[str, Any]:
     }
 
 
+def init_fleet(deployment: Deployment) -> None:
+    """Write the certificates, and the configuration of the server side and the operator."""
+    listen = f"--listen={SERVER_ADDRESS}:{PORT}"
+    deployment.run("init", *AS_USER, "fogctl", "broker", "init", listen, "--out", deployment.folder)
+
+
+def start_broker_and_coordinator(deployment: Deployment) -> None:
+    mosquitto = find_mosquitto()
+    if mosquitto is None:
+        raise Failed("mosquitto is not installed (Debian: apt install mosquitto)")
+    deployment.start(SERVER, "broker", *AS_USER, mosquitto, "-c", "mosquitto.conf")
+    deployment.wait("the broker to listen", lambda: is_listening(PORT))
+    deployment.start(SERVER, "coordinator", "fog-coordinator", "run", "--config", "coordinator.yaml")
+
+
+def enrol_nodes(deployment: Deployment, settings: dict[str, dict[str, Any]]) -> None:
+    """Enrol the nodes that `settings` names, and add their settings to their files `agent-NODE.yaml`."""
+    answer = deployment.run("enroll", "fogctl", "enroll", *settings, "--json", "--timeout=60", "--config", OPERATOR)
+    for node, enrolment in zip(settings, json.loads(answer)["data"]["lines"], strict=True):
+        config = deployment.folder / f"agent-{node}.yaml"
+        deployment.run(f"join-{node}", *ON_NODES, "fog-agent", "join", enrolment["line"], "--config", config)
+        with config.open("a") as file:
+            file.writelines(f"{key}: {json.dumps(value)}\n" for key, value in settings[node].items())
+
+
 class Foglearn(System):
     title = package = "foglearn"
     enrolment_ports = (PORT + 1,)
@@ -63,21 +88,14 @@ class Foglearn(System):
     _last_round = 0
 
     def configure(self) -> None:
-        self.deployment.run(
-            "init", *AS_USER, "fogctl", "broker", "init", f"--listen={SERVER_ADDRESS}:{PORT}", "--out", self.folder
-        )
+        init_fleet(self.deployment)
         (self.folder / "job.yaml").write_text(json.dumps(job_file(self.workload)))
 
     def enrol(self) -> None:
-        answer = self.deployment.run(
-            "enroll", "fogctl", "enroll", *self.nodes, "--json", "--timeout=60", "--config", OPERATOR
-        )
-        enrolments = json.loads(answer)["data"]["lines"]
-        for slot, (node, enrolment) in enumerate(zip(self.nodes, enrolments, strict=True)):
-            config = self.folder / f"agent-{node}.yaml"
-            self.deployment.run(f"join-{node}", *ON_NODES, "fog-agent", "join", enrolment["line"], "--config", config)
-            with config.open("a") as file:
-                file.write(f"datasets: {json.dumps({'rows': str(self.workload.rows_file(slot))})}\n")
+        settings = {
+            node: {"datasets": {"rows": str(self.workload.rows_file(slot))}} for slot, node in enumerate(self.nodes)
+        }
+        enrol_nodes(self.deployment, settings)
 
     def ca_file(self) -> Path:
         return self.folder / "ca.crt"
@@ -90,11 +108,7 @@ class Foglearn(System):
         return f"{super().encryption()}, sealed"
 
     def start_server(self) -> None:
-        if (mosquitto := find_mosquitto()) is None:
-            raise Failed("mosquitto is not installed (Debian: apt install mosquitto)")
-        self.deployment.start(SERVER, "broker", *AS_USER, mosquitto, "-c", "mosquitto.conf")
-        self.deployment.wait("the broker to listen", lambda: is_listening(PORT))
-        self.deployment.start(SERVER, "coordinator", "fog-coordinator", "run", "--config", "coordinator.yaml")
+        start_broker_and_coordinator(self.deployment)
         self.deployment.start(SERVER, "cloud-1", "fog-agent", "run", "--config", "agent-cloud-1.yaml")
 
     def node_command(self, slot: int) -> list[str | Path]:

@@ -1,16 +1,18 @@
-"""The comparison with Flower and FLARE, without either installed: its table, its results, its meters, and that all
-systems get the same job.
+"""The comparison with the peers, without any installed: its tables, its results, its meters, and that all systems get
+the same job.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import socket
 import ssl
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -19,14 +21,19 @@ import numpy as np
 import psutil
 import pytest
 import torch
+from bench.peers import __main__ as command
 from bench.peers import environments, network, workloads
-from bench.peers.__main__ import PAGE, main, measure, parser, repeat_command, trial_order
+from bench.peers.__main__ import ALL_SYSTEMS, main, measure, parser, repeat_command, trial_order
+from bench.peers.apps.onnx_model import MODEL_FILE, OnnxModel
 from bench.peers.apps.training import Trainer
 from bench.peers.deployment import SERVER, Deployment, Failed
 from bench.peers.results import Result, latest
+from bench.peers.serving import models
+from bench.peers.serving.measure import check_answer
+from bench.peers.serving.servers import LitServe
 from bench.peers.systems import SYSTEMS
 from bench.peers.systems.foglearn import job_file
-from bench.peers.table import table, with_table
+from bench.peers.table import SERVING, TRAINING, table, with_table
 from bench.peers.trial import Trial
 
 from fog_common.system.ports import HOST
@@ -81,7 +88,7 @@ def test_repeats_show_median_range_and_missing_runs() -> None:
 
 
 def test_the_results_page_takes_the_table_with_versions_and_command() -> None:
-    page, text = (ROOT / PAGE).read_text(), table([result("flower")])
+    page, text = (ROOT / TRAINING.page).read_text(), table([result("flower")])
     written = with_table(page, text)
     assert (
         all(word in written for word in ("Measured by `make bench-peers`", "Flower 1.2 ", "## Deployments"))
@@ -126,8 +133,13 @@ def test_a_newer_result_replaces_only_its_own_part_and_a_failure_loses_nothing(t
 
 
 def test_the_order_of_the_systems_rotates_between_repeats() -> None:
-    assert "".join(system for _, _, system in trial_order(["mnist", "kill", "rounds"], "abc", 2)) == "abcabcbcabca"
-    assert list(trial_order(["kill"], "a", 1)) == [(0, ("kill",), "a")]
+    order = [system for _, _, system in trial_order(["mnist", "kill", "rounds"], list(SYSTEMS), 2)]
+    assert order == ["foglearn", "flower", "flare"] * 2 + ["flower", "flare", "foglearn"] * 2
+
+
+def test_a_part_is_measured_only_for_the_systems_that_it_compares() -> None:
+    trials = list(trial_order(["serving", "kill"], ["flare", "bentoml"], 1))
+    assert trials == [(0, ("kill",), "flare"), (0, ("serving",), "bentoml")]
 
 
 def test_mnist_is_not_measured_without_its_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -135,10 +147,14 @@ def test_mnist_is_not_measured_without_its_files(tmp_path: Path, capsys: pytest.
     assert "mnist is not measured" in capsys.readouterr().err and not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("peer", ["flower", "flare"])
+@pytest.mark.parametrize("peer", [name for name in ALL_SYSTEMS if name != "foglearn"])
 def test_every_package_of_a_peer_is_pinned(peer: str) -> None:
     versions = dict(pin.split("==") for pin in environments.pinned_requirements(peer))
-    assert SYSTEMS[peer].package in versions and torch.__version__.startswith(versions["torch"])
+    assert ALL_SYSTEMS[peer].package in versions and versions["numpy"] == np.__version__
+    if peer in SYSTEMS:
+        assert torch.__version__.startswith(versions["torch"])
+    else:
+        assert "torch" not in versions and versions["onnxruntime"] == metadata.version("onnxruntime")
 
 
 def test_the_peers_train_the_model_of_our_job(tmp_path: Path) -> None:
@@ -178,6 +194,27 @@ def test_child_processes_are_measured_and_killed_with_their_machine(deployment: 
     )
 
 
+def test_memory_that_processes_share_counts_once_in_the_pss(deployment: Deployment) -> None:
+    share = "import os, signal; held = b'x' * 50_000_000; os.fork() or print('forked', flush=True); signal.pause()"
+    deployment.start(SERVER, "daemon", sys.executable, "-c", share)
+    deployment.wait("the child", lambda: deployment.has_logged("daemon", "forked"))
+    assert deployment.memory_mb()[SERVER] > 100
+    assert 50 < deployment.pss_mb(SERVER) < 80
+    assert deployment.cpu_s("another machine") == 0
+
+
+def test_a_served_answer_must_be_that_of_onnx_runtime(deployment: Deployment) -> None:
+    server = LitServe(deployment, models.tiny())
+    (deployment.folder / MODEL_FILE).write_bytes(server.model.onnx)
+    scores = OnnxModel(deployment.folder / MODEL_FILE).scores(server.model.tensor)
+    check_answer(server, json.dumps(scores.tolist()).encode())
+    for wrong in (scores * 1.001, scores[:, :1], scores * np.nan):
+        with pytest.raises(Failed, match="but ONNX Runtime computes"):
+            check_answer(server, json.dumps(wrong.tolist()).encode())
+    with pytest.raises(Failed, match="stopped answering"):
+        check_answer(server, None)
+
+
 def test_a_wait_ends_at_its_timeout_or_when_a_daemon_exits(deployment: Deployment) -> None:
     with pytest.raises(TimeoutError, match="for round 1"):
         deployment.wait("round 1", lambda: False, 0)
@@ -191,3 +228,15 @@ def test_stored_results_are_shown_without_measuring(tmp_path: Path, capsys: pyte
     assert main(arguments) == 1 and "run make bench-peers" in capsys.readouterr().err
     result("flare", figures={"round_s": 1.5}).store(tmp_path)
     assert main(arguments) == 0 and "| 1.50 s |" in capsys.readouterr().out
+
+
+def test_the_serving_table_has_its_own_peers_and_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = tmp_path / SERVING.page
+    page.parent.mkdir(parents=True)
+    page.write_text("<!-- bench-peers-serving: begin -->\n<!-- bench-peers-serving: end -->\n")
+    monkeypatch.setattr(command, "ROOT", tmp_path)
+    for system, cpu_ms in (("foglearn", 2), ("litserve", 3), ("bentoml", 1)):
+        result(system, "serving", nodes=1, figures={"tiny_cpu_ms": cpu_ms}).store(tmp_path)
+    assert main(["--stored", "--docs", "--results", str(tmp_path)]) == 0
+    assert "| foglearn 1.2 | LitServe 1.2 | BentoML 1.2 |" in page.read_text()
+    assert "| 2.00 ms | 3.00 ms | 1.00 ms | **BentoML** |" in page.read_text()
