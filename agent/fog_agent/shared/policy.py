@@ -22,8 +22,8 @@ of a data set, and a *site* is a group of nodes that share a local network. An e
       modules: {keys: [ssh-ed25519 AAAA…]}   # whose shipped code may run here
 
 A key that is left out allows everything, except `capture` (keeping inference requests), `record` and `modules`. Only
-`modules` also protects against a dishonest coordinator, because the names of operators and sites, and the placements,
-all come from the coordinator.
+`modules`, a privacy budget, and `capture.labellers` on a node with a certificate also protect against a dishonest
+coordinator, because the names of operators and sites, and the placements, all come from the coordinator.
 """
 
 from __future__ import annotations
