@@ -4,6 +4,9 @@ Nothing marks a stream, so the inputs themselves must show it. Likeness alone do
 look alike too, and in a table with two columns every row has close neighbours. Rows belong to a stream if those that
 were captured one after the other are alike more often than chance explains, or if they share a run of readings.
 
+Some dependence goes unnoticed: windows that are each scaled on their own, texts that are not equal, and noisy copies
+that lie far apart in the traffic, above all if an input is a single value. Such rows may count as independent.
+
 Distances are squared, and are measured as a share of the distance between two unrelated rows of the same store.
 """
 
