@@ -1,196 +1,183 @@
 """Runs the main benchmarks, and prints each result beside the bound that it should meet.
 
-    python -m bench [--rounds N] [--only PART]
+    python -m bench [--rounds N] [--only PART...]
 
-Each benchmark module returns its results by name. A result is a dict whose `value` is compared with the bound, and
-whose other keys are details. `--help` lists the parts. A run without `--only` also writes bench/results/latest.json.
+Each part returns its results by name. A result is a dict whose `value` is compared with its bound in bench/bounds.py,
+and whose other keys are details. `--help` lists the parts. The results are also written to bench/results/latest.json,
+or with `--only` to a file there that is named after the parts.
+
+A part that fails does not stop the others. The exit code is 1 if a part has failed or a bound is missed.
 """
 
 from __future__ import annotations
 
 import argparse
+import compileall
 import json
 import os
 import platform
+import re
 import sys
 import time
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from importlib import import_module
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from unittest.mock import patch
 
-from bench import compressing, learner, observability, sealing, sim_scale, teams, web_page, workers
-from bench.large import figures as large
-from bench.movement import scale
-from bench.privacy import figures as privacy
-from bench.serving import bars
-from fog_common.errors import FogError
+from bench.bounds import BOUNDS, Results, format_table, is_missed
+from fog_learning.data.errors import DataError
 
-RESULTS: Final = Path(__file__).parent / "results" / "latest.json"
-BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "round_ratio": ("at most", 1.4, "FedAvg round / bare paho loop, 4 nodes x 1 M, wall"),
-    "round_cpu_ratio": ("at most", 1.4, "the same by the CPU of all processes"),
-    "round_late_ratio": ("", 0.0, "wall time with late: accept, where an update waits for its checkpoint"),
-    "small_ratio": ("at most", 3.0, "FedAvg round / bare paho loop, 2 nodes x 0.1 M, wall"),
-    "small_cpu_ratio": ("", 0.0, "the same by the CPU of all processes"),
-    "small_late_ratio": ("", 0.0, "wall time with late: accept, where an update waits for its checkpoint"),
-    "wire_ratio": ("at most", 1.05, "bytes that the broker received / ideal payload"),
-    "daemon_rss_mb": ("at most", 40.0, "memory of an idle daemon, MB"),
-    "daemon_tls_rss_mb": ("at most", 40.0, "the same with TLS and a certificate"),
-    "worker_rss_mb": ("", 0.0, "memory of a worker, MB (shared pages included)"),
-    "averaging_ratio": ("at least", 0.25, "averaging / one numpy float32 add"),
-    "sim_bytes": ("at most", 0.0, "simulator: bytes that differ / bytes of the live run"),
-    "sim_round": ("at most", 0.3, "simulator: |simulated / live round time - 1|"),
-    "split_ratio": ("at least", 0.85, "steps/s of live fcddt, 4 nodes / one process, union batch"),
-    "split_cpu_ratio": ("at most", 1.25, "CPU of such a step, all processes and the broker / that process"),
-    "split_one_node": ("", 0.0, "steps/s of live fcddt, 1 node / one process"),
-    **compressing.BOUNDS,
-    **sealing.BOUNDS,
-    **sim_scale.BOUNDS,
-    **workers.BOUNDS,
-    **observability.BOUNDS,
-    **scale.BOUNDS,
-    **bars.BOUNDS,
-    **teams.BOUNDS,
-    **learner.BOUNDS,
-    **large.BOUNDS,
-    **privacy.BOUNDS,
-    **web_page.BOUNDS,
+RESULTS_FOLDER: Final = Path(__file__).parent / "results"
+SOURCE_FOLDERS: Final = ("common", "learning", "agent", "coordinator")
+
+
+class Part(NamedTuple):
+    """A group of results that are measured together."""
+
+    function: str
+    """The function that measures them, as `module:name` within this package. It is imported when it is needed."""
+    description: str
+    on_request: bool = False
+    """Whether the part runs only if `--only` names it."""
+    needs_data: bool = False
+    """Whether the part sees $FOGLEARN_DATA. A starting agent reads every data set there, which disturbs the timing."""
+
+
+PARTS: Final = {
+    "rounds": Part("roundtime:measure", "the time of a round, beside a bare MQTT loop"),
+    "sealing": Part("sealing:measure", "TLS and sealing, beside a plain fleet"),
+    "fleet": Part("rounds:measure", "bytes on the wire, and the memory of agents and workers"),
+    "workers": Part("workers:measure", "the start of a worker, and the memory of a job's server"),
+    "averaging": Part("averaging:measure", "averaging, beside a NumPy addition"),
+    "codecs": Part("compressing:measure", "the codecs that compress updates"),
+    "split": Part("split:measure", "split training, beside one process (needs MNIST)", needs_data=True),
+    "simulation": Part("simulation:compare_with_live", "the simulator, beside a live fleet"),
+    "sim-scale": Part("sim_scale:measure", "the simulator with up to 10 000 nodes"),
+    "observability": Part("observability:measure", "the cost and the accuracy of metrics"),
+    "movement": Part("movement.scale:measure", "the planning of data movement"),
+    "serving": Part("serving.live:measure", "serving, beside a bare ONNX Runtime session"),
+    "cut": Part("serving.cut:measure", "serving a model that is cut in two"),
+    "marl": Part("teams:measure", "multi-agent learning in one process, beside a plain loop"),
+    "learner": Part("learner:measure", "a Learner, beside its plain script"),
+    "large": Part("large.figures:measure", "models of 25 M and 100 M parameters", on_request=True),
+    "huge": Part("large.figures:measure_huge", "a model of 600 M parameters", on_request=True),
+    "privacy": Part(
+        "privacy.figures:measure", "secure aggregation and differential privacy", on_request=True, needs_data=True
+    ),
+    "ui": Part("web_page:measure", "the web page", on_request=True),
 }
-"""Maps a result's name to (comparison, bound, description). A result with an empty comparison has no bound.
-
-In the descriptions, the "bare paho loop" sends a round's bytes with the MQTT client paho alone, "1 M" is the number of
-the model's parameters, and `fcddt` is a method of split learning.
-"""
 
 
-def main() -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
+    options = _parser().parse_args(arguments)
+    names = options.only or [name for name, part in PARTS.items() if not part.on_request]
+    measurements = {name: partial(_measure, name, options.rounds) for name in names}
+    file_name = "+".join(options.only or ["latest"])
+    _compile_sources()
+    return run_parts(measurements, RESULTS_FOLDER / f"{file_name}.json")
+
+
+def _parser() -> argparse.ArgumentParser:
+    part_lines = [
+        f"  {name:<14} {part.description}{' (only on request)' if part.on_request else ''}"
+        for name, part in PARTS.items()
+    ]
     parser = argparse.ArgumentParser(
-        prog="python -m bench", description="Measure foglearn against the least that could do the same."
+        prog="python -m bench",
+        description="Measure foglearn against the least that could do the same.",
+        epilog="\n".join(["parts:", *part_lines]),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--rounds", type=int, default=40)
-    parser.add_argument(
-        "--only",
-        choices=(
-            "rounds",
-            "sealing",
-            "fleet",
-            "workers",
-            "averaging",
-            "codecs",
-            "split",
-            "simulation",
-            "observability",
-            "movement",
-            "serving",
-            "cut",
-            "marl",
-            "learner",
-            "large",
-            "huge",
-            "privacy",
-            "ui",
-        ),
-        default=None,
-        help=(
-            "a part: round time, the same with TLS and sealing, bytes and memory, workers, the op, the codecs, "
-            "split training, the simulator, the cost of metrics, planning of data movement, serving, "
-            "serving with a cut, a team in one process, a Learner beside its plain script; only on request: models of "
-            "25 M and 100 M parameters, one of 600 M, secure aggregation and differential privacy, the web page"
-        ),
-    )
-    options = parser.parse_args()
-    results: dict[str, Any] = {}
-    if options.only in (None, "rounds"):
-        from bench import roundtime
+    parser.add_argument("--rounds", type=int, default=40, help="the rounds of the job in the part `fleet`")
+    parser.add_argument("--only", nargs="+", choices=PARTS, metavar="PART", help="run only these parts")
+    return parser
 
-        results |= roundtime.measure()
-    if options.only in (None, "sealing"):
-        results |= sealing.measure()
-    if options.only in (None, "fleet"):
-        from bench import rounds
 
-        results |= rounds.measure(options.rounds)
-    if options.only in (None, "workers"):
-        results |= workers.measure()
-    if options.only in (None, "averaging"):
-        from bench import averaging
+def _compile_sources() -> None:
+    """Write the product's bytecode, as an installation does.
 
-        results["averaging_ratio"] = averaging.measure()
-    if options.only in (None, "codecs"):
-        results |= compressing.measure()
-    if options.only in (None, "split"):
-        results |= _measure_split()
-    if options.only in (None, "simulation"):
-        from bench import simulation
+    Otherwise compiling would count as a worker's start-up time and memory, in every run with PYTHONDONTWRITEBYTECODE.
+    """
+    for folder in SOURCE_FOLDERS:
+        compileall.compile_dir(Path(__file__).parents[1] / folder, quiet=1)
 
-        results |= simulation.compare_with_live() | sim_scale.measure()
-    if options.only in (None, "observability"):
-        results |= observability.measure()
-    if options.only in (None, "movement"):
-        results |= scale.measure()
-    if options.only in (None, "serving"):
-        from bench.serving import live
 
-        results |= live.measure()
-    if options.only in (None, "cut"):
-        from bench.serving import cut
+def _measure(part: str, rounds: int) -> Results:
+    module, _, name = PARTS[part].function.partition(":")
+    measure: Callable[..., Results] = getattr(import_module(f"bench.{module}"), name)
+    with patch.dict(os.environ):
+        if not PARTS[part].needs_data:
+            os.environ.pop("FOGLEARN_DATA", None)
+        return measure(rounds) if part == "fleet" else measure()
 
-        results |= cut.measure()
-    if options.only in (None, "marl"):
-        results |= teams.measure()
-    if options.only in (None, "learner"):
-        results |= learner.measure()
-    if options.only in ("large", "huge"):
-        results |= large.measure() if options.only == "large" else large.measure_huge()
-    if options.only == "privacy":
-        results |= privacy.measure()
-    if options.only == "ui":
-        results |= web_page.measure()
-    run_info = {
-        "machine": platform.machine(),
-        "cores": os.cpu_count(),
-        "python": platform.python_version(),
-        "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
-    }
-    if options.only is None:
-        RESULTS.parent.mkdir(exist_ok=True)
-        RESULTS.write_text(json.dumps({**results, "about": run_info}, indent=1) + "\n")
-    sys.stdout.write(format_table(results))
+
+def run_parts(measurements: Mapping[str, Callable[[], Results]], file: Path) -> int:
+    """Run the parts in turn, print and store their results after each, and return the exit code.
+
+    A part whose data set is missing is skipped, which does not count as a failure.
+    """
+    results: Results = {}
+    seconds: dict[str, int] = {}
+    skipped: dict[str, str] = {}
+    failed: dict[str, str] = {}
+    about = _describe_machine() | {"seconds": seconds, "skipped": skipped, "failed": failed}
+    _print(f"{about['processor']}, {about['cores']} cores, Python {about['python']}")
+    file.parent.mkdir(exist_ok=True)
+    for part, measure in measurements.items():
+        _print(f"\n== {part}")
+        started_at = time.monotonic()
+        try:
+            part_results = measure()
+            _print(format_table(part_results).rstrip())
+            results |= part_results
+        except DataError as error:
+            skipped[part] = str(error)
+        except (Exception, SystemExit) as error:  # the benchmarks give up with SystemExit
+            traceback.print_exc()
+            failed[part] = f"{type(error).__name__}: {error}"
+        seconds[part] = round(time.monotonic() - started_at)
+        _print(f"{part} took {seconds[part]} s")
+        file.write_text(json.dumps({**results, "about": about}, indent=1) + "\n")
+
+    missed = [name for name, result in results.items() if is_missed(name, result)]
+    _print(f"\nThe results are in {file}.")
+    for part, reason in skipped.items():
+        _print(f"skipped {part}: {reason}")
+    for part, reason in failed.items():
+        _print(f"FAILED {part}: {reason}")
+    for name in missed:
+        comparison, limit, _ = BOUNDS[name]
+        _print(f"MISSED {name}: {results[name]['value']:.4g}, but should be {comparison} {limit:g}")
+    if failed or missed:
+        return 1
+    _print("No bound is missed.")
     return 0
 
 
-def _measure_split() -> dict[str, Any]:
-    from bench import split
-    from fog_common.errors import ConfigError
+def _describe_machine() -> dict[str, Any]:
+    return {
+        "processor": processor_name(Path("/proc/cpuinfo").read_text()),
+        "machine": platform.machine(),
+        "cores": os.cpu_count(),
+        "load": os.getloadavg()[0],
+        "python": platform.python_version(),
+        "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+    }
 
-    try:
-        return split.measure()
-    except ConfigError as error:  # MNIST is missing, so these results are left out
-        sys.stderr.write(f"split_ratio not measured: {error}\n")
-        return {}
+
+def processor_name(cpuinfo: str) -> str:
+    """Return the processor's name from the text of /proc/cpuinfo. A Raspberry Pi names only its board there."""
+    match = re.search(r"^(?:model name|Model)\s*: (.+)$", cpuinfo, re.MULTILINE)
+    return match[1] if match else platform.machine()
 
 
-def format_table(results: dict[str, Any]) -> str:
-    lines = []
-    for name, result in results.items():
-        comparison, bound, description = BOUNDS[name]
-        value = float(result["value"])
-        bound_text = verdict = ""
-        if comparison:
-            bound_text = f"{comparison} {bound:g}"
-            is_met = value <= bound if comparison == "at most" else value >= bound
-            verdict = "ok" if is_met else "MISSED"
-        lines.append(f"{name:<17} {value:>8.3f}   {bound_text:<14} {verdict:<7} {description}")
-        details = ", ".join(
-            f"{key} {detail:.4g}" if isinstance(detail, float) else f"{key} {detail}"
-            for key, detail in result.items()
-            if key != "value"
-        )
-        lines.append(f"{'':<17} {details}")
-    return "\n".join(lines) + "\n"
+def _print(text: str) -> None:
+    sys.stdout.write(f"{text}\n")
+    sys.stdout.flush()
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except FogError as error:
-        sys.exit(f"error: {error}")
+    sys.exit(main())

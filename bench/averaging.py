@@ -26,14 +26,14 @@ SIZES: Final = (1_000_000, 4_000_000, 16_000_000)
 REPEATS: Final = 30
 
 
-def measure() -> dict[str, Any]:
+def measure() -> dict[str, dict[str, Any]]:
     """Return the throughput of `accumulate` over that of `a += b` as `value`, for the size at which it is lowest.
 
     Times are the thread's CPU time. With wall time, other processes would disturb the longer operation more.
     """
     # Workers use one thread too. NumPy reads the setting when it is imported, hence the new process.
     one_thread = child_environment(OPENBLAS_NUM_THREADS="1")
-    return dict(json.loads(subprocess.check_output([sys.executable, __file__], env=one_thread)))
+    return {"averaging_ratio": json.loads(subprocess.check_output([sys.executable, __file__], env=one_thread))}
 
 
 def _measure_worst_size() -> dict[str, Any]:

@@ -28,18 +28,6 @@ from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import total_values
 from fog_learning.job.compression_scheme import Scheme
 
-BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "rice_ratio": ("at most", 1.05, "bits of random positions / their entropy, at the worst fraction"),
-    "quantize_ratio": ("at least", 0.04, "rate of encoding and decoding / of numpy's copy, at the worst width"),
-    "topk_ms": ("at most", 12.0, "CPU of encoding and decoding a million values, at the worst fraction, ms"),
-    "other_codecs_ms": ("", 0.0, "the same for the slowest other codec"),
-    "codec_share": (
-        "at most",
-        0.1,
-        "CPU of the codecs / of a live round of 20 local steps, 4 nodes x 1 M, at the worst codec",
-    ),
-    "codec_share_bare": ("at most", 0.1, "the same with one step on one example"),
-}
 SHAPES: Final = ((963, 64), (963,), (963, 963), (963,), (10, 963), (10,))
 """The shapes of the tensors of the model in bench/rounds.py."""
 FRACTIONS: Final = (0.001, 0.0025, 0.01, 0.05, 0.1)

@@ -22,19 +22,13 @@ import psutil
 from fog_common.system.child_process import child_environment
 from fog_common.wire.api.requests import SubmitJob
 from fog_common.wire.api.states import ENDED_STATES
+from fog_lab.testbed.tls_fleet import TlsFleet
 from fogctl.jobfile import read_job_spec
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.job_polling import brief_status
 from foglearn.projects import ship_projects
 
-BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "learner_cpu_ratio": (
-        "at most",
-        1.1,
-        "CPU of a round, worker and Learner's process / an epoch of the plain script",
-    ),
-}
 PROJECT: Final = Path(__file__).parents[1] / "examples" / "photos"
 TRAIN_ROWS: Final = 1000
 TEST_ROWS: Final = 250
@@ -47,13 +41,13 @@ TIMEOUT_S: Final = 600.0
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """Return the result that BOUNDS names. Its details are in CPU seconds per round."""
+    """Return the result by name. Its details are in CPU seconds per round."""
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         photos = Path(folder, "photos")
         runpy.run_path(str(PROJECT / "sample.py"))["write_photos"](photos, train=TRAIN_ROWS, test=TEST_ROWS)
         options = {"spawner": "", "datasets": {"photos": str(photos)}}
         with (
-            LocalFleet(Path(folder, "fleet"), 1, broker="mosquitto", agent_options=options) as fleet,
+            TlsFleet(Path(folder, "fleet"), 1, agent_options=options) as fleet,
             fleet.client(60.0) as client,
         ):
             fleet.wait_for_nodes(client, 2, TIMEOUT_S)

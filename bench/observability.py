@@ -7,7 +7,7 @@
 - `bytes`: the difference between foglearn's byte counters and those of the MQTT broker, mosquitto.
 - `idle`: how much an idle coordinator writes to its disk while it is scraped.
 
-Each measurement returns a dict whose `value` is compared with BOUNDS, and whose other keys are details.
+Each measurement returns a dict whose `value` is compared with its bound, and whose other keys are details.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from typing import Any, Final
 
 import psutil
 
+from bench.observer import admit_observer
 from fog_common.bus.base import BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.telemetry.metrics import ENERGY_USES, NODE_GAUGES, joules_counter
@@ -38,20 +39,11 @@ from fog_common.wire.control.messages import Announce, Heartbeat, Profile
 from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.core import Core
 from fog_coordinator.shell.metrics_page import MetricsPages, ScrapeRequest, ScrapeResult
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.job_polling import full_status
 
-BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "scrape_s": ("at most", 0.3, "scrape of 1 000 nodes x 20 series, over HTTP"),
-    "metrics_overhead": (
-        "at most",
-        0.05,
-        "change of a round's time by metrics and energy, upper end of the 95 % interval",
-    ),
-    "byte_error": ("at most", 0.02, "our byte counters / those of mosquitto's $SYS - 1"),
-    "idle_written_gb": ("at most", 0.3, "GB a day that an idle coordinator of four nodes writes while it is scraped"),
-}
 JOB: Final[dict[str, Any]] = {
     "method": {"name": "fedavg", "local_steps": 5},
     "model": {"name": "mlp", "hidden": [256]},
@@ -205,9 +197,7 @@ def overhead(min_comparisons: int = 50, backend: str = "torch", scrape_every_s: 
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix=f"foglearn-bench-{name}-"))
             options = {"metrics": name == "on", "energy": {"reader": "model" if name == "on" else "none"}}
             fleet = stack.enter_context(
-                LocalFleet(
-                    Path(folder), 2, broker="mosquitto", backend=backend, metrics=name == "on", agent_options=options
-                )
+                TlsFleet(Path(folder), 2, backend=backend, metrics=name == "on", agent_options=options)
             )
             client = stack.enter_context(fleet.client())
             fleet.wait_for_nodes(client, 3)
@@ -354,7 +344,7 @@ def byte_counters(rounds: int = 20, backend: str = "torch") -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         lines = f"sys_interval {SYS_INTERVAL_S}"
         with (
-            LocalFleet(Path(folder), 3, broker="mosquitto", backend=backend, broker_lines=lines) as fleet,
+            TlsFleet(Path(folder), 3, backend=backend, broker_lines=lines) as fleet,
             fleet.client() as client,
         ):
             fleet.wait_for_nodes(client, 4)
@@ -406,7 +396,7 @@ def _wait_until_stable(read_counts: Callable[[], dict[str, float]], timeout_s: f
     return before
 
 
-def _broker_byte_counts(fleet: LocalFleet) -> dict[str, float]:
+def _broker_byte_counts(fleet: TlsFleet) -> dict[str, float]:
     """Return mosquitto's byte counters, after waiting for it to publish them anew."""
     events: list[BusEvent] = []
     ready = threading.Event()
@@ -416,7 +406,7 @@ def _broker_byte_counts(fleet: LocalFleet) -> dict[str, float]:
         if isinstance(event, Connected):
             ready.set()
 
-    bus = MqttBus(fleet.broker_config, "bench-sys", on_event)
+    bus = MqttBus(admit_observer(fleet), "bench-sys", on_event)
     bus.subscribe(*SYS_TOPICS.values())
     bus.start()
     try:
@@ -433,7 +423,7 @@ def _broker_byte_counts(fleet: LocalFleet) -> dict[str, float]:
 
 def idle_writes(seconds: int = 120, scrape_s: int = 15) -> dict[str, Any]:
     """Return the GB per day that the coordinator writes while no job runs. The temporary folder must be on a disk."""
-    with tempfile.TemporaryDirectory() as folder, LocalFleet(Path(folder), 3, backend="standin") as fleet:
+    with tempfile.TemporaryDirectory() as folder, TlsFleet(Path(folder), 3, backend="standin") as fleet:
         time.sleep(scrape_s)  # the nodes announce themselves
         coordinator = psutil.Process(fleet.processes["coordinator"].pid)
         before = coordinator.io_counters().write_bytes
@@ -451,11 +441,11 @@ MEASUREMENTS: Final[dict[str, tuple[str, Callable[[], dict[str, Any]]]]] = {
     "bytes": ("byte_error", byte_counters),
     "idle": ("idle_written_gb", idle_writes),
 }
-"""Maps a name on the command line to (the result's name in BOUNDS, the function that measures it)."""
+"""Maps a name on the command line to (the result's name, the function that measures it)."""
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """Return all results that BOUNDS names."""
+    """Return all results by name."""
     return {name: measurement() for name, measurement in MEASUREMENTS.values()}
 
 

@@ -6,19 +6,20 @@ QoS 1, and chunks of 256 KiB after a header of 8 bytes.
 
 `measure` starts each node as:
 
-    python -m bench.rawloop PORT NODE BYTES CA
+    python -m bench.rawloop PORT NODE BYTES [CA [CERTIFICATE KEY]]
 """
 
 from __future__ import annotations
 
 import os
 import queue
+import socket
 import statistics
 import struct
 import subprocess
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import paho.mqtt.client as mqtt
@@ -41,7 +42,9 @@ def _chunk_count(size: int) -> int:
     return -(-size // CHUNK_BYTES)
 
 
-def _client(port: int, name: str, topic: str, ca: str) -> tuple[mqtt.Client, queue.SimpleQueue[tuple[str, bytes]]]:
+def _client(
+    port: int, name: str, topic: str, tls_files: Sequence[str]
+) -> tuple[mqtt.Client, queue.SimpleQueue[tuple[str, bytes]]]:
     """Return a connected and subscribed client, and the queue of the (topic, payload) pairs that it receives."""
     inbox: queue.SimpleQueue[tuple[str, bytes]] = queue.SimpleQueue()
     ready: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -49,9 +52,12 @@ def _client(port: int, name: str, topic: str, ca: str) -> tuple[mqtt.Client, que
     client.on_connect = lambda c, *_: c.subscribe(topic, qos=1)
     client.on_subscribe = lambda *_: ready.put(None)
     client.on_message = lambda _c, _u, message: inbox.put((message.topic, message.payload))
-    if ca:
-        client.tls_set(ca)
+    if tls_files:
+        client.tls_set(*tls_files)  # type: ignore[arg-type]
     client.connect("127.0.0.1", port)
+    connection = client.socket()
+    assert isinstance(connection, socket.socket)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # as foglearn does
     client.loop_start()
     ready.get(timeout=10)
     return client, inbox
@@ -71,9 +77,9 @@ def _store_chunk(buffer: bytearray, payload: bytes) -> int:
     return int(round_number)
 
 
-def run_node(port: int, name: str, size: int, ca: str) -> None:
+def run_node(port: int, name: str, size: int, tls_files: Sequence[str]) -> None:
     """Send back each complete broadcast, until an empty message arrives."""
-    client, inbox = _client(port, name, "raw/down", ca)
+    client, inbox = _client(port, name, "raw/down", tls_files)
     buffer = bytearray(size)
     received_chunks = 0
     chunks = _chunk_count(size)
@@ -98,18 +104,22 @@ def measure(
     parameters: int = PARAMETERS,
     extra_pids: Iterable[int] = (),
     ca: str = "",
+    login: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Run the loop, and return the wall seconds of its rounds with their statistics, and the CPU seconds per round.
 
     Args:
         extra_pids: Further processes whose CPU time counts, such as the broker.
         ca: The CA certificate file of a broker with TLS, or empty for plain text.
+        login: The files of a client certificate and its key, for a broker that requires them.
     """
     size = 4 * parameters
-    client, inbox = _client(port, "raw-root", "raw/up/+", ca)
+    tls_files = [ca, *login] if ca else []
+    client, inbox = _client(port, "raw-root", "raw/up/+", tls_files)
     names = [f"raw-{index}" for index in range(nodes)]
     processes = [
-        subprocess.Popen([sys.executable, "-m", "bench.rawloop", str(port), name, str(size), ca]) for name in names
+        subprocess.Popen([sys.executable, "-m", "bench.rawloop", str(port), name, str(size), *tls_files])
+        for name in names
     ]
     try:
         for _ in names:
@@ -152,4 +162,4 @@ def measure(
 
 
 if __name__ == "__main__":
-    run_node(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), sys.argv[4])
+    run_node(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), sys.argv[4:])

@@ -1,4 +1,4 @@
-"""Measures the network bytes and the memory of FedAvg rounds, on a fleet of real processes on this machine.
+"""Measures the network bytes and the memory of FedAvg rounds, on a live fleet with TLS and sealing.
 
 The bytes that the broker receives are compared with the ideal bytes, those of the tensors alone. Memory is measured for
 the daemon that runs on each node, and for the worker process that it starts for a job. Workers are normally forked from
@@ -20,6 +20,7 @@ from typing import Any, Final, Self
 
 import psutil
 
+from bench.observer import admit_observer
 from fog_common.bus.base import BrokerConfig, BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_lab.testbed.tls_fleet import TlsFleet
@@ -46,11 +47,12 @@ def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
     """Return the results by name, each as a dict with its `value` and further details."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        LocalFleet(Path(folder), NODES, broker="mosquitto", broker_lines="sys_interval 1") as fleet,
+        TlsFleet(Path(folder), NODES, broker_lines="sys_interval 1") as fleet,
         fleet.client() as client,
-        BrokerByteMeter(fleet.broker_config) as meter,
+        BrokerByteMeter(admit_observer(fleet)) as meter,
     ):
         fleet.wait_for_nodes(client, NODES + 1)
+        time.sleep(SETTLE_S)
         daemon = _daemon_memory(fleet)
         wire_bytes = meter.read()
         worker, status = run(fleet, client, {**JOB, "train": {**JOB["train"], "rounds": rounds}})
@@ -67,7 +69,6 @@ def measure(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
             **planes,
         },
         "daemon_rss_mb": daemon,
-        "daemon_tls_rss_mb": daemon_memory_with_tls(),
         "worker_rss_mb": {**worker, "alone": _unshared_worker_mb()},
     }
 
@@ -76,7 +77,7 @@ class BrokerByteMeter:
     """Reads mosquitto's own count of all bytes that it has received.
 
     That covers full packets with topics and headers, control messages, acknowledgements, and this benchmark's requests.
-    A broadcast counts once, as it does in the ideal bytes.
+    The framing of TLS is not included. A broadcast counts once, as it does in the ideal bytes.
     """
 
     def __init__(self, broker: BrokerConfig) -> None:
@@ -103,23 +104,11 @@ class BrokerByteMeter:
         return counts[-1]
 
 
-def daemon_memory_with_tls() -> dict[str, Any]:
-    """Return the memory of idle daemons that use TLS and certificates, as `fogctl broker init` configures them."""
-    with (
-        tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        TlsFleet(Path(folder), NODES) as fleet,
-        fleet.client(60.0) as client,
-    ):
-        fleet.wait_for_nodes(client, NODES + 1)
-        time.sleep(SETTLE_S)
-        return _daemon_memory(fleet)
-
-
 def _unshared_worker_mb() -> float:
     """Return the RSS in MB of a worker that its daemon started without a spawner, as on a real node."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        LocalFleet(Path(folder), 1, broker="mosquitto", agent_options={"spawner": ""}) as fleet,
+        TlsFleet(Path(folder), 1, agent_options={"spawner": ""}) as fleet,
         fleet.client() as client,
     ):
         fleet.wait_for_nodes(client, 2)

@@ -1,8 +1,8 @@
 """Measures the wall and CPU time of a FedAvg round on real processes, relative to a bare exchange of the same bytes.
 
-The baseline is the raw loop of bench/rawloop.py, which uses the same broker. One job runs throughout, and the two sides
-are sampled alternately. The job's workers are frozen while the raw loop runs. The CPU time of a side is that of all its
-processes and of the broker.
+The fleet has TLS, and the job is sealed. The baseline is the raw loop of bench/rawloop.py, which uses the same broker
+and TLS too. One job runs throughout, and the two sides are sampled alternately. The job's workers are frozen while the
+raw loop runs. The CPU time of a side is that of all its processes and of the broker.
 
 Checkpoints go to the folder for temporary files, which must be on a disk.
 """
@@ -23,7 +23,10 @@ from typing import Any, Final, NamedTuple
 import psutil
 
 from bench import rawloop
+from bench.observer import admit_observer
 from bench.rounds import JOB, NODES, WARMUP_ROUNDS
+from fog_common.bus.base import BrokerConfig
+from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
@@ -62,7 +65,7 @@ class RunningJob:
     def __init__(self, fleet: LocalFleet, client: Client, spec: dict[str, Any], warmup: int) -> None:
         assert fleet.broker is not None
         spec = {**spec, "train": {**spec["train"], "rounds": 100_000}}
-        self._fleet, self._client = fleet, client
+        self.fleet, self._client = fleet, client
         self._job = client.request("job.submit", spec=spec)["job"]
         self._wait_for_round(warmup)
         self.pids = {
@@ -86,14 +89,16 @@ class RunningJob:
             median(seconds), {kind: (after[kind] - before[kind]) / lasted_s * mean(seconds) for kind in after}
         )
 
-    def measure_raw_loop(self, size: RoundSize) -> RoundTiming:
+    def measure_raw_loop(self, size: RoundSize, access: BrokerConfig) -> RoundTiming:
         with self.frozen():
             raw = rawloop.measure(
-                self._fleet.broker_config.port,
+                access.port,
                 size.nodes,
                 size.raw_rounds,
                 parameters=size.parameters,
                 extra_pids=self.pids["broker"],
+                ca=access.tls_ca,
+                login=(access.tls_cert, access.tls_key),
             )
         return RoundTiming(raw["median_s"], {"all": raw["cpu_s"]})
 
@@ -120,7 +125,7 @@ class RunningJob:
 
     def _last_checkpoint_round(self) -> int:
         """Return the server's newest round, read from its disk. Asking the coordinator would add to the CPU time."""
-        job_folder = self._fleet.folder / CLOUD_NODE / "jobs" / self._job
+        job_folder = self.fleet.folder / CLOUD_NODE / "jobs" / self._job
         # A checkpoint is stored as saves/TASK/ROUND.save.
         return max((int(path.stem) for path in job_folder.glob("saves/*/*.save")), default=0)
 
@@ -151,7 +156,7 @@ class RunningJob:
 
 @contextmanager
 def running_job(
-    nodes: int, spec: dict[str, Any], warmup: int = WARMUP_ROUNDS, fleet_class: Callable[..., LocalFleet] = LocalFleet
+    nodes: int, spec: dict[str, Any], warmup: int = WARMUP_ROUNDS, fleet_class: Callable[..., LocalFleet] = TlsFleet
 ) -> Iterator[RunningJob]:
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
         mounts = [
@@ -168,7 +173,9 @@ def running_job(
 
 def compare(job: RunningJob, size: RoundSize, repeats: int = REPEATS) -> tuple[dict[str, float], dict[str, float]]:
     """Return the ratios of job to raw loop for wall time and for CPU time. `value` is the median of the samples."""
-    pairs = [(job.measure_rounds(), job.measure_raw_loop(size)) for _ in range(repeats)]
+    assert isinstance(job.fleet, TlsFleet)
+    access = admit_observer(job.fleet)
+    pairs = [(job.measure_rounds(), job.measure_raw_loop(size, access)) for _ in range(repeats)]
     wall = _ratio([(ours.wall_s, raw.wall_s) for ours, raw in pairs])
     cpu = _ratio([(sum(ours.cpu_s.values()), raw.cpu_s["all"]) for ours, raw in pairs])
     return wall, cpu | {f"{kind}_ms": 1e3 * median(ours.cpu_s[kind] for ours, _ in pairs) for kind in job.pids}

@@ -4,8 +4,8 @@ The FedAvg job of bench/roundtime.py runs alternately on four live fleets: plain
 ("secure"). Each fleet's round time is divided by that of the plain one. The memory of a worker that serves a model is
 measured on the same four kinds of fleet.
 
-`secure_ratio` includes the full cost of TLS. `secure_raw_ratio` divides it by the slowdown that TLS causes in the raw
-(or bare) loop, which sends the same bytes with an MQTT client alone. So it shows only what foglearn adds.
+For comparison, `bare_tls_ratio` is the slowdown that TLS causes in the raw (or bare) loop, which sends the same bytes
+with an MQTT client alone.
 """
 
 from __future__ import annotations
@@ -16,10 +16,13 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
+from bench import rawloop
+from bench.rounds import JOB, NODES
+from bench.roundtime import RoundTiming, running_job
 from fog_common.system.ports import HOST, free_port
 from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.fleet.broker import Broker
@@ -27,16 +30,6 @@ from foglearn.fleet.identities import Identities
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.settings import Settings
 
-if TYPE_CHECKING:
-    from bench.roundtime import RoundTiming
-
-BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "secure_ratio": ("at most", 1.25, "round_ratio with TLS and sealing / without, wall"),
-    "secure_raw_ratio": ("at most", 1.25, "the same, if the bare loop of the first has TLS, too"),
-    "tls_ratio": ("", 0.0, "as secure_ratio, with TLS alone"),
-    "sealed_ratio": ("", 0.0, "as secure_ratio, with sealing alone"),
-    "secure_rss_mb": ("", 0.0, "as serve_rss_mb, with TLS and sealing"),
-}
 REPEATS: Final = 9
 REQUESTS: Final = 1500
 
@@ -67,9 +60,6 @@ def measure() -> dict[str, dict[str, Any]]:
 
 def measure_rounds() -> dict[str, dict[str, Any]]:
     """Return the ratios of round times. `value` is the median over the samples, and `cpu` the same for CPU time."""
-    from bench.rounds import JOB, NODES
-    from bench.roundtime import running_job
-
     timings: dict[str, list[RoundTiming]] = {name: [] for name in FLEETS}
     raw_ratios: list[float] = []
     with ExitStack() as fleets:
@@ -86,28 +76,18 @@ def measure_rounds() -> dict[str, dict[str, Any]]:
                 job.freeze()
             raw_ratios.append(raw_round_s(True) / raw_round_s(False))
     plain = timings.pop("plain")
-    normalised_ratios = [
-        secure.wall_s / baseline.wall_s / raw
-        for secure, baseline, raw in zip(timings["secure"], plain, raw_ratios, strict=True)
-    ]
-    secure_raw_ratio = {
-        "value": median(normalised_ratios),
-        "least": min(normalised_ratios),
-        "most": max(normalised_ratios),
-        "bare_tls_ratio": median(raw_ratios),
-    }
-    ratios = {f"{name}_ratio": _compare_timings(samples, plain) for name, samples in timings.items()}
-    return ratios | {"secure_raw_ratio": secure_raw_ratio}
+    results = {f"{name}_ratio": _compare_timings(samples, plain) for name, samples in timings.items()}
+    results["secure_cpu_ratio"] = {"value": results["secure_ratio"]["cpu"]}
+    results["bare_tls_ratio"] = {"value": median(raw_ratios), "least": min(raw_ratios), "most": max(raw_ratios)}
+    return results
 
 
 @contextmanager
 def _raw_loops() -> Iterator[Callable[[bool], float]]:
     """Yield a function that returns the wall seconds of a round of the raw loop, with TLS if its argument is true.
 
-    The loop gets a separate broker, because the access list of a fleet's broker does not allow its topics.
+    The loop gets a separate broker, which has a port with TLS and one without.
     """
-    from bench import rawloop
-
     with bare_broker() as (broker, port, ca):
         yield lambda tls: float(
             rawloop.measure(port if tls else broker.port, rounds=10, ca=ca if tls else "")["median_s"]

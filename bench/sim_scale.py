@@ -42,18 +42,10 @@ BACKENDS: Final[dict[str, OpenBackend]] = {"torch": torch_backend, "standin": pa
 FLEET: Final = Fleet(link=LinkModel(up_bytes_s=3e6, down_bytes_s=4e6, latency_s=0.004), spread=0.3)
 CHUNK_BYTES: Final = 256 * 1024
 LINK_DESCRIPTION: Final = f"level chunk ({CHUNK_BYTES >> 10} KiB), a link of its own for each node"
-BOUNDS: Final = {
-    "sim_node_ms": ("at most", 2.5, "simulator: CPU ms a node and round, worst of 100, 1 000, 10 000 nodes"),
-    "sim_growth": ("at most", 1.3, "simulator: worst / best of these"),
-    "sim_node_kb": ("at most", 100.0, "simulator: kB a node without a model, 1 000 nodes"),
-    "sim_1000_mb": ("at most", 400.0, "simulator: peak MB, 1 000 nodes"),
-    "sim_10000_mb": ("at most", 1500.0, "simulator: peak MB, 10 000 nodes"),
-    "sim_10000_s": ("at most", 600.0, "simulator: seconds for 10 000 nodes, 5 rounds"),
-}
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """Return the results that BOUNDS names, each as a dict with its `value` and further details."""
+    """Return the results by name, each as a dict with its `value` and further details."""
     runs = {nodes: median_run(nodes, ROUNDS, "torch") for nodes in SIZES}
     standin_run = in_fresh_process(1000, ROUNDS, "standin")
     times = {f"at_{nodes}": run["node_round_ms"] for nodes, run in runs.items()}

@@ -1,4 +1,4 @@
-"""Measures how well the simulator predicts a fleet of real processes.
+"""Measures how well the simulator predicts a fleet of real processes, which has TLS. Both jobs are sealed.
 
 The job of examples/digits.yaml runs live three times. The first run calibrates the simulator's models of nodes and
 links, from the times of ops (named tensor computations), of checkpoints and of a round trip to the broker. A constant
@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import OpCosts, torch_backend
@@ -39,7 +40,7 @@ PLANES: Final = ("up", "down", "d2d", "cast")
 
 
 def compare_with_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
-    """Return the simulator's relative errors in bytes (`sim_bytes`) and in the median round time (`sim_round`)."""
+    """Return the simulator's errors in the weights, in the bytes and in the median round time."""
     spec = read_job_spec(DIGITS)
     spec["train"] = {**spec["train"], "rounds": rounds}
     runs, rtt_s = _run_live(spec)
@@ -52,12 +53,12 @@ def compare_with_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
     byte_differences = {plane: simulated["bytes"][plane] - first["bytes"][plane] for plane in PLANES}
     simulated_s, live_s = (_round_s(status) for status in (simulated, middle))
     return {
+        "sim_weights": {"value": sum(run["digest"] != simulated["digest"] for run in (first, middle, last))},
+        "sim_tensor_bytes": {"value": abs(simulated["bytes"]["ideal"] - first["bytes"]["ideal"])},
         "sim_bytes": {
             "value": sum(abs(difference) for difference in byte_differences.values()) / first["bytes"]["total"],
             **{f"live_{plane}": first["bytes"][plane] for plane in PLANES},
             **{f"apart_{plane}": byte_differences[plane] for plane in PLANES},
-            "apart_tensors": simulated["bytes"]["ideal"] - first["bytes"]["ideal"],
-            "weights_equal": {simulated["digest"]} == {run["digest"] for run in (first, middle, last)},
         },
         "sim_round": {
             "value": abs(simulated_s / live_s - 1.0),
@@ -76,7 +77,7 @@ def compare_with_live(rounds: int = ROUNDS) -> dict[str, dict[str, Any]]:
 
 
 def _run_simulated(spec: dict[str, Any], model: Fleet) -> dict[str, Any]:
-    simulation = Simulation(NODES, model, torch_backend)
+    simulation = Simulation(NODES, model, torch_backend, sealed=True)
     return simulation.run(simulation.submit(spec), TIMEOUT_S)
 
 
@@ -109,7 +110,7 @@ def _run_live(spec: dict[str, Any]) -> tuple[list[Run], float]:
     """Return three runs of the job, and the seconds of a round trip through the broker."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        LocalFleet(Path(folder), NODES, broker="mosquitto") as fleet,
+        TlsFleet(Path(folder), NODES) as fleet,
         fleet.client() as client,
     ):
         fleet.wait_for_nodes(client, NODES + 1)

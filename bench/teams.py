@@ -20,15 +20,11 @@ import yaml
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
 
-BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "marl_local": ("at most", 2.0, "CPU of vdn, 3 agents: local mode / a plain loop"),
-    "marl_sim": ("at most", 6.0, "the same: the simulator / a plain loop"),
-}
 EXAMPLE: Final = Path(__file__).parents[1] / "examples" / "marl-uav.yaml"
 
 
 def measure(rounds: int = 11, repeats: int = 7) -> dict[str, dict[str, float]]:
-    """Return the results that BOUNDS names, each with the median of the samples' ratios as `value`.
+    """Return the results by name, each with the median of the samples' ratios as `value`.
 
     `ms` is a run's CPU time divided by its number of updates, so it includes a share of the episodes.
     """
@@ -54,7 +50,7 @@ def measure(rounds: int = 11, repeats: int = 7) -> dict[str, dict[str, float]]:
             seconds[name].append(time.process_time() - started_at)
     (count,) = updates  # all have done the same work
     metrics = {}
-    for name in BOUNDS:
+    for name in ("marl_local", "marl_sim"):
         ratios = [ours / plain for ours, plain in zip(seconds[name], seconds["plain"], strict=True)]
         update_ms = {"ms": 1e3 * median(seconds[name]) / count, "plain_ms": 1e3 * median(seconds["plain"]) / count}
         metrics[name] = {

@@ -18,20 +18,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.rounds import JOB, NODES
-from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from fog_lab.testbed.tls_fleet import TlsFleet
+from foglearn.fleet.local_fleet import CLOUD_NODE
 
-BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "server_rss_mb": ("at most", 90.0, "peak memory of FedAvg's server worker without central evaluation, MB"),
-    "torch_start_s": ("at most", 2.5, "CPU seconds from start to ready of a worker that needs torch"),
-    "light_start_s": ("at most", 0.5, "CPU seconds from start to ready of a worker that does not"),
-    "first_round_s": ("", 0.0, "seconds from submit to the first closed round, 5 workers on this machine"),
-}
 ROUNDS: Final = 60
 TIMEOUT_S: Final = 300.0
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """Return the results that BOUNDS names, each as a dict with its `value` and further details."""
+    """Return the results by name, each as a dict with its `value` and further details."""
     cold, warm = _run({"spawner": ""}), _run({})
     light = [cold["light_s"], warm["light_s"]]
     return {
@@ -57,7 +52,7 @@ def _run(options: dict[str, Any]) -> dict[str, Any]:
     """
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        LocalFleet(Path(folder), NODES, broker="mosquitto", log_level="INFO", agent_options=options) as fleet,
+        TlsFleet(Path(folder), NODES, log_level="INFO", agent_options=options) as fleet,
         fleet.client() as client,
     ):
         fleet.wait_for_nodes(client, NODES + 1)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from bench.__main__ import format_table
+from bench.bounds import format_table
 from bench.movement import scale
 
 

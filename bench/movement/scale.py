@@ -9,29 +9,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
 from fog_lab.papers.network_aware.solvers import CONVEX_TOLERANCE, INTERVALS, run_in_subprocess
 from fog_learning.protocols.offload.movement.problem import ErrorCost
 
-BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
-    "plan_linear_s": ("at most", 3.0, "plan for 100 nodes x 100 intervals, linear error cost, CPU s with building"),
-    "plan_linear_gb": ("at most", 2.0, "memory of that process, GB"),
-    "plan_convex_s": ("at most", 10.0, "the same with the convex error cost, proven within 0.01 %, CPU s"),
-    "plan_exact_s": ("at most", 3.0, "10 nodes x 100 intervals, convex, exact, CPU s"),
-    "plan_window_s": ("at most", 0.2, "20 nodes x 10 intervals, exact, the slowest of 40, CPU s"),
-    "plan_linear_ratio": (
-        "at least",
-        20.0,
-        "linear: CPU s of HiGHS' interior point / ours, largest size that it finishes",
-    ),
-    "plan_convex_ratio": ("at least", 20.0, "convex: CPU s of Clarabel / ours, largest size that it finishes"),
-}
-"""For each figure: the kind of its bound, the bound, and a description."""
-
 
 def measure() -> dict[str, dict[str, Any]]:
-    """Return the figures of BOUNDS, except for the two ratios, which take up to half an hour."""
+    """Return the results by name. Those of `solver_ratio` are left out, because they take up to half an hour."""
     linear = _run_isolated("planned", "linear", 100)
     window = _run_isolated("windows")
     convex = _run_isolated("planned", "sqrt", 100, INTERVALS, CONVEX_TOLERANCE)

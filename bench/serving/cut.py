@@ -5,7 +5,7 @@ block. It sends the activations through mosquitto to the worker of a helper node
 
 One client queries three serving jobs: the cut model, the uncut model, and a cut model with int8 activations. The
 baselines are a "bare" onnxruntime session in this process, and a raw round trip through the broker. All of them take
-short turns, and each figure is the median of the turns.
+short turns, and each figure is the median of the turns. The jobs are sealed, and all MQTT connections use TLS.
 """
 
 from __future__ import annotations
@@ -21,14 +21,17 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
+from bench.observer import admit_observer
 from bench.rawloop import cpu_seconds
 from bench.serving.clients import TIMEOUT_S, bare_loop, build_http_request, http_loop
 from bench.serving.pingpong import near_end
 from bench.serving.served import IMAGES, IN_FLIGHT, REPEATS, SAMPLE_S, ServedModel, memory_mb, reference_process
-from fog_common.bus.base import BusEvent, Connected, Received
+from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.packets import publish_header
 from fog_common.wire import topics
+from fog_common.wire.api.requests import SetNode
+from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.split_settings import row_bytes
 from foglearn.client import Client
@@ -72,14 +75,15 @@ class MeasuredJob(NamedTuple):
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """Return the `cut_*` figures of `bars.BOUNDS`, each with its `value` and further details."""
+    """Return the `cut_*` figures, each with its `value` and further details."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        LocalFleet(Path(folder), 4, broker="mosquitto") as fleet,
+        TlsFleet(Path(folder), 4) as fleet,
         fleet.client(60.0) as client,
     ):
         fleet.wait_for_nodes(client, 5)
         entry, other_entry, other_helper, uncut_node = fleet.agents
+        client.ask(SetNode(other_helper, rights=("aggregate", "see_samples")))
         cut = _start_cut_job(fleet, client, entry, CLOUD_NODE, "float32")
         int8 = _start_cut_job(fleet, client, other_entry, other_helper, "int8")
         served = ServedModel(fleet, client, "cnn", uncut_node)
@@ -87,12 +91,15 @@ def measure() -> dict[str, dict[str, Any]]:
         jobs = (cut, uncut, int8)
         export = export_source(served.result).export
         cut_tensor = export.borders[CUT].tensor
-        port = fleet.broker_config.port
+        access = admit_observer(fleet)
+        tls_files = (access.tls_ca, access.tls_cert, access.tls_key)
         for job in jobs:
             job.measure_load(len(IMAGES), IN_FLIGHT)
         with (
-            reference_process("pingpong", str(port), str(row_bytes(export.signature.outputs[0]))) as far_end_pid,
-            near_end(port) as paho,
+            reference_process(
+                "pingpong", str(access.port), str(row_bytes(export.signature.outputs[0])), *tls_files
+            ) as far_end_pid,
+            near_end(access.port, tls_files) as paho,
         ):
             latency = _latency(jobs, partial(paho.round_trip, bytes(row_bytes(cut_tensor))))
             floor = _cpu_floor(
@@ -109,9 +116,9 @@ def measure() -> dict[str, dict[str, Any]]:
             "cut_cpu_busy": _compare_samples(busy_batches, "cpu_us"),
             "cut_rate": _compare_samples(busy_single_images, "images_s"),
             "cut_rate_32": _compare_samples(busy_batches, "images_s"),
-            "cut_bytes": _overhead_bytes(fleet, cut, row_bytes(cut_tensor), IDLE_PAUSE_S)
+            "cut_bytes": _overhead_bytes(access, cut, row_bytes(cut_tensor), IDLE_PAUSE_S)
             | {"float32": row_bytes(cut_tensor), "int8": row_bytes(cut_tensor, "int8")},
-            "cut_bytes_busy": _overhead_bytes(fleet, cut, row_bytes(cut_tensor), 0.0),
+            "cut_bytes_busy": _overhead_bytes(access, cut, row_bytes(cut_tensor), 0.0),
             "cut_rss_mb": {
                 name: memory_mb(pid)["value"]
                 for name, pid in zip(("value", "segment", "uncut"), (*cut.pids[:2], served.pid), strict=True)
@@ -204,15 +211,15 @@ def _cpu_floor(uncut: MeasuredJob, round_trip: Callable[[], None], pids: Sequenc
     return {"floor_ratio": median(ratios)}
 
 
-def _overhead_bytes(fleet: LocalFleet, job: MeasuredJob, activation_bytes: int, pause_s: float) -> dict[str, float]:
+def _overhead_bytes(access: BrokerConfig, job: MeasuredJob, activation_bytes: int, pause_s: float) -> dict[str, float]:
     """Measure the MQTT bytes, with headers, that the job's two workers publish for a request of one image.
 
     `entry` is what the entry sends besides the activations. `segment` is what the helper sends, including the scores.
     """
     events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-    with closing(MqttBus(fleet.broker_config, "bench-bytes", events.put)) as bus:
+    with closing(MqttBus(access, "bench-bytes", events.put)) as bus:
         time.sleep(IDLE_PAUSE_S)
-        bus.subscribe(f"{topics.PREFIX}/{fleet.fleet}/#")
+        bus.subscribe(f"{topics.PREFIX}/#")
         bus.start()
         while not isinstance(events.get(timeout=TIMEOUT_S), Connected):
             pass

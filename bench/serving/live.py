@@ -4,6 +4,8 @@ A local fleet serves untrained built-in models for images of 28 x 28 pixels, wit
 baselines. The "echo" is the same HTTP server without a model, and the "bare" session is onnxruntime alone in this
 process. The worker and the baselines take short turns, so that a change in the machine's speed affects all three. Each
 figure is the median of the turns.
+
+The fleet has TLS, and the jobs are sealed. HTTP is plain text on loopback, for the worker as for the echo.
 """
 
 from __future__ import annotations
@@ -17,8 +19,8 @@ import numpy as np
 
 from bench.serving.clients import build_http_request, http_loop
 from bench.serving.served import IMAGES, IN_FLIGHT, REPEATS, SAMPLE_S, SHAPE, ServedModel, memory_mb, reference_process
+from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.serving.inference.messages import InferTensor
-from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.inference import InferenceClient
 
 BROKER_REQUESTS: Final = 1500
@@ -28,10 +30,10 @@ reaches a steady state.
 
 
 def measure() -> dict[str, dict[str, Any]]:
-    """Return the `serve_*` figures of `bars.BOUNDS`, each with its `value` and further details."""
+    """Return the `serve_*` figures, each with its `value` and further details."""
     with (
         tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder,
-        LocalFleet(Path(folder), 3, broker="mosquitto", start_agents=False) as fleet,
+        TlsFleet(Path(folder), 3, start_agents=False) as fleet,
         fleet.client(60.0) as client,
         reference_process("echo") as echo,
     ):

@@ -6,7 +6,7 @@ import random
 from itertools import pairwise
 
 import pytest
-from bench.__main__ import BOUNDS, format_table
+from bench.bounds import BOUNDS, format_table
 from bench.observability import (
     COMPARISONS_PER_PAIR,
     MEASUREMENTS,
