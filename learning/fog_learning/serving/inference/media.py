@@ -147,8 +147,12 @@ def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:
     low, high = image.scale
     if image.bgr:
         pixels = pixels[::-1]
-    values: NDArray[Any] = pixels.astype(np.float32) / np.float32(255 / (high - low)) + np.float32(low)
-    values = (values - _by_channel(image.mean, 0)) / _by_channel(image.std, 1)
+    # Decoded pixels have their channels interleaved in memory, and NumPy is slow if its inner loop has three elements.
+    values: NDArray[Any] = pixels.astype(np.float32, order="C")
+    values /= np.float32(255 / (high - low))
+    values += np.float32(low)
+    values -= _by_channel(image.mean, 0)
+    values /= _by_channel(image.std, 1)
     return values.transpose(1, 2, 0) if image.channels_last else values
 
 

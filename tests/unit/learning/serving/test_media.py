@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import struct
 
+import numpy as np
 import pytest
 from onnx import TensorProto
 from PIL import Image
@@ -14,12 +15,13 @@ from fog_agent.worker.devices.formats import detect_format
 from fog_agent.worker.request_errors import HttpError
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.data.inputs import Inputs
-from fog_common.wire.data.media import ImageInput
+from fog_common.wire.data.media import DeclaredImage, ImageInput
 from fog_learning.core.model_card import served_model
 from fog_learning.serving.export.files import check_onnx_file
 from fog_learning.serving.export.graph import GraphWriter, batched_value_info
 from fog_learning.serving.export.screening import screen_model
 from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.media import scaled_pixels
 from fog_learning.serving.inference.messages import InferRequest, InferTensor, pack_bytes
 from support.entry import SIGNATURE, ManualWorker
 from support.pretrained import bad_images, encode_image
@@ -119,3 +121,12 @@ def test_the_memory_of_a_row_does_not_grow_with_the_depth_of_a_chain():
 def test_a_model_that_saw_one_channel_of_colour_photos_takes_no_files(channels, takes_files):
     inputs = Inputs((channels, 4, 4), image=ImageInput((4, 4)))
     assert bool(served_model(ModelCard(job="a", model={"name": "mlp"}, outputs=2), inputs)[1].image) == takes_files
+
+
+def test_interleaved_pixels_are_scaled_into_a_contiguous_row():
+    mean, std = (0.1, 0.2, 0.3), (0.5, 1.0, 2.0)
+    image = DeclaredImage(size=(2, 4), channels=3, scale=(-1.0, 1.0), mean=mean, std=std)
+    interleaved = np.arange(24, dtype=np.uint8).reshape(2, 4, 3)
+    row = scaled_pixels(interleaved.transpose(2, 0, 1), image)
+    assert row.flags.c_contiguous and row.dtype == np.float32
+    np.testing.assert_allclose(row.transpose(1, 2, 0), (interleaved / 127.5 - 1 - mean) / std, rtol=1e-6)
