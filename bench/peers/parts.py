@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from bench.peers.apps.training import accuracy
-from bench.peers.deployment import SERVER, TIMEOUT_S
+from bench.peers.deployment import SERVER, TIMEOUT_S, Deployment
 from bench.peers.network import link_bytes
 from bench.peers.systems.base import System
 from bench.peers.workloads import MNIST_TARGET, dataset
@@ -22,6 +22,7 @@ MIN_DURATION_S: Final = 15.0
 """Rounds are measured for at least this long, and for at least MIN_ROUNDS."""
 MEMORY_INTERVAL_S: Final = 0.25
 """The interval at which memory is sampled."""
+IDLE_SAMPLES: Final = 20
 RESUME_TIMEOUT_S: Final = 60.0
 """The longest wait for a round, once the restarted server side accepts connections."""
 RESUME_REPORTS: Final = 3
@@ -41,7 +42,7 @@ class Outcome(NamedTuple):
 def measure_rounds(system: System) -> Outcome:
     """Measure the idle memory, the time to the first round, and the mean cost and peak memory of later rounds."""
     deployment = system.deployment
-    idle_mb = deployment.memory_mb()
+    idle_mb = _idle_memory_mb(deployment)
     submitted_at = time.monotonic()
     system.submit()
     first = last = _wait_for_next_round(system, 0)
@@ -102,6 +103,15 @@ def measure_mnist(system: System) -> Outcome:
     if evaluation["accuracy"] >= MNIST_TARGET:
         return Outcome(evaluation | costs)
     return Outcome(evaluation, "not reached")
+
+
+def _idle_memory_mb(deployment: Deployment) -> dict[str, float]:
+    """Return the least memory of each machine in IDLE_SAMPLES, because a daemon may run short tasks after its start."""
+    samples = []
+    for _ in range(IDLE_SAMPLES):
+        time.sleep(MEMORY_INTERVAL_S)
+        samples.append(deployment.memory_mb())
+    return {machine: min(sample[machine] for sample in samples) for machine in samples[0]}
 
 
 def _wait_for_next_round(
