@@ -21,7 +21,7 @@ from bench.links.shaper import namespace_prefix
 from bench.peers.deployment import SERVER
 from bench.peers.network import SERVER_ADDRESS
 from bench.peers.systems.foglearn import AS_USER
-from bench.soak.retention import CAPTURE_MB, KEEP_JOBS
+from bench.soak.retention import CAPTURE_MB, KEEP_JOBS, KEEP_VERSIONS
 from foglearn.fleet.broker import find_mosquitto
 
 STEADY_NODE: Final = "pi-1"
@@ -50,7 +50,8 @@ class SoakFleet(ShapedFleet):
         with (folder / "acl").open("a") as access_list:
             access_list.write("\nuser operator\ntopic read $SYS/#\n")
         config = folder / "coordinator.yaml"
-        config.write_text(yaml.safe_dump(yaml.safe_load(config.read_text()) | {"keep_jobs": KEEP_JOBS}))
+        retention = {"keep_jobs": KEEP_JOBS, "keep": KEEP_VERSIONS}
+        config.write_text(yaml.safe_dump(yaml.safe_load(config.read_text()) | retention))
         for name in ("broker", "coordinator"):
             self.daemon(name).terminate()
             self.daemon(name).wait()

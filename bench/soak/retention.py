@@ -1,4 +1,4 @@
-"""The limits on what a fleet keeps on disk. Two are set lower than by default, so that a run reaches them."""
+"""The limits on what a fleet keeps on disk. Three are set lower than by default, so that a run reaches them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from fog_agent.daemon.node.worker_logs import MAX_LOG_BYTES
 from fog_agent.worker.events.disk_queue import MAX_QUEUE_BYTES, SEGMENTS_PER_QUEUE
 
 KEEP_JOBS: Final = 10
-CAPTURE_MB: Final = 2
+KEEP_VERSIONS: Final = 3
+CAPTURE_MB: Final = 1
 
 
 class Bound(NamedTuple):
@@ -20,6 +21,7 @@ class Bound(NamedTuple):
 
 BOUNDS: Final = {
     "agent.log": Bound(2 * MAX_LOG_BYTES / 1e6, "rotated between two files"),
+    "logs": Bound(2 * 2 * MAX_LOG_BYTES / 1e6, "rotated between two files for each of the two served models"),
     "captured": Bound(1.25 * CAPTURE_MB, "policy.capture.max_mb, and a quarter for the database's own pages"),
     "events": Bound(2 * MAX_QUEUE_BYTES / SEGMENTS_PER_QUEUE / 1e6, "one segment of the queue for each source"),
     "journal.sqlite-wal": Bound(4.5, "SQLite's checkpoint after 1000 pages"),

@@ -5,6 +5,7 @@ It ends early once the file STOP_FILE is in the folder.
 
 from __future__ import annotations
 
+import logging
 import sys
 import threading
 import time
@@ -111,4 +112,5 @@ def _repeat(
 
 
 if __name__ == "__main__":
+    logging.basicConfig(level=logging.ERROR)  # the clients would warn of every attempt to reconnect
     run(Path(sys.argv[1]), float(sys.argv[2]), int(sys.argv[3]))
