@@ -13,8 +13,8 @@ from fog_agent.daemon.effects import DeleteJobFiles, Effect, Log, SaveIncarnatio
 from fog_common.wire.control.messages import DesiredJob
 
 UNASSIGNED_RETENTION_S: Final = 3600.0
-"""How long a job must be missing from the coordinator's list of jobs for this node, on one unbroken connection, before
-its files are deleted.
+"""How long a job must be missing from the coordinator's list of jobs for this node before its files are deleted.
+Only the time in which the node is connected counts.
 """
 UNKNOWN_TIME: Final = 0.0
 """The submission time of a job whose files were written by an earlier version of the agent, which did not store it."""
@@ -40,6 +40,9 @@ class JobFileCleanup:
         self._effects = effects
         self._unassigned_since: dict[str, float] = {}
         """For each job, the time since which the coordinator has not assigned it to this node."""
+        self._unassigned_before_s: dict[str, float] = {}
+        """During an outage, how long each job had been unassigned when it began."""
+        self._last_connected_at = 0.0
         self._removed_jobs: Mapping[str, float] = {}
 
     def next_timer(self) -> float | None:
@@ -52,12 +55,18 @@ class JobFileCleanup:
         `removed` maps the names of the jobs that the coordinator has deleted to their submission times.
         """
         self._unassigned_since = {
-            name: self._unassigned_since.get(name, now) for name in self.incarnations if name not in assigned_jobs
+            name: self._unassigned_since.get(name, now - self._unassigned_before_s.get(name, 0.0))
+            for name in self.incarnations
+            if name not in assigned_jobs
         }
+        self._unassigned_before_s = {}
+        self._last_connected_at = now
         self._removed_jobs = removed
 
     def on_disconnected(self) -> None:
-        """Reset the retention timers, because time without the broker does not count."""
+        """Pause the retention timers. If they began anew, a node with a bad link would never delete anything."""
+        for name, since in self._unassigned_since.items():
+            self._unassigned_before_s[name] = self._last_connected_at - since
         self._unassigned_since = {}
 
     def prepare_worker_start(self, job: DesiredJob, incarnation: int, required: bool) -> None:
@@ -84,6 +93,7 @@ class JobFileCleanup:
         When a job is moved off this node, it stays assigned here until the new node has the checkpoints, so none is
         deleted too early.
         """
+        self._last_connected_at = now
         expired_jobs = [name for name, since in self._unassigned_since.items() if now >= since + UNASSIGNED_RETENTION_S]
         for name in expired_jobs:
             del self._unassigned_since[name]

@@ -469,7 +469,7 @@ class Supervisor:
         )
 
     def on_disconnected(self) -> None:
-        """Reset the timeouts for connecting workers and unassigned jobs, which run only while connected."""
+        """Stop the timeouts for connecting workers and unassigned jobs, which run only while connected."""
         self._cleanup.on_disconnected()
         for supervised in self.jobs.values():
             supervised.connecting_since = None

@@ -307,6 +307,17 @@ def test_job_files_are_deleted_after_an_hour_connected_without_an_assignment():
     assert node.take() == [DeleteJobFiles("old")] and node.supervisor.incarnations == {}
 
 
+def test_job_files_are_deleted_although_the_link_never_lasts_for_an_hour():
+    node = Node({"old": 3})
+    for day in range(3):
+        assert DeleteJobFiles("old") not in node.take()
+        node.want(day * 86_400.0)
+        node.supervisor.on_timer(day * 86_400.0 + 0.4 * UNASSIGNED_RETENTION_S, connected=True)
+        node.supervisor.on_disconnected()
+        node.supervisor.on_disconnected()
+    assert node.take() == [DeleteJobFiles("old")]
+
+
 def test_a_workers_problems_are_truncated_before_they_are_reported():
     """A job's own module may raise an error with megabytes of text, or one for each of its layers."""
     node = running(desired_job("a"))
