@@ -72,7 +72,7 @@ help:
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
-	@echo "make bench-peers  install Flower and NVIDIA FLARE into .peers and measure them beside foglearn (ARGS=--help)"
+	@echo "make bench-peers  measure foglearn beside Flower, NVIDIA FLARE, LitServe and BentoML, which go into .peers (ARGS=--help)"
 	@echo "make bench-links  rounds, bills and serving behind bad links in network namespaces (about 25 minutes; ARGS=\"flap thin\" for some)"
 	@echo "make bench-loop   drift alarms, the gate on labels, their cost, cycles under kills, and random labels (about an hour; ARGS=cost)"
 	@echo "make bench-sources  a camera's lag, CPU, accuracy and recovery, and the throughput of sensors and events (about 25 minutes; ARGS=--help)"
