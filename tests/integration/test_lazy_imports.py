@@ -37,6 +37,14 @@ def test_the_daemon_and_the_coordinator_import_no_reader_of_tables():
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+def test_a_worker_imports_no_reader_of_tables_before_it_reads_one():
+    script = (
+        "import sys, fog_agent.worker.threads, fog_learning.training.backends.numpy, fog_learning.data.contents; "
+        "sys.exit(' '.join({'pyarrow', 'python_calamine'} & {*sys.modules}) or 0)"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
 def test_the_daemon_does_not_import_cryptography():
     program = (
         "import sys, fog_agent.app, fog_common.bus.mqtt; print('fog_agent.daemon.certificate.renewer' in sys.modules, "

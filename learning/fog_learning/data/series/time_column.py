@@ -18,7 +18,6 @@ from fog_learning.data.tables.reader import Column, TableFiles
 from fog_learning.data.tables.reader.digit_times import parse_digit_times, possible_digit_format
 from fog_learning.data.tables.reader.field_values import is_missing
 from fog_learning.data.tables.reader.times import is_clock, is_date, parse_timestamp_as
-from fog_learning.data.tables.reader.typed import are_days_in_a_row, to_epoch_seconds
 
 _MIN_EPOCH_SECONDS: Final = 1e9
 """Resampling takes numbers from this one on, which is in the year 2001, for times since 1970."""
@@ -91,6 +90,8 @@ def _first_value(texts: list[str]) -> str:
 
 def with_order_of_dates(source: TableFiles, positions: Collection[int], known: TableConventions) -> TableConventions:
     """Settle whether dates with points begin with the day, where that shows only together with their clock column."""
+    from fog_learning.data.tables.reader.typed import are_days_in_a_row  # imports pyarrow, which only tables need
+
     first_values = map(_first_value, source.first_texts(list(positions)))
     if known.day_first is not None or not any("." in text[:3] for text in first_values):
         return known
@@ -125,6 +126,8 @@ def numbers_as_times(time: Column, windowing: Windowing, keeps_digits: bool) -> 
         conventions = TableConventions(time_format=time_format)
         return Column("time", seconds, conventions=conventions), f"the digits are read as times ({time_format})"
     if windowing.resampled and np.nanmin(time.values, initial=np.inf) >= _MIN_EPOCH_SECONDS:
+        from fog_learning.data.tables.reader.typed import to_epoch_seconds  # imports pyarrow, which only tables need
+
         seconds, note = to_epoch_seconds(time.values)
         return replace(time, kind="time", values=seconds), note or None
     if possible_format := possible_digit_format(time.values):
