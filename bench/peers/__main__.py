@@ -25,8 +25,9 @@ from bench.peers.bad_links import LINKS
 from bench.peers.deployment import Failed
 from bench.peers.parts import PARTS
 from bench.peers.results import Result, latest
-from bench.peers.serving.servers import SERVERS
+from bench.peers.serving.servers import SERVERS, Server
 from bench.peers.systems import OURS, SYSTEMS
+from bench.peers.systems.base import System
 from bench.peers.table import LAYOUTS, table, with_table
 from bench.peers.trial import ROOT, Trial
 from fog_learning.data import DataError
@@ -34,7 +35,7 @@ from fog_learning.data import DataError
 JOBS: Final = (("rounds", "kill"), ("mnist",), ("large",), ("serving",))
 """The groups of parts that share one deployment and its job."""
 ALL_PARTS: Final = [*PARTS, *LINKS, "serving"]
-ALL_SYSTEMS: Final = {**SYSTEMS, **SERVERS}
+ALL_SYSTEMS: Final[dict[str, type[System | Server]]] = {**SYSTEMS, **SERVERS}
 STAGGER_S: Final = 20.0
 """The time between the starts of trials that run concurrently."""
 

@@ -5,26 +5,29 @@ from typing import Any
 
 import litserve
 import numpy as np
+from fastapi import Request, Response
 
 from bench.peers.apps.onnx_model import OnnxModel, photo_tensor
 
 
 class NumbersApi(litserve.LitAPI):
+    """LitServe reads the annotations Request and Response, which are its defaults, as "no schema"."""
+
     def setup(self, device: str) -> None:
         self.model = OnnxModel()
 
-    def decode_request(self, request):  # LitServe would take an annotation for the request's schema
+    def decode_request(self, request: Request) -> Any:
         return np.asarray(request["input"], np.float32)
 
     def predict(self, x: Any) -> Any:
         return self.model.scores(x)
 
-    def encode_response(self, output):
+    def encode_response(self, output: Any) -> Response:
         return output.tolist()
 
 
 class PhotoApi(NumbersApi):
-    def decode_request(self, request):
+    def decode_request(self, request: Request) -> Any:
         from PIL import Image  # only this server pays for its memory
 
         return photo_tensor(Image.open(request["input"].file))
