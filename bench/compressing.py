@@ -57,6 +57,7 @@ def measure() -> dict[str, dict[str, Any]]:
         "topk_ms": _with_max_value(
             {f"at_{fraction}": _ms_per_million_values(values, Scheme("topk", fraction)) for fraction in FRACTIONS}
         ),
+        "topk_ratio": _topk_over_partition(values),
         "other_codecs_ms": _with_max_value(
             {name.replace(" ", "_"): _ms_per_million_values(values, Scheme.parse(name)) for name in OTHER_CODECS}
         ),
@@ -71,7 +72,8 @@ def _codec_cpu_shares(job: dict[str, Any]) -> dict[str, float]:
     A round's CPU time is that of all processes of a live fleet. The details named `*_ops_ms` cover all ops (named
     tensor computations) of compression, including the codecs that they call.
     """
-    shares, details = {}, {}
+    shares: dict[str, float] = {}
+    details: dict[str, float] = {}
     for codec in LIVE_ROUND_CODECS:
         name = next(iter(codec))
         spec = {**job, "compression": {"up": codec}}
@@ -130,6 +132,19 @@ def _bits_over_entropy(fraction: float, size: int) -> float:
     positions = np.flatnonzero(np.random.default_rng(0).random(size) < fraction)
     entropy_bits = (lgamma(size + 1) - lgamma(len(positions) + 1) - lgamma(size - len(positions) + 1)) / log(2)
     return 8 * len(write_positions(positions, size)) / entropy_bits
+
+
+def _topk_over_partition(values: Array) -> dict[str, float]:
+    """Return the time of `topk` at the largest fraction over that in which NumPy only selects as many positions."""
+    fraction = max(FRACTIONS)
+    scheme = Scheme("topk", fraction)
+    kept = round(fraction * len(values))
+    ratios = [
+        _cpu_seconds(lambda: decode(encode(values, SHAPES, scheme), SHAPES))
+        / _cpu_seconds(lambda: np.argpartition(np.abs(values), -kept))
+        for _ in range(REPEATS)
+    ]
+    return {"value": median(ratios), "least": min(ratios), "most": max(ratios)}
 
 
 def _ms_per_million_values(values: Array, scheme: Scheme) -> float:

@@ -4,25 +4,31 @@ Each worker logs the CPU time that it needed to get ready. Trainers import torch
 "light". Its memory is sampled from /proc while the job of bench/rounds.py runs.
 
 The job runs on two fleets. In the cold one, each agent starts its worker from scratch, as on real machines. In the warm
-one, the workers that need torch are forked from a spawner, a process that has already imported it.
+one, the workers that need torch are forked from a spawner, a process that has already imported it. Both have
+TLS and sealing. The baseline for a start is a new interpreter that only imports the worker's large libraries.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
+import resource
 import statistics
+import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
 from typing import Any, Final
 
 from bench.rounds import JOB, NODES
+from fog_common.system.child_process import child_environment
 from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn.fleet.local_fleet import CLOUD_NODE
 
 ROUNDS: Final = 60
 TIMEOUT_S: Final = 300.0
+LIGHT_LIBRARIES: Final = "numpy, cryptography.x509, paho.mqtt.client, msgspec"
 
 
 def measure() -> dict[str, dict[str, Any]]:
@@ -40,8 +46,29 @@ def measure() -> dict[str, dict[str, Any]]:
             "warm": statistics.median(warm["torch_s"]),
         },
         "light_start_s": {"value": statistics.median(light), "max": max(light)},
+        "torch_start_ratio": _over_imports(statistics.median(cold["torch_s"]), f"{LIGHT_LIBRARIES}, torch"),
+        "light_start_ratio": _over_imports(statistics.median(light), LIGHT_LIBRARIES),
         "first_round_s": {"value": cold["first_s"], "warm": warm["first_s"]},
     }
+
+
+def _over_imports(start_s: float, modules: str) -> dict[str, float]:
+    """Divide `start_s` by the CPU seconds of an interpreter that imports `modules`, which are the median of three."""
+    environment = child_environment(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
+    # Like a worker, it collects no garbage while it imports. It also skips the interpreter's shutdown.
+    program = f"import gc, os; gc.disable(); import {modules}; os._exit(0)"
+    samples = []
+    for _ in range(3):
+        before_s = _ended_children_cpu_s()
+        subprocess.run([sys.executable, "-c", program], env=environment, check=True)
+        samples.append(_ended_children_cpu_s() - before_s)
+    imports_s = statistics.median(samples)
+    return {"value": start_s / imports_s, "imports_s": imports_s}
+
+
+def _ended_children_cpu_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def _run(options: dict[str, Any]) -> dict[str, Any]:

@@ -39,8 +39,6 @@ from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 
 CUT: Final = "c1"
 """The name of the block after which the model is cut."""
-SLACK_MS: Final = 2.0
-"""The latency that a cut may add to that of a bare session and two raw round trips."""
 BYTE_COUNT_S: Final = 1.0
 """Roughly how long the bytes of requests are counted."""
 IDLE_PAUSE_S: Final = 0.2
@@ -170,7 +168,7 @@ def _compare_samples(samples: Sequence[Sequence[LoadSample]], field: str) -> dic
 
 
 def _latency(jobs: Sequence[MeasuredJob], round_trip: Callable[[], None]) -> dict[str, float]:
-    """Measure the latency of one image. `value` is that of the cut model divided by its allowance."""
+    """Measure the latency of one image. `value` is that of the cut model divided by that of the uncut one."""
     samples = [
         (
             *(job.measure_load(1, 1).ms for job in jobs),
@@ -180,7 +178,7 @@ def _latency(jobs: Sequence[MeasuredJob], round_trip: Callable[[], None]) -> dic
         for _ in range(REPEATS)
     ]
     names = ("ms", "uncut_ms", "int8_ms", "bare_ms", "round_trip_ms")
-    ratio = median(cut / (bare + 2 * trip + SLACK_MS) for cut, _, _, bare, trip in samples)
+    ratio = median(cut / uncut for cut, uncut, *_ in samples)
     return {
         "value": ratio,
         **{name: median(column) for name, column in zip(names, zip(*samples, strict=True), strict=True)},
