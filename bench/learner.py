@@ -56,7 +56,9 @@ def measure() -> dict[str, dict[str, Any]]:
                 f"learner.arguments.epochs={EPOCHS}",
                 f"train.rounds={EPOCHS}",
             ]
-            spec = ship_projects(client, read_job_spec(PROJECT / "job.yaml", overrides=overrides))
+            spec = ship_projects(
+                client, read_job_spec(PROJECT / "job.yaml", overrides=overrides), key=fleet.signing_key
+            )
             job = client.ask(SubmitJob(spec)).job
             _wait_for_round(client, job, 1)
             command = [
