@@ -75,7 +75,8 @@ def queries_without_data(server: Prometheus, wanted: list[PanelQuery], timeout_s
 def test_every_panel_has_data_while_a_fleet_trains(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     options = {"energy": {"reader": "model", "gco2_per_kwh": 380}}
-    options |= {"datasets": {"gait": str(tmp_path / "gait")}, "policy": {"privacy_budgets": {"gait": {"epsilon": 8}}}}
+    policy = {"privacy_budgets": {"gait": {"epsilon": 8}}, "month": {"bytes": 10**12}}
+    options |= {"datasets": {"gait": str(tmp_path / "gait")}, "policy": policy}
     with (
         Fleet(tmp_path, 3, broker="mosquitto", backend="torch", agent_options=options) as fleet,
         fleet.client() as client,
