@@ -52,7 +52,8 @@ def install(source: str, tmp_path: Path) -> tuple[Path, Path]:
         require_program("git", shutil.which("git"))
         if not (ROOT / ".git").exists():
             pytest.skip("the source is not a git checkout")
-        requirement = f"foglearn[demo] @ git+{ROOT.as_uri()}@{output('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"
+        url = ROOT.as_uri().replace("file://", "file://localhost")  # older versions of pip want a host
+        requirement = f"foglearn[demo] @ git+{url}@{output('git', 'rev-parse', 'HEAD', cwd=ROOT).strip()}"
     venv.create(tmp_path / "venv", symlinks=True)
     python, fogctl = tmp_path / "venv/bin/python", tmp_path / "venv/bin/fogctl"
     output(*PIP, "--python", python, "install", "--no-deps", requirement, cwd=tmp_path)
