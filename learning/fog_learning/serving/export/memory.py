@@ -22,7 +22,7 @@ LOAD_COPIES: Final = 2.15
 """The copies that a loading session holds of the file (read and parsed) and of the weights (as stored, and rearranged
 for the runtime's kernels).
 """
-ARENA_FACTOR: Final = 1.7
+ARENA_FACTOR: Final = 1.9
 """The runtime's memory relative to the live tensors. Operators have workspaces, and buffers are reused only at equal
 size.
 """
