@@ -21,6 +21,7 @@ from fog_agent.daemon.certificate.renewer import CertificateRenewer, RenewalFini
 from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.messaging import AgentMessaging, PublishEffect
 from fog_agent.daemon.node.assignment_files import AssignmentFiles
+from fog_agent.daemon.node.capture_expiry import expire_in_child
 from fog_agent.daemon.node.data_stats import measure_in_background
 from fog_agent.daemon.node.dataset_contents import DatasetsInspected, inspect_in_background
 from fog_agent.daemon.node.gauges import NodeSampler
@@ -340,10 +341,8 @@ class Daemon:
         if now >= self._next_expiry_at:
             self._next_expiry_at = now + CAPTURE_EXPIRY_INTERVAL_S
             if stored_models(self._state_dir.folder):
-                from fog_agent.shared.capture_store import expire_stores
-
                 threading.Thread(
-                    target=expire_stores, args=(self._state_dir.folder,), name="expire", daemon=True
+                    target=expire_in_child, args=(self._state_dir.folder,), name="expire", daemon=True
                 ).start()
         self._watchdog.notify_if_due(now)
         running_workers = sum(supervised.running for supervised in self._core.jobs.values())

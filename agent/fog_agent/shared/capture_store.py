@@ -15,7 +15,6 @@ and trained on. Each call opens the file for one transaction, so the serving wor
 
 from __future__ import annotations
 
-import logging
 import shutil
 import sqlite3
 import time
@@ -342,13 +341,15 @@ class CaptureStore:
             ) from None
 
 
-def expire_stores(state_dir: Path) -> None:
-    """Erase expired rows in all stores. The daemon calls this, since rows also age while their model is not served."""
+def expire_stores(state_dir: Path) -> list[str]:
+    """Erase expired rows in all stores, since rows also age while their model is not served. Return what has failed."""
+    problems = []
     for model in stored_models(state_dir):
         try:
             CaptureStore(state_dir, model).expire()
         except FogError as error:
-            logging.getLogger(__name__).warning("%s", error)
+            problems.append(str(error))
+    return problems
 
 
 def _read_signature(database: sqlite3.Connection) -> Signature | None:
