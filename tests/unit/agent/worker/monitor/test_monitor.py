@@ -15,7 +15,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent import app
-from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.daemon.node.capture_expiry import expire_in_child
+from fog_agent.shared.capture_config import CapturePolicy, store_file
 from fog_agent.shared.capture_store import expire_stores
 from fog_agent.shared.captured_rows import Feedback
 from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
@@ -278,6 +279,20 @@ def test_the_training_snapshot_is_stable_and_excludes_held_out_rows(node, monkey
     days_later(monkeypatch, 31)
     expire_stores(node.store.state_dir)
     assert not file.exists() and ROWS[0].tobytes() not in node.store.file.read_bytes()
+
+
+def test_the_daemons_child_erases_old_rows_although_another_store_is_damaged(tmp_path, caplog):
+    (node := MonitoredNode(tmp_path)).answer(ROWS[:10])
+    with contextlib.closing(sqlite3.connect(node.store.file)) as database, database:
+        database.execute("UPDATE rows SET at = at - 31 * 86400")
+    assert ROWS[0].tobytes() in node.store.file.read_bytes()
+    damaged = store_file(tmp_path, "a")
+    damaged.parent.mkdir(exist_ok=True)
+    damaged.write_bytes(b"no database" * 100)
+    expire_in_child(tmp_path)
+    assert ROWS[0].tobytes() not in node.store.file.read_bytes()
+    (warning,) = caplog.messages
+    assert "the captured rows of a are damaged" in warning
 
 
 @pytest.mark.parametrize("withhold", [(), ("rating", "drift")])
