@@ -65,9 +65,9 @@ def _trend(samples: Sequence[Sample], quantity: str) -> Trend:
         return Trend(*measured, "never quiet")
     if late - early <= _tolerance(subject, quantity, early):
         return Trend(*measured, "level")
-    bound = BOUNDS.get(quantity.removesuffix(" MB"))
-    if bound is not None and late <= bound.max_mb:
-        return Trend(*measured, "bounded", f"{bound.max_mb:g} MB: {bound.reason}")
+    bound = BOUNDS.get(quantity)
+    if bound is not None and late <= bound.limit:
+        return Trend(*measured, "bounded", f"{bound.limit:g}: {bound.reason}")
     return Trend(*measured, "grows")
 
 

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from fog_agent.daemon.node.worker_logs import MAX_LOG_BYTES
 from fog_agent.worker.events.disk_queue import MAX_QUEUE_BYTES, SEGMENTS_PER_QUEUE
+from fog_coordinator.registry.registry import MAX_TOMBSTONES
 
 KEEP_JOBS: Final = 10
 KEEP_VERSIONS: Final = 3
@@ -15,15 +16,16 @@ CAPTURE_MB: Final = 1
 class Bound(NamedTuple):
     """A part of a state folder that fills up to a limit, and may therefore grow while it is below that."""
 
-    max_mb: float
+    limit: float
     reason: str
 
 
 BOUNDS: Final = {
-    "agent.log": Bound(2 * MAX_LOG_BYTES / 1e6, "rotated between two files"),
-    "logs": Bound(2 * 2 * MAX_LOG_BYTES / 1e6, "rotated between two files for each of the two served models"),
-    "captured": Bound(1.25 * CAPTURE_MB, "policy.capture.max_mb, and a quarter for the database's own pages"),
-    "events": Bound(2 * MAX_QUEUE_BYTES / SEGMENTS_PER_QUEUE / 1e6, "one segment of the queue for each source"),
-    "journal.sqlite-wal": Bound(4.5, "SQLite's checkpoint after 1000 pages"),
+    "agent.log MB": Bound(2 * MAX_LOG_BYTES / 1e6, "rotated between two files"),
+    "logs MB": Bound(2 * 2 * MAX_LOG_BYTES / 1e6, "rotated between two files for each of the two served models"),
+    "captured MB": Bound(1.25 * CAPTURE_MB, "policy.capture.max_mb, and a quarter for the database's own pages"),
+    "events MB": Bound(2 * MAX_QUEUE_BYTES / SEGMENTS_PER_QUEUE / 1e6, "one segment of the queue for each source"),
+    "journal.sqlite-wal MB": Bound(4.5, "SQLite's checkpoint after 1000 pages"),
+    "tombstones": Bound(MAX_TOMBSTONES + 1, "the removed versions that the coordinator remembers of one model"),
 }
-"""By the name of the file or folder. All other parts must level off, as those do that `keep_jobs` and `keep` limit."""
+"""By quantity. All others must level off, as those do that `keep_jobs` and `keep` limit."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Final
 
@@ -77,14 +77,23 @@ def _process_sizes(process: psutil.Process) -> dict[str, float]:
 
 
 def _folder_sizes(folder: Path) -> dict[str, float]:
-    """Return the number of all files, and the MB of each file or folder at the top. A rotated log counts as its log."""
+    """Return the number of files, and the MB of each file or folder at the top. A rotated log counts as its log.
+
+    The tombstones of removed model versions have a limit of their own, so they are counted apart from the other files.
+    """
     sizes: dict[str, float] = defaultdict(float)
+    tombstones_by_model: Counter[str] = Counter()
     for parent, _, names in os.walk(folder):
         for path in (Path(parent, name) for name in names):
             with contextlib.suppress(OSError):
                 part = path.relative_to(folder).parts[0].removesuffix(".old")
                 sizes[f"{part} MB"] += path.stat().st_size / 1e6
-                sizes["files"] += 1
+                if path.parent.name == "versions" and b'"version":null' in path.read_bytes():
+                    tombstones_by_model[path.name.rsplit(".", 2)[0]] += 1
+                else:
+                    sizes["files"] += 1
+    if tombstones_by_model:
+        sizes["tombstones"] = max(tombstones_by_model.values())
     return dict(sizes)
 
 

@@ -79,6 +79,8 @@ def test_a_loop_that_has_stopped_cycling_fails():
         (samples("pi-2", "memory MB", lambda at: at, pid_at=lambda at: at // 600), "too short"),
         (samples("pi-1 state", "agent.log MB", lambda at: at / HOUR_S), "bounded"),
         (samples("pi-1 state", "agent.log MB", lambda at: at / 600), "grows"),
+        (samples("coordinator state", "tombstones", lambda at: at // 60), "bounded"),
+        (samples("coordinator state", "tombstones", lambda at: at // 10), "grows"),
     ],
 )
 def test_growth_fails_unless_it_has_ended_or_is_within_a_bound(measured, expected):
