@@ -18,6 +18,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -104,7 +105,9 @@ def time_our_solver(
 
 
 def _peak_memory_gb() -> float:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
+    """Return the peak memory of this process. Linux's `ru_maxrss` would be that of the parent, if that is higher."""
+    _, _, after_key = Path("/proc/self/status").read_text().partition("VmHWM:")
+    return int(after_key.split()[0]) * 1024 / 1e9
 
 
 def time_rolling_windows() -> dict[str, float]:
