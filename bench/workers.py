@@ -46,13 +46,13 @@ def measure() -> dict[str, dict[str, Any]]:
             "warm": statistics.median(warm["torch_s"]),
         },
         "light_start_s": {"value": statistics.median(light), "max": max(light)},
-        "torch_start_ratio": _over_imports(statistics.median(cold["torch_s"]), f"{LIGHT_LIBRARIES}, torch"),
-        "light_start_ratio": _over_imports(statistics.median(light), LIGHT_LIBRARIES),
+        "torch_start_ratio": over_imports(statistics.median(cold["torch_s"]), f"{LIGHT_LIBRARIES}, torch"),
+        "light_start_ratio": over_imports(statistics.median(light), LIGHT_LIBRARIES),
         "first_round_s": {"value": cold["first_s"], "warm": warm["first_s"]},
     }
 
 
-def _over_imports(start_s: float, modules: str) -> dict[str, float]:
+def over_imports(start_s: float, modules: str) -> dict[str, float]:
     """Divide `start_s` by the CPU seconds of an interpreter that imports `modules`, which are the median of three."""
     environment = child_environment(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
     # Like a worker, it collects no garbage while it imports. It also skips the interpreter's shutdown.

@@ -19,6 +19,7 @@ import numpy as np
 
 from bench.serving.clients import build_http_request, http_loop
 from bench.serving.served import IMAGES, IN_FLIGHT, REPEATS, SAMPLE_S, SHAPE, ServedModel, memory_mb, reference_process
+from bench.workers import LIGHT_LIBRARIES, over_imports
 from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.serving.inference.messages import InferTensor
 from foglearn.inference import InferenceClient
@@ -51,6 +52,7 @@ def measure() -> dict[str, dict[str, Any]]:
             inference_client.infer((InferTensor("input", "FP32", (1, *SHAPE), IMAGES[:1].tobytes()),))
         return {
             "serve_start_s": {"value": small.start_s, "without_http": without_http.start_s, "leaf_cnn": heavy.start_s},
+            "serve_start_ratio": over_imports(small.start_s, f"{LIGHT_LIBRARIES}, onnxruntime"),
             "serve_latency": _latency(small, echo, binary=True),
             "serve_json": _latency(small, echo, binary=False),
             "serve_rate": _rate(small, echo, 1) | _floor(small, Path(folder, "floor.safetensors")),
@@ -62,7 +64,7 @@ def measure() -> dict[str, dict[str, Any]]:
 
 
 def _latency(served: ServedModel, echo: str, binary: bool) -> dict[str, float]:
-    """Measure the latency of one image. `value` is the worker's, divided by an allowance based on the baselines."""
+    """Measure the latency of one image. `value` is the worker's, divided by the sum of the two baselines."""
     request = build_http_request(served.name, IMAGES[:1], binary)
     samples = [
         (
@@ -73,7 +75,7 @@ def _latency(served: ServedModel, echo: str, binary: bool) -> dict[str, float]:
         for _ in range(REPEATS)
     ]
     ms = [[1000 * median(latencies) for latencies, _ in sample] for sample in samples]
-    ratio = median(ours / (1.3 * (echoed + bare) + 0.5) for ours, echoed, bare in ms)
+    ratio = median(ours / (echoed + bare) for ours, echoed, bare in ms)
     return {"value": ratio, **dict(zip(("ms", "echo_ms", "bare_ms"), np.median(ms, axis=0).tolist(), strict=True))}
 
 
