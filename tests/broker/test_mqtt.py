@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -21,6 +22,7 @@ from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received, SubscriptionDenied, Will
 from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.send_queue import MAX_ATTEMPTS
+from fog_common.bus.throttle import MAX_CREDIT_S
 from fog_common.errors import ConfigError, TooLarge
 from foglearn.fleet.broker import Broker, find_mosquitto
 from support.broker import Inbox, require_program
@@ -152,14 +154,16 @@ def test_a_longer_keepalive_reconnects_without_a_will_and_counts_as_no_outage(br
     assert ada.stats.sent_bytes > before > 0
 
 
-def test_a_rate_limited_bus_delivers_everything_in_order(broker: Broker, connect: Any) -> None:
+def test_a_rate_limited_bus_delivers_everything_in_order_and_no_faster(broker: Broker, connect: Any) -> None:
     ada, inbox = connect(broker, "ada", "a")
     ada.set_rate_limit(2_000_000)
     inbox.next(Connected)
     payloads = [bytes([number]) * 100_000 for number in range(12)]
+    started_at = time.monotonic()
     for payload in (*payloads, b"end"):
         ada.publish("a", payload)
     assert inbox.payloads_before(b"end") == payloads
+    assert time.monotonic() - started_at > 1_000_000 / 2_000_000 - MAX_CREDIT_S  # a slow machine only adds to this
 
 
 def test_a_frozen_broker_is_detected_and_never_blocks_publishing(broker: Broker, connect: Any) -> None:

@@ -67,20 +67,23 @@ def test_the_demo_keeps_a_model_of_the_users_table_over_a_lost_agent_and_a_resta
     (tmp_path / "new.csv").write_text("heat\n61\n")
     with CommandRunner(tmp_path) as commands:
         first = TutorialReader(commands)
-        first.type("fogctl demo --data 'Oven 1.csv' --state site --nodes 2")
-        first.type("export FOGLEARN_BROKER=")
-        first.type("fogctl train oven-1")
-        first.type("fogctl serve oven-1 --node agent-1")
-        first.type(re.search(r"kill \d+", first.demo_output)[0])
-        assert "agent-2" in first.wait_for_demo("has stopped")
-        assert "hot" in first.run("fogctl infer oven-1 new.csv")
+        first.type("fogctl demo --state site")
+        first.type("export FOGLEARN_BROKER=")  # as in the README, the second terminal keeps this over the restarts
+        follow_the_readme_to_an_alarm(first)
         stop_demo(first)
 
         second = TutorialReader(commands)
-        second.type("fogctl demo --state site")
-        second.type("export FOGLEARN_BROKER=")
-        assert "oven-1 is on agent-1" in second.demo_output
-        second.wait_until("fogctl infer oven-1 new.csv", "hot")
-        assert "oven-1:2" in second.run("fogctl train oven-1")
-        follow_the_readme_to_an_alarm(second)
+        second.type("fogctl demo --data 'Oven 1.csv' --state site")
+        second.type("fogctl train oven-1")
+        second.type("fogctl serve oven-1 --node agent-1")
+        second.type(re.search(r"kill \d+", second.demo_output)[0])
+        assert "agent-1" not in second.wait_for_demo("has stopped")
+        assert "hot" in second.run("fogctl infer oven-1 new.csv")
         stop_demo(second)
+
+        third = TutorialReader(commands)
+        third.type("fogctl demo --state site")
+        assert "oven-1 is on agent-1" in third.demo_output
+        third.wait_until("fogctl infer oven-1 new.csv", "hot")
+        assert "oven-1:2" in third.run("fogctl train oven-1")
+        stop_demo(third)
