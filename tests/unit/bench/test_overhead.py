@@ -78,6 +78,6 @@ def test_the_interval_of_the_median_is_that_of_the_binomial_law(n: int, low: int
 
 def test_every_measurement_has_a_bound():
     assert {name for name, _ in MEASUREMENTS.values()} <= BOUNDS.keys()
-    assert "MISSED" in format_table({"metrics_overhead": {"value": 0.06}}) and "ok" in format_table(
-        {"metrics_overhead": {"value": 0.04}}
-    )
+    _, limit, _ = BOUNDS["metrics_overhead"]
+    assert "MISSED" in format_table({"metrics_overhead": {"value": 1.1 * limit}})
+    assert "ok" in format_table({"metrics_overhead": {"value": 0.9 * limit}})
