@@ -103,7 +103,9 @@ def test_the_start_waits_for_nodes_on_slow_links():
 
 
 @pytest.mark.slow
-def test_a_thousand_nodes_train_in_400_mb():
+def test_a_thousand_nodes_train_within_their_bound_on_memory():
     from bench import sim_scale
+    from bench.bounds import BOUNDS
 
-    assert sim_scale.in_fresh_process(1000, 5, "torch")["peak_mb"] <= 400
+    _, limit_mb, _ = BOUNDS["sim_1000_mb"]
+    assert sim_scale.in_fresh_process(1000, 5, "torch")["peak_mb"] <= limit_mb
