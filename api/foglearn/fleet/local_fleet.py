@@ -470,8 +470,13 @@ class _ThrottledLog:
 
 
 def _is_short_lived(process: psutil.Process) -> bool:
-    """Whether a child of an agent only reads a data set or decrypts a downloaded file, or has just exited."""
-    short_lived_modules = {"fog_learning.data.contents", "fog_agent.daemon.node.unsealing"}
+    """Whether a child of an agent only does a chore for the daemon, such as reading a data set, or has just exited."""
+    short_lived_modules = {
+        "fog_learning.data.contents",
+        "fog_agent.daemon.node.capture_expiry",
+        "fog_agent.daemon.node.revocation_check",
+        "fog_agent.daemon.node.unsealing",
+    }
     try:
         return not short_lived_modules.isdisjoint(process.cmdline())
     except psutil.NoSuchProcess:
