@@ -77,7 +77,7 @@ def test_the_demo_keeps_a_model_of_the_users_table_over_a_lost_agent_and_a_resta
         second.type("fogctl train oven-1")
         second.type("fogctl serve oven-1 --node agent-1")
         second.type(re.search(r"kill \d+", second.demo_output)[0])
-        assert "agent-1" not in second.wait_for_demo("has stopped")
+        assert re.search(r"agent-[2-9]", second.wait_for_demo("has stopped"))
         assert "hot" in second.run("fogctl infer oven-1 new.csv")
         stop_demo(second)
 
