@@ -80,14 +80,11 @@ def test_a_killed_server_changes_nothing_and_the_result_loads(
 ):
     changes = {"train.rounds": 30, "compression": compression}
     undisturbed = foglearn.simulate(job, 3, changes=changes, links="lte")
-    at = (
-        undisturbed.status.ended_at
-        - undisturbed.status.submitted_at
-        - 0.5 * (undisturbed.status.ended_at - undisturbed.status.started_at)
-    )
-    (faults := tmp_path / "faults.yaml").write_text(f"faults: [{{at: {at}, kind: kill_worker, node: cloud-1}}]")
+    # A Learner's simulated times are measured, so they vary. The links alone keep the job running at this time.
+    (faults := tmp_path / "faults.yaml").write_text("faults: [{at: 3, kind: kill_worker, node: cloud-1}]")
     killed = foglearn.simulate(job, 3, changes=changes, links="lte", faults=faults)
-    assert killed.status.ended_at > undisturbed.status.ended_at + 0.5
+    incarnations = [{task.task: task.incarnation for task in run.status.tasks} for run in (undisturbed, killed)]
+    assert incarnations[1]["server"] > incarnations[0]["server"]
     assert (
         weights_of(killed.result(), tmp_path / "killed").encode()
         == weights_of(undisturbed.result(), tmp_path / "calm").encode()
