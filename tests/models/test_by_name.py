@@ -14,7 +14,9 @@ from support.real_data import real_data
 
 @pytest.mark.filterwarnings("ignore::FutureWarning")
 def test_a_federated_head_is_as_good_as_a_central_logistic_regression(tmp_path, record_property):
-    record_property("figures", found := pretrained.measure(real_data("cifar10-subset"), tmp_path))
+    pretrained.write_jpegs(real_data("cifar10-subset"), tmp_path / "jpegs", 1500)
+    found = pretrained.measure(pretrained.JOBS["head"], {"jpegs": str(tmp_path / "jpegs")}, tmp_path / "fleet")
+    record_property("figures", found)
     assert found["accuracy"] >= found["central_accuracy"] - 0.02 and found["round_bytes"] < 200_000
 
 
