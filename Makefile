@@ -269,7 +269,7 @@ test-slow: $(READY)
 	$(PYTEST) -n auto --tier chaos tests/unit tests/integration tests/compat
 
 test-slow-live: $(READY)
-	$(BIN)/python -m pytest --tier chaos $(LIVE)
+	$(PYTEST) -n auto --tier chaos $(LIVE)
 
 soak: $(READY)
 	$(BIN)/python -m bench.soak $(ARGS)
