@@ -192,6 +192,17 @@ def test_a_result_without_its_base_says_how_to_get_it(home, tmp_path, monkeypatc
         result.load(weights={"vit": home / "resnet/model.safetensors"})
 
 
+def test_a_personalised_model_takes_its_base_from_the_file_that_is_named(home, tmp_path, monkeypatch):
+    method = {"name": "fedavg", "local_steps": 8, "layers": ["head"]}
+    spec = job(home / "vit", "lora", method=method, own_models={"to": "result"}, evaluation={"where": "none"})
+    file = foglearn.simulate(spec, nodes=2).result().save(tmp_path)
+    base = base_cache().path(pretrained_of(with_pretrained_base(spec)["model"]).pinned.file.digest)
+    photos = [home / "photos/red/red-3.jpg"]
+    expected = foglearn.load(file, node="node-1")(photos)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "empty"))
+    assert torch.equal(foglearn.load(file, node="node-1", weights={"vit": base})(photos), expected)
+
+
 @pytest.mark.parametrize(
     ("kind", "changes", "sentence"),
     [

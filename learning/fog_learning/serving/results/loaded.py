@@ -427,13 +427,13 @@ def load(
         # A job without shared weights may have no such file, but only the folder of its personalised models.
         if not (personalised_path.parent.suffix == ".nodes" and personalised_path.parent.is_dir()):
             raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-        return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied)
+        return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied, files)
     card = read_result_card(Path(path), content, supplied)
     inputs = card.inputs
     assert inputs is not None
     # `owner` is the node of a personalised model, "" for the shared weights of such a job, and UNSET in other jobs.
     if card.owner == "" and node:
-        return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied)
+        return load(_require_personalised_file(personalised_path, node), "", allow_models, supplied, files)
     if card.owner and node not in ("", card.owner):
         raise ConfigError(f"{path} is the personalised model of {card.owner}, not of {node}")
     try:
