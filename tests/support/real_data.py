@@ -11,7 +11,9 @@ from typing import Final
 
 import pytest
 
-FOLDER: Final = os.environ.get("FOGLEARN_DATA", "")
+# The workers of a parallel run start after FOGLEARN_DATA has been cleared, so they get the folder under another name.
+FOLDER: Final = os.environ.get("FOGLEARN_DATA") or os.environ.get("TESTS_REAL_DATA", "")
+os.environ["TESTS_REAL_DATA"] = FOLDER
 
 
 def real_data(name: str) -> Path:
