@@ -14,6 +14,7 @@ from fog_lab.campaigns.oracles.links import RepeatOracle
 from fog_lab.testbed.bad_link import BadLink, LinkSchedule
 from fog_learning.core.backend import Backend
 from fog_learning.job.sections import JobFile
+from fog_learning.protocols.rounds.slow_members import BACKOFF_AFTER_ROUNDS, NEAR_MISS_SHARE
 from fog_sim.costs import OpCosts, nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import LinkModel
@@ -58,8 +59,8 @@ class FinishedJob:
         (QUORUM, THIN_UP),
         (QUORUM, THIN_DOWN),
         (QUORUM | TREE, THIN_UP),
-        (QUORUM | SECURE, THIN_UP),
-        (QUORUM | TREE | SECURE, THIN_UP),
+        (QUORUM | SECURE, THIN_DOWN),
+        (QUORUM | TREE | SECURE, THIN_DOWN),
     ],
     ids=["up", "down", "tree", "secure", "secure-tree"],
 )
@@ -69,6 +70,15 @@ def test_a_node_that_never_counts_rests_and_the_status_says_what_to_change(keys:
     assert run.models_up < ROUNDS / 4 and run.models_down < ROUNDS / 3
     assert "node-4 rests" in run.notes and "stragglers.quorum: 1" in run.notes
     assert ("late: accept" in run.notes) == (keys == QUORUM)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", [QUORUM | SECURE, QUORUM | TREE | SECURE], ids=["star", "tree"])
+def test_with_secure_aggregation_a_thin_uplink_carries_no_update_and_its_node_rests_later(keys: dict[str, Any]):
+    """The node only says that it is ready. That message is small and just too late, so each round is a near miss."""
+    run = FinishedJob(keys, THIN_UP)
+    assert run.counted == 0 and run.models_up == 0
+    assert BACKOFF_AFTER_ROUNDS / NEAR_MISS_SHARE <= run.models_down < ROUNDS / 2
 
 
 @pytest.mark.slow
