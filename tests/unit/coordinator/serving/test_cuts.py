@@ -212,6 +212,6 @@ def costs(entries: int) -> tuple[float, float, float]:
 def test_work_and_tables_are_linear_in_the_entries(many: int):
     split()  # imports
     start, *others = (each / few for few, each in zip(costs(20), costs(many), strict=True))
-    assert (
-        max(others) < 1.3 and start < 1.2 + 0.06 * many / MAX_URGENT_PER_SWEEP
-    )  # a sweep gives MAX_URGENT_PER_SWEEP entries their first chain, and looks at all nodes
+    assert max(others) < 1.3
+    # A sweep gives MAX_URGENT_PER_SWEEP entries their first chain, and all nodes send heartbeats meanwhile.
+    assert start < 1.2 + 0.08 * many / MAX_URGENT_PER_SWEEP
