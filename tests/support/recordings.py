@@ -65,7 +65,9 @@ class Recording:
         self.killed = killed_job(name)
         self.path = FLEETS / f"v{version}" / f"{name}.tar.xz"
         with tarfile.open(self.path) as archive:
-            archive.extractall(folder, filter="data")
+            # Debian 12's Python 3.11.2 has no filters. The archives are our own, so they are safe without one.
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall(folder)
         write_table(folder / "data")
         if name == "pretrained":
             write_photos(folder / "data")

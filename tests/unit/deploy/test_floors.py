@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import tomllib
+from importlib import metadata
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from floors.run import floors
 from support.paths import ROOT
+
+DEBIAN_12_PYTHON = "3.11.2"
 
 
 def versions(pins: list[str]) -> dict[str, Version]:
@@ -24,6 +28,17 @@ def test_every_library_has_a_floor_at_or_below_its_tested_version() -> None:
     tested = versions((ROOT / "constraints.txt").read_text().split())
     assert {"msgspec", "uvicorn", "mlflow-skinny"} <= oldest.keys() and "ruff" not in oldest
     assert [name for name, floor in oldest.items() if floor > tested[name]] == []
+
+
+def test_the_tested_versions_install_on_the_python_of_debian_12() -> None:
+    tested = versions((ROOT / "constraints.txt").read_text().split())
+    required_pythons = {
+        library.name: SpecifierSet(library.metadata.get("Requires-Python", ""))
+        for library in metadata.distributions()
+        if canonicalize_name(library.name) in tested
+    }
+    assert "msgspec" in required_pythons
+    assert {name: pythons for name, pythons in required_pythons.items() if DEBIAN_12_PYTHON not in pythons} == {}
 
 
 @pytest.mark.parametrize(("line", "words"), [("rich", "expected NAME>=VERSION"), ("numpy>=2", "two floors")])
