@@ -1063,7 +1063,10 @@ def _format_summary(name: str, outcomes: list[ScheduleOutcome]) -> str:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Print a JSON line for each failing schedule, then a summary per scenario. Return 1 if there was a violation."""
+    """Print a JSON line for each failing schedule, then a summary per scenario. Return 1 if there was a violation.
+
+    The progress goes to standard error.
+    """
     names = [*(scenario.name for scenario in SCENARIOS), *SERVING_CAMPAIGNS, *bad_links.SCENARIOS]
     parser = argparse.ArgumentParser(prog="fog_lab.campaigns.chaos", description=_DESCRIPTION)
     parser.add_argument(
@@ -1095,6 +1098,10 @@ def main(arguments: list[str] | None = None) -> int:
                 outcomes.setdefault(outcome.scenario, []).append(outcome)
                 if outcome.violations:
                     print(_format_violation(outcome, options.sealed), flush=True)  # noqa: T201
+            played_count = sum(map(len, outcomes.values()))
+            sys.stderr.write(
+                f"{played_count} of {options.schedules} schedules after {time.perf_counter() - started_at:.0f} s\n"
+            )
     for name, results in outcomes.items():
         print(_format_summary(name, results))  # noqa: T201
     violating_count = sum(bool(outcome.violations) for results in outcomes.values() for outcome in results)
