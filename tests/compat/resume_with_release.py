@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import pickle
 import sys
+import tarfile
 import tempfile
 import traceback
 from pathlib import Path
@@ -42,6 +43,10 @@ def resume_fleet(path: Path, job: str) -> object:
 
 
 def main() -> None:
+    if not hasattr(tarfile, "data_filter"):
+        # The release's tests unpack our recordings with a filter, which Debian 12's Python 3.11.2 does not take.
+        extract_all = tarfile.TarFile.extractall
+        tarfile.TarFile.extractall = lambda archive, folder, **_options: extract_all(archive, folder)
     while sys.stdin.buffer.peek():
         path, case = pickle.load(sys.stdin.buffer)
         try:
