@@ -40,6 +40,12 @@ def test_a_job_ends_in_time_and_sends_nothing_twice(name: str, seed: int):
     assert (outcome.violations, outcome.whole) == ((), True)
 
 
+@pytest.mark.parametrize("seed", [27, 80_000_000], ids=["received", "sent"])
+def test_a_gossip_model_crosses_the_link_once_although_its_peer_leaves_and_returns(seed: int):
+    (outcome,) = chaos.link_campaign(seed, 1, "link-gossip")
+    assert outcome.violations == ()
+
+
 def violations_with(monkeypatch: pytest.MonkeyPatch, scenario: str, copies: int) -> list[str]:
     """The violations of a job on a steady link, in which each long message is published so many times."""
     publish = Connection.publish
