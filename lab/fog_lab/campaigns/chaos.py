@@ -53,7 +53,8 @@ For particular kinds of job:
   Its metrics reach the history, and only the intended kinds of task run it.
 - No crash makes secure aggregation reuse a mask or reveal too much, and a privacy ledger records every training
   (see `fog_lab.campaigns.oracles.privacy`).
-- With mobile nodes, a round of a tree has the update of every live trainer, however the tree changes.
+- With mobile nodes, a round of a tree has the update of every live trainer, however the tree changes. Only a
+  consensus may go on without a trainer that has restarted in that round.
 
 The scenarios in `SCENARIOS` take turns. They include stars that drop or accept late updates, trees over sites with
 their own brokers (averaged upwards or between neighbours), gossip on a ring, stars that compress while nodes lose their
@@ -825,7 +826,8 @@ def _run_schedule(
                 inspector.durable_at, verdict, schedule, started_at, world.kernel.now, status
             )
         if scenario.fleet.mobility is not None and scenario.job["method"]["name"] == "fog":
-            violations += inspector.missing_update_violations(status["history"])
+            by_consensus = scenario.job["method"].get("mode") == "d2d"
+            violations += inspector.missing_update_violations(status["history"], by_consensus)
         faults_ended = _faults_ended_by(schedule, started_at, world.kernel.now - REJOIN_LIMIT_S)
         if faults_ended:
             # `own_models` lists the personalised models, and `lack` is the reason why one is missing from the result.

@@ -66,6 +66,8 @@ class Inspector:
         self.coordinator_violations: dict[str, str] = {}  # violation -> its text with the time
         self.marked_gone_at: dict[str, list[float]] = {}
         """For each task, the times at which a placement table listed it as gone. Kept only if the nodes move."""
+        self.started_at: dict[str, dict[int, float]] = {}
+        """For each task, when a placement table first listed each of its incarnations. Kept only if the nodes move."""
         self.closed_at: dict[int, list[float]] = {0: [0.0]}
         """For each round, the times at which the server checkpointed it."""
         self.trees: set[object] = set()
@@ -90,21 +92,28 @@ class Inspector:
             for peer in placement.tasks:
                 if not peer.live:
                     self.marked_gone_at.setdefault(peer.task, []).append(self.world.kernel.now)
+                else:
+                    self.started_at.setdefault(peer.task, {}).setdefault(peer.incarnation, self.world.kernel.now)
 
-    def missing_update_violations(self, history: Iterable[Mapping[str, Any]]) -> list[str]:
-        """Report updates that a round lacks, although their trainer was never listed as gone while it was open."""
+    def missing_update_violations(self, history: Iterable[Mapping[str, Any]], by_consensus: bool = False) -> list[str]:
+        """Report updates that a round lacks, although their trainer was never listed as gone while it was open.
+
+        With `by_consensus`, a restart counts as being gone. The cluster then repeats its consensus without waiting for
+        that trainer, even if it is back too soon to be listed as gone.
+        """
         return [
             f"round {record['round']} lacks slot {slot}, whose trainer was live"
             for record in history
             for slot in record["absent"]
-            if not self._was_gone_during(slot, record["round"])
+            if not self._was_gone_during(f"trainer-{slot}", record["round"], by_consensus)
         ]
 
-    def _was_gone_during(self, slot: int, round_number: int) -> bool:
-        """Whether the slot's trainer was listed as gone while the round was open, or in the second before."""
+    def _was_gone_during(self, task: str, round_number: int, count_restarts: bool) -> bool:
+        """Whether the task was gone while the round was open, or in the second before."""
+        restarted_at = sorted(self.started_at.get(task, {}).values())[1:] if count_restarts else []
         return any(
             min(self.closed_at[round_number - 1]) - 1.0 <= gone_at <= max(self.closed_at[round_number])
-            for gone_at in self.marked_gone_at.get(f"trainer-{slot}", ())
+            for gone_at in (*self.marked_gone_at.get(task, ()), *restarted_at)
         )
 
     def on_checkpoint(self, node: str, record: CheckpointRecord, replica: bool) -> None:
