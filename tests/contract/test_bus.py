@@ -184,6 +184,23 @@ def test_a_later_subscriber_receives_the_last_retained_message(rig: Rig) -> None
     assert late.next(Received) == Received("state/ada", b"new", True)
 
 
+def test_clients_that_start_together_all_connect_and_receive_only_their_own_topics(rig: Rig) -> None:
+    ada, inbox = start_bus(rig, "ada", "mark", *(f"state/{number}" for number in range(20)))
+    for number in range(20):
+        ada.publish(f"state/{number}", b"for ada", 1, retain=True)
+    ada.publish("mark", b"end", 1)
+    inbox.payloads_before(b"end")
+    inboxes = {f"node-{number}": Inbox() for number in range(12)}
+    for name, inbox in inboxes.items():
+        bus = rig.bus(name, inbox)
+        bus.subscribe(name, qos=1)
+        bus.start()
+    assert [type(inbox.next(object)) for inbox in inboxes.values()] == [Connected] * 12
+    for name, inbox in inboxes.items():
+        ada.publish(name, b"end", 1)
+        assert inbox.payloads_before(b"end") == []
+
+
 def test_the_will_is_published_after_a_crash_and_not_after_a_close(rig: Rig) -> None:
     _, inbox = start_bus(rig, "watcher", "will/+", "mark")
     crashed, _ = start_bus(rig, "crashed", will=Will(topic="will/crashed", payload=b"offline", retain=False))

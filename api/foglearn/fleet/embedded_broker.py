@@ -24,12 +24,21 @@ MQTT_311 = 4
 
 
 class EmbeddedBroker(amqtt_broker.Broker):  # type: ignore[misc]
-    """An amqtt broker that disconnects the older of two clients with the same id.
+    """An amqtt broker, corrected where it departs from MQTT in ways that stall a fleet."""
 
-    amqtt itself leaves the older client connected, but delivers no more messages to it.
-    """
+    async def _publish_retained_messages_for_subscription(self, subscription: tuple[str, int], session: Any) -> None:
+        """Send retained messages only to a client that has subscribed to them.
+
+        amqtt sends a new client those of every client's filters. If another client subscribes meanwhile, its loop over
+        the filters fails, and the new client stays connected without ever getting a SUBACK.
+        """
+        topic_filter, _ = subscription
+        subscribers = self._subscriptions.get(topic_filter, ())
+        if any(subscriber.client_id == session.client_id for subscriber, _ in subscribers):
+            await super()._publish_retained_messages_for_subscription(subscription, session)
 
     async def _delete_session(self, client_id: str) -> None:
+        """Disconnect the older of two clients with the same id, which amqtt leaves connected without messages."""
         previous_session = self._sessions.get(client_id)
         if previous_session is not None:
             with contextlib.suppress(Exception):  # the older connection may be ending already
