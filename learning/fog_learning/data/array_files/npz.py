@@ -6,6 +6,7 @@ node with private data reports instead of the first.
 
 from __future__ import annotations
 
+import sys
 import zipfile
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -254,9 +255,19 @@ def _read_array(file: Path, name: str, require_numeric: bool = False, read_mode:
                 reader.open(archive, member, header_bytes)
             return lazy_rows(reader, shape[0])
         with archive.open(member) as content:
-            return np.lib.format.read_array(content, allow_pickle=False)
+            array = np.lib.format.read_array(content, allow_pickle=False)
+        if dtype.kind == "U" and size:
+            _check_code_points(location, array)
+        return array
 
     return _with_archive(file, read)
+
+
+def _check_code_points(location: str, texts: Array) -> None:
+    """Refuse characters beyond Unicode, from which numpy would make strings that Python cannot handle."""
+    code_points = texts.ravel(order="K").view(f"{texts.dtype.byteorder}u4")
+    if code_points.max() > sys.maxunicode:
+        raise DataError(f"{location} holds damaged text; write it again", "an array holds damaged text; write it again")
 
 
 def _needed_bytes(shape: tuple[int, ...], dtype: np.dtype[Any], lazy: bool) -> int:

@@ -185,6 +185,15 @@ def test_arrays_of_any_kind_are_read_or_refused_in_a_sentence(
         torch.from_numpy(dataset.train_x)[[0]].to(torch.float32), torch.from_numpy(dataset.train_y)
 
 
+@pytest.mark.parametrize("byte_order", "<>")
+def test_text_is_read_in_either_byte_order_and_refused_beyond_unicode(byte_order: str):
+    words = np.array(["größe", "猫🐈"], f"{byte_order}U5")[Y]
+    assert set(read({"data.npz": npz(x=X, y=words)}).train_y) == {0, 1}
+    damaged = np.frombuffer(b"\x01" * words.nbytes, words.dtype)
+    with pytest.raises(DataError, match="array y holds damaged text; write it again"):
+        read({"data.npz": npz(x=X, y=damaged)})
+
+
 @pytest.fixture(scope="module")
 def bombs() -> dict[str, dict[str, bytes]]:
     """Small files of much content, all of it zeros."""
