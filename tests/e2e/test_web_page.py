@@ -62,6 +62,15 @@ def visitor(browser, fleet):
         yield tab
 
 
+@pytest.fixture
+def stop_serving(visitor, fogctl):
+    def stop(model):
+        visitor.page.close()  # a poll that is under way would be refused, and Chromium logs every refusal as an error
+        fogctl("job", "stop", f"serve-{model}")
+
+    return stop
+
+
 @pytest.fixture(scope="module")
 def trained(fleet, fogctl):
     """The jobs parts and parts-2 have made parts:1 and parts:2, and serve-parts serves the first."""
@@ -111,7 +120,7 @@ def test_a_job_is_submitted_paused_resumed_and_downloaded_on_the_page(visitor, f
 
 
 @slow
-def test_a_data_set_is_trained_on_without_a_job_file_and_its_model_is_served(visitor, fogctl):
+def test_a_data_set_is_trained_on_without_a_job_file_and_its_model_is_served(visitor, fogctl, stop_serving):
     page = visitor.page
     page.get_by_role("link", name="Data", exact=True).first.click()
     expect(visitor.row("Data sets", "parts")).to_contain_text(MARKUP)
@@ -127,11 +136,28 @@ def test_a_data_set_is_trained_on_without_a_job_file_and_its_model_is_served(vis
     visitor.run_action("Serve")
     visitor.expect_state("served")
     assert page.url.endswith("#/models/chosen")
-    fogctl("job", "stop", "serve-chosen")
+    stop_serving("chosen")
 
 
 @slow
-def test_the_page_labels_and_drains_a_node_and_serves_and_rolls_out_a_model(visitor, fleet, fogctl):
+def test_the_page_stays_when_a_serving_job_stops_during_a_poll(visitor, fogctl, tmp_path):
+    (tmp_path / "job.yaml").write_text(job("brief"))
+    fogctl("submit", str(tmp_path / "job.yaml"), "--wait")
+    fogctl("serve", "brief")
+    visitor.open("jobs/serve-brief")
+
+    def stop_first(route):
+        fogctl("job", "stop", "serve-brief")
+        visitor.page.evaluate("Object.defineProperty(document, 'hidden', { value: true })")  # this poll is the last
+        route.continue_(url=f"{route.request.url}&model=brief")  # the server has no cached response for this query
+
+    visitor.context.route("**/rollout.status?*", stop_first, times=1)
+    expect(visitor.card("Rollout")).to_contain_text("The job no longer serves.")
+    assert "status of 403" in visitor.errors.pop()
+
+
+@slow
+def test_the_page_labels_and_drains_a_node_and_serves_and_rolls_out_a_model(visitor, fleet, fogctl, stop_serving):
     for lr in (0.1, 0.2):
         visitor.plan(job("gate", lr=lr))
         visitor.run_action("Submit")
@@ -166,11 +192,11 @@ def test_the_page_labels_and_drains_a_node_and_serves_and_rolls_out_a_model(visi
     visitor.run_action("Undrain")
     visitor.open("audit")
     expect(visitor.row("Requests", "node.drain")).to_have_count(2)
-    fogctl("job", "stop", "serve-gate")
+    stop_serving("gate")
 
 
 @slow
-def test_drift_is_accepted_on_the_page_and_forgotten_by_a_command(visitor, fleet, fogctl, tmp_path):
+def test_drift_is_accepted_on_the_page_and_forgotten_by_a_command(visitor, fleet, fogctl, tmp_path, stop_serving):
     rng = np.random.default_rng(0)
 
     def send_windows(count, shift):
@@ -203,7 +229,7 @@ def test_drift_is_accepted_on_the_page_and_forgotten_by_a_command(visitor, fleet
     assert [send_windows(4, shift).state for shift in (20.0, 0.0, -200.0)] == ["learning", "learning", "drifting"]
     assert fogctl("drift", "belt", "--forget")["nodes"] == ["agent-1"]
     assert fogctl("drift", "belt")["nodes"][0]["drift"]["windows"] == 0
-    fogctl("job", "stop", "serve-belt")
+    stop_serving("belt")
 
 
 @slow
@@ -250,7 +276,7 @@ def test_markup_in_data_is_shown_as_text(visitor, fleet, trained):
 
 
 @slow
-def test_the_objects_in_a_turned_photo_are_drawn_and_counted(visitor, fogctl, tmp_path):
+def test_the_objects_in_a_turned_photo_are_drawn_and_counted(visitor, fogctl, tmp_path, stop_serving):
     fogctl("model", "push", str(write_spot_file(tmp_path / "spots.onnx", (MARKUP, "green"))))
     fogctl("serve", "spots:1")
     visitor.open("jobs/serve-spots")
@@ -272,7 +298,7 @@ def test_the_objects_in_a_turned_photo_are_drawn_and_counted(visitor, fogctl, tm
     (empty := tmp_path / "empty.png").write_bytes(encoded(spots(boxes=())))
     visitor.page.get_by_label("An image").set_input_files(empty)
     expect(card).to_contain_text("No objects were found.")
-    fogctl("job", "stop", "serve-spots")
+    stop_serving("spots")
 
 
 @slow

@@ -59,7 +59,7 @@ def signed_in(browser, link, **options):
         yield visitor
     finally:
         visitor.context.close()
-    assert visitor.errors == []
+    assert not visitor.errors, visitor.errors
 
 
 def answer_with(visitor, operation, data):

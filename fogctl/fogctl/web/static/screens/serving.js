@@ -10,12 +10,19 @@ import { Sources } from "./sources.js";
 const MOST_BYTES = 32 * 2 ** 20;
 const MAX_VALUES = 100;
 
-/** A job with its `rollout`, once it has begun to serve. */
-export const withRollout = async (job) =>
-  job.serving && job.started_at != null && !hasEnded(job) ? { ...job, rollout: await get("rollout.status", { job: job.job }) } : job;
+/** A job with its `rollout`, once it has begun to serve. That is null if the job has ended since its status was read. */
+export async function withRollout(job) {
+  if (!job.serving || job.started_at == null || hasEnded(job)) return job;
+  try {
+    return { ...job, rollout: await get("rollout.status", { job: job.job }) };
+  } catch (error) {
+    if (error.status === 403) return { ...job, rollout: null };
+    throw error;
+  }
+}
 
 export function Rollout({ rollout, children }) {
-  if (!rollout) return html`<${Card} name="Rollout">${empty("The job does not serve yet.")}<//>`;
+  if (!rollout) return html`<${Card} name="Rollout">${empty(rollout === null ? "The job no longer serves." : "The job does not serve yet.")}<//>`;
   const { job, phase, model } = rollout;
   const steer = (text, action, about) => html`
     <${Action} name=${text} subject="${model}:${rollout.new}" about=${about} command=${() => ["rollout", "--job", job, `--${action}`]}
