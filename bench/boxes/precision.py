@@ -22,9 +22,9 @@ import msgspec
 import numpy as np
 
 from bench.boxes.made_up_detections import SCORE_SHAPES, made_up_detections, node_results, random_labels, reference_map
-from fog_learning.core.average_precision import MAP50, MAP50_95, mean_average_precision
-from fog_learning.core.box_histograms import unpack_histograms
-from fog_learning.core.evaluation_sums import EXAMPLES, federated_metrics
+from fog_learning.core.evaluation.average_precision import MAP50, MAP50_95, mean_average_precision
+from fog_learning.core.evaluation.box_histograms import unpack_histograms
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, federated_metrics
 from fog_learning.models.boxes import Array
 from fog_learning.protocols.secure.ops.box_table import histograms_from_table, table_from_histograms
 

@@ -87,7 +87,7 @@ def _evaluate_again(job: JobFile, run: LocalRun, rng: Random) -> dict[str, float
     """
     from fog_common.privacy.ledger import MemoryLedgerStore
     from fog_common.runtime.checkpoints.task_log import MemoryLog
-    from fog_learning.core.evaluation_sums import federated_metrics
+    from fog_learning.core.evaluation.evaluation_sums import federated_metrics
     from fog_learning.core.op import FINAL_EVALUATION_PARAM
     from fog_learning.privacy.guard import PrivacyGuard
     from fog_learning.privacy.secrets import NodeSecrets

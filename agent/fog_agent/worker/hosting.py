@@ -43,13 +43,13 @@ from fog_common.wire.security.privacy import NoiseSetting
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.backend import Backend, OpResult, OpRunner
-from fog_learning.core.baselines import CLASS_SHARE_PREFIX, without_baselines
-from fog_learning.core.box_histograms import packed_histograms_of
-from fog_learning.core.class_counts import COUNT_PREFIX, is_class_count
+from fog_learning.core.evaluation.baselines import CLASS_SHARE_PREFIX, without_baselines
+from fog_learning.core.evaluation.box_histograms import packed_histograms_of
+from fog_learning.core.evaluation.class_counts import COUNT_PREFIX, is_class_count
+from fog_learning.core.evaluation.report_counts import without_report_counts
 from fog_learning.core.method import Role
 from fog_learning.core.op import CONSUME_PARAM, Op
 from fog_learning.core.registry import method_of, personalised_model_policy
-from fog_learning.core.report_counts import without_report_counts
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import MODEL_GROUP_PARAM
 from fog_learning.validation.job_reader import resolve_method

@@ -386,6 +386,12 @@ MODULES: Final[dict[str, str]] = {
     ),
     "fog_learning.core.job_checks": "fog_learning.features",
     **_moved("fog_learning.core", "fog_learning.core", "first_weights:init_op ledger:round_log"),
+    **_moved(
+        "fog_learning.core",
+        "fog_learning.core.evaluation",
+        "anomaly_scores average_precision baselines box_histograms class_counts evaluation_sums job_metrics "
+        "metric_formula noisy_accuracy report_counts source_contributions",
+    ),
     "fog_learning.core.features": "fog_learning.features.table",
     **_moved("fog_learning.core", "fog_learning.validation", "flower_app job_reader"),
     "fog_learning.core.costs.large": "fog_learning.core.costs.large_models",
@@ -559,10 +565,11 @@ MODULES: Final[dict[str, str]] = {
     **_moved("fog_learning.rater", "fog_learning.protocols.evaluator", "messages:remote task:descriptor"),
     "fog_learning.reinforcement.plan": "fog_learning.research.marl.plan",
     "fog_learning.reinforcement.errors": "fog_learning.research.marl.ops.td_error",
+    "fog_learning.rounds.ledger": "fog_learning.core.round_log",
     **_moved(
         "fog_learning.rounds",
-        "fog_learning.core",
-        "formula:metric_formula ledger:round_log metrics:job_metrics rating:evaluation_sums scores:anomaly_scores "
+        "fog_learning.core.evaluation",
+        "formula:metric_formula metrics:job_metrics rating:evaluation_sums scores:anomaly_scores "
         "worth:source_contributions",
     ),
     **_moved(
@@ -600,7 +607,7 @@ MODULES: Final[dict[str, str]] = {
         "fog_learning.data.tables.reader",
         "dialect:delimited layout:header_detection limits:source spelling:field_values",
     ),
-    "fog_learning.training.counts": "fog_learning.core.class_counts",
+    "fog_learning.training.counts": "fog_learning.core.evaluation.class_counts",
     "fog_learning.training.segments": "fog_learning.research.segments",
     **_moved(
         "fog_learning.training", "fog_learning.training", "pacing:throttling restoring:learner supervised:local_loop"

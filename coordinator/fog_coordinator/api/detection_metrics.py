@@ -9,7 +9,7 @@ from msgspec import UNSET
 from fog_common.wire.text import format_list
 from fog_coordinator.state.jobs.class_results import detection_metrics
 from fog_coordinator.state.jobs.job import Job
-from fog_learning.core.average_precision import MAP50
+from fog_learning.core.evaluation.average_precision import MAP50
 
 NEXT_TO_NOTHING: Final = 0.05
 """A lower average precision or recall gets a warning."""

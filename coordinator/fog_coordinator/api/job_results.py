@@ -20,7 +20,7 @@ from fog_coordinator.registry.model_card import build_model_card
 from fog_coordinator.registry.model_report import job_report
 from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.job import Job
-from fog_learning.core.source_contributions import without_breakdowns
+from fog_learning.core.evaluation.source_contributions import without_breakdowns
 
 
 def job_result(core: Core, now: float, job: Job, requested_round: str) -> JobResult:

@@ -76,7 +76,7 @@ from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.worker_reports import worker_of, workers_of
 from fog_coordinator.state.problem_texts import merge_similar_problems
 from fog_coordinator.telemetry.missing_updates import missing_update_lines
-from fog_learning.core.source_contributions import GAIN_PREFIX, metrics_by_slot, without_breakdowns
+from fog_learning.core.evaluation.source_contributions import GAIN_PREFIX, metrics_by_slot, without_breakdowns
 from fog_learning.features.differential_privacy import few_nodes_warning
 from fog_learning.job.sections import Budgets
 from fog_learning.validation.job_warnings import flat_tree_warnings

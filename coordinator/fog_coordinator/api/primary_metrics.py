@@ -18,7 +18,7 @@ from fog_common.wire.api.jobs import MetricInfo
 from fog_coordinator.api.secure_aggregation import METRIC_RULE
 from fog_coordinator.state.jobs.history import RoundHistory
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_learning.core.class_counts import TRAIN_PREFIX
+from fog_learning.core.evaluation.class_counts import TRAIN_PREFIX
 from fog_learning.core.method import PrimaryMetric
 
 LOOK_BACK_ROUNDS: Final = 100

@@ -12,9 +12,9 @@ from fog_coordinator.api.detection_metrics import detector_warnings
 from fog_coordinator.api.primary_metrics import primary_metrics_of
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_learning.core.anomaly_scores import TOO_FEW_EXAMPLES
-from fog_learning.core.average_precision import MAP50
-from fog_learning.core.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.anomaly_scores import TOO_FEW_EXAMPLES
+from fog_learning.core.evaluation.average_precision import MAP50
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
 

@@ -24,7 +24,7 @@ from fog_coordinator.planning.training_cost import compute_s
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.costs.demands import ELEMENTWISE_FLOPS_PER_PARAMETER, TRAINING_STEP_COST, Phase, value_bytes
-from fog_learning.core.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile

@@ -15,7 +15,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.text import format_list
 from fog_coordinator.preflight.privacy import aggregation_clusters, group_size
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_learning.core.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 from fog_learning.core.method import evaluation_metrics_of
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC

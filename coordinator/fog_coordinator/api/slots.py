@@ -34,8 +34,8 @@ from fog_coordinator.api.primary_metrics import primary_metrics_of
 from fog_coordinator.state.jobs.history import RoundHistory, count_slot_occurrences
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_learning.core.class_counts import MAX_METRIC_VALUE
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_number_in_range
+from fog_learning.core.evaluation.class_counts import MAX_METRIC_VALUE
+from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX, is_number_in_range
 from fog_learning.protocols.rounds.adapted_metrics import adapted_metric_name
 from fog_learning.protocols.rounds.result_origin import decode_peer_parts, decode_single_peer
 

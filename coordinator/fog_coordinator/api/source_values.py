@@ -12,9 +12,9 @@ from fog_common.wire.api.jobs import SourceInfo
 from fog_common.wire.control.slots import Slots
 from fog_coordinator.api.primary_metrics import primary_metrics_of
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_learning.core.class_counts import MAX_METRIC_VALUE
-from fog_learning.core.evaluation_sums import is_number_in_range
-from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
+from fog_learning.core.evaluation.class_counts import MAX_METRIC_VALUE
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
 
 
 def source_infos(entry: JobEntry) -> tuple[SourceInfo, ...]:

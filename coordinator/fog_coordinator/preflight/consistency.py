@@ -26,7 +26,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import group_by_value
-from fog_learning.core.box_histograms import check_class_count
+from fog_learning.core.evaluation.box_histograms import check_class_count
 from fog_learning.data.merged_classes import box_classes_problem, merged_class_names
 from fog_learning.data.scaling import columns_losing_precision, derive_model_inputs
 from fog_learning.data.tables.columns import column_kinds

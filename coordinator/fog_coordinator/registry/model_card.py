@@ -17,7 +17,7 @@ from fog_common.wire.data.anomalies import Threshold
 from fog_common.wire.types import MAX_SAFE_INTEGER
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.privacy_spent import job_privacy, lineage_account
-from fog_learning.core.anomaly_scores import THRESHOLD
+from fog_learning.core.evaluation.anomaly_scores import THRESHOLD
 from fog_learning.core.model_card import job_card
 from fog_learning.core.registry import personalised_model_policy
 from fog_learning.data.scaling import scale_from_moments

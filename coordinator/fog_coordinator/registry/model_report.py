@@ -26,19 +26,19 @@ from fog_coordinator.registry.report_text import Wording, wilson_interval, with_
 from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.class_results import class_metrics, class_metrics_from_counts, detection_metrics
 from fog_coordinator.state.jobs.job_table import JobEntry
-from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD
-from fog_learning.core.average_precision import MAP50
-from fog_learning.core.class_counts import MAX_CLASSES, MAX_MATRIX_CLASSES, TRAIN_PREFIX
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_number_in_range
-from fog_learning.core.method import LOSS, PrimaryMetric, evaluation_metrics_of
-from fog_learning.core.report_counts import (
+from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, THRESHOLD
+from fog_learning.core.evaluation.average_precision import MAP50
+from fog_learning.core.evaluation.class_counts import MAX_CLASSES, MAX_MATRIX_CLASSES, TRAIN_PREFIX
+from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX, is_number_in_range
+from fog_learning.core.evaluation.report_counts import (
     REPORT_EXAMPLES,
     REPORT_FALSE_ALARMS,
     REPORT_ROUND,
     SLOT_EXAMPLES_PREFIX,
     valid_answer_counts,
 )
-from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
+from fog_learning.core.evaluation.source_contributions import MAX_REPORTED_SLOTS
+from fog_learning.core.method import LOSS, PrimaryMetric, evaluation_metrics_of
 from fog_learning.protocols.rounds.result_origin import decode_peer_parts
 
 MAX_CONFUSED_PAIRS: Final = 10

@@ -34,7 +34,7 @@ from fog_coordinator.state.effects import EffectQueue
 from fog_coordinator.state.jobs.baseline import baseline_of
 from fog_coordinator.state.jobs.job_table import JobEntry, JobTable
 from fog_coordinator.state.nodes.node_table import NodeTable
-from fog_learning.core.source_contributions import without_breakdowns
+from fog_learning.core.evaluation.source_contributions import without_breakdowns
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.registry_model import registered_model
 

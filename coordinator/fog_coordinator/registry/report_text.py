@@ -12,7 +12,7 @@ from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.class_metrics import DetectionMetrics
 from fog_common.wire.api.reports import ModelReport, NodeResult
 from fog_common.wire.text import format_list
-from fog_learning.core.noisy_accuracy import Z_95
+from fog_learning.core.evaluation.noisy_accuracy import Z_95
 
 MIN_TELLING_EXAMPLES: Final = 30
 MAX_TELLING_INTERVAL: Final = 0.2

@@ -16,7 +16,7 @@ from typing import Final
 
 from fog_common.privacy.error_bar import ERROR_BAR
 from fog_common.wire.api.jobs import JobStatus, MetricInfo, RoundInfo
-from fog_learning.core.class_counts import RESERVED
+from fog_learning.core.evaluation.class_counts import RESERVED
 from fogctl.show.output import error_bar_rows, format_bytes, format_duration, format_metric, format_table, metric_label
 from fogctl.show.usage import joules_text, mark_if_inexact
 

@@ -23,12 +23,12 @@ from msgspec.structs import replace
 from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
-from fog_learning.core.anomaly_scores import MEAN_SCORE, THRESHOLD
-from fog_learning.core.average_precision import MAP50, MAP50_95
-from fog_learning.core.class_counts import TRAIN_PREFIX
 from fog_learning.core.costs.demands import Requirements
 from fog_learning.core.costs.traffic import TrafficEstimate
-from fog_learning.core.job_metrics import EVALUATION_LOSS, JobMetrics, configured_metrics
+from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, THRESHOLD
+from fog_learning.core.evaluation.average_precision import MAP50, MAP50_95
+from fog_learning.core.evaluation.class_counts import TRAIN_PREFIX
+from fog_learning.core.evaluation.job_metrics import EVALUATION_LOSS, JobMetrics, configured_metrics
 from fog_learning.core.op import Op
 from fog_learning.core.op_table import GRANT_OP
 from fog_learning.core.round_log import RoundLog

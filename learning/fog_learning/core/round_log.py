@@ -15,13 +15,17 @@ from msgspec.structs import replace
 from fog_common.compat.deprecation import alias_deprecated_names, keep_old_members
 from fog_common.runtime.machine import CloseRound, Command, Finish, Metrics, Ref, ReportMetric, RoundRecord
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.anomaly_scores import THRESHOLD, count_above, histogram_of, with_threshold
-from fog_learning.core.average_precision import class_values_of
-from fog_learning.core.baselines import baselines_of
-from fog_learning.core.class_counts import confusion_matrix_or_class_totals, extract_counts, with_count_prefix
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX
-from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND, JobMetrics
-from fog_learning.core.report_counts import (
+from fog_learning.core.evaluation.anomaly_scores import THRESHOLD, count_above, histogram_of, with_threshold
+from fog_learning.core.evaluation.average_precision import class_values_of
+from fog_learning.core.evaluation.baselines import baselines_of
+from fog_learning.core.evaluation.class_counts import (
+    confusion_matrix_or_class_totals,
+    extract_counts,
+    with_count_prefix,
+)
+from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX
+from fog_learning.core.evaluation.job_metrics import CLASS_COUNTS_ROUND, JobMetrics
+from fog_learning.core.evaluation.report_counts import (
     REPORT_EXAMPLES,
     REPORT_FALSE_ALARMS,
     REPORT_ROUND,
@@ -29,7 +33,7 @@ from fog_learning.core.report_counts import (
     report_counts_of,
     without_report_counts,
 )
-from fog_learning.core.source_contributions import without_breakdowns
+from fog_learning.core.evaluation.source_contributions import without_breakdowns
 from fog_learning.job.sections import Evaluation
 
 

@@ -12,9 +12,9 @@ from typing import Final
 
 from fog_common.config import unknown_name_message
 from fog_common.errors import ConfigError
-from fog_learning.core.class_counts import TRAIN_PREFIX
+from fog_learning.core.evaluation.class_counts import TRAIN_PREFIX
+from fog_learning.core.evaluation.source_contributions import MAX_REPORTED_SLOTS
 from fog_learning.core.method import HELD_OUT_LOSS, LOSS, PrimaryMetric, evaluation_metrics_of
-from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
 from fog_learning.features.basics import is_neither_fedavg_nor_fog
 from fog_learning.features.feature import Conflict, Feature
 from fog_learning.features.participation import nodes_per_round

@@ -13,7 +13,7 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.api.json_form import RESERVED_METRIC_NAMES
-from fog_learning.core.class_counts import (
+from fog_learning.core.evaluation.class_counts import (
     COUNT_PREFIX,
     MAX_CLASSES,
     RESERVED,
@@ -21,9 +21,9 @@ from fog_learning.core.class_counts import (
     extract_counts,
     is_class_count,
 )
-from fog_learning.core.evaluation_sums import EXAMPLES, evaluation_metrics
-from fog_learning.core.job_metrics import PER_CLASS_METRIC, JobMetrics, configured_metrics, recorded_name
-from fog_learning.core.metric_formula import formula_variables
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, evaluation_metrics
+from fog_learning.core.evaluation.job_metrics import PER_CLASS_METRIC, JobMetrics, configured_metrics, recorded_name
+from fog_learning.core.evaluation.metric_formula import formula_variables
 from fog_learning.core.registry import method_of
 from fog_learning.features.feature import ERROR_AT_FEATURE_KEY, Conflict, Feature
 from fog_learning.job.learner import Metric

@@ -25,7 +25,7 @@ from fog_common.runtime.checkpoints.task_log import TaskLog
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.security.privacy import EPSILON_SPENT
 from fog_learning.core.backend import Backend, OpResult
-from fog_learning.core.noisy_accuracy import noisy_partial_result
+from fog_learning.core.evaluation.noisy_accuracy import noisy_partial_result
 from fog_learning.core.op import FINAL_EVALUATION_PARAM
 from fog_learning.core.registry import method_of
 from fog_learning.job.privacy import DifferentialPrivacy

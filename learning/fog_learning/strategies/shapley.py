@@ -17,8 +17,8 @@ from typing import Any, Protocol, cast
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.backend import OpResult, OpRunner
-from fog_learning.core.evaluation_sums import evaluation_metrics
-from fog_learning.core.job_metrics import JobMetrics
+from fog_learning.core.evaluation.evaluation_sums import evaluation_metrics
+from fog_learning.core.evaluation.job_metrics import JobMetrics
 from fog_learning.core.op import Arguments
 from fog_learning.features.contributions import contribution_metric
 from fog_learning.job.sections import JobFile

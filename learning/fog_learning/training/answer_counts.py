@@ -8,9 +8,9 @@ from typing import Any
 from msgspec import UNSET
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.class_counts import MAX_CLASSES
+from fog_learning.core.evaluation.class_counts import MAX_CLASSES
+from fog_learning.core.evaluation.report_counts import with_report_prefix
 from fog_learning.core.op import FINAL_EVALUATION_PARAM
-from fog_learning.core.report_counts import with_report_prefix
 from fog_learning.job.sections import JobFile
 from fog_learning.training.metrics import class_counts
 

@@ -1,4 +1,4 @@
-"""Measures the trivial baselines of `core.baselines` on a node's held-out rows (examples). Needs no torch."""
+"""Measures the trivial baselines of `core.evaluation.baselines` on a node's held-out rows (examples). Needs no torch."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.data.inputs import MAX_COUNTED_CLASSES, Inputs
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.baselines import CLASS_SHARE_PREFIX, LAG_ERROR_PREFIX, forecast_lags
+from fog_learning.core.evaluation.baselines import CLASS_SHARE_PREFIX, LAG_ERROR_PREFIX, forecast_lags
 from fog_learning.data.lazy import LazyRows
 from fog_learning.job.sections import JobFile
 

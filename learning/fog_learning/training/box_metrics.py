@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.box_histograms import (
+from fog_learning.core.evaluation.box_histograms import (
     MAX_BOXES_PER_CLASS,
     OVERLAP_LEVELS,
     Bin,
@@ -16,7 +16,7 @@ from fog_learning.core.box_histograms import (
     add_histograms,
     pack_histograms,
 )
-from fog_learning.core.evaluation_sums import EXAMPLES
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
 from fog_learning.models.boxes import Array, Detections, overlaps
 
 EVALUATION_MIN_SCORE: Final = 0.01

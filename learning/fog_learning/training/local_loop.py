@@ -26,9 +26,9 @@ from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import Metrics
 from fog_common.system.heap import release_spare_buffer
 from fog_learning.core import arrays
-from fog_learning.core.baselines import without_baselines
-from fog_learning.core.class_counts import MAX_CLASSES
-from fog_learning.core.evaluation_sums import EXAMPLES, evaluation_metrics
+from fog_learning.core.evaluation.baselines import without_baselines
+from fog_learning.core.evaluation.class_counts import MAX_CLASSES
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, evaluation_metrics
 from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights

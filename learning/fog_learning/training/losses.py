@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.anomaly_scores import scores_partial_result
-from fog_learning.core.evaluation_sums import regression_partial_result
+from fog_learning.core.evaluation.anomaly_scores import scores_partial_result
+from fog_learning.core.evaluation.evaluation_sums import regression_partial_result
 from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import BranchedNetwork
 

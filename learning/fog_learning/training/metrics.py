@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fog_learning.core.class_counts import (
+from fog_learning.core.evaluation.class_counts import (
     COUNT_PREFIX,
     MAX_CLASSES,
     MAX_MATRIX_CLASSES,

@@ -23,9 +23,9 @@ from typing import Any, Final
 
 from fog_common.errors import OpError, WireError
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.core.anomaly_scores import scores_partial_result
 from fog_learning.core.backend import BackendDefaults
-from fog_learning.core.evaluation_sums import regression_partial_result
+from fog_learning.core.evaluation.anomaly_scores import scores_partial_result
+from fog_learning.core.evaluation.evaluation_sums import regression_partial_result
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.commands import accumulate_each
 from fog_sim.standins import vertical

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 import foglearn
 from fog_common.wire.api.requests import ReadJob
 from fog_coordinator.registry.report_text import NOT_BEATEN_REMEDY
-from fog_learning.core.baselines import baselines_of
-from fog_learning.core.evaluation_sums import pool_partial_results
+from fog_learning.core.evaluation.baselines import baselines_of
+from fog_learning.core.evaluation.evaluation_sums import pool_partial_results
 from fog_sim import worker
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
@@ -99,7 +99,7 @@ def test_beside_an_older_agent_all_evaluations_have_the_names_that_it_knows(monk
         names.update(*partial_results)
         return pool_partial_results(partial_results)
 
-    monkeypatch.setattr("fog_learning.core.evaluation_sums.pool_partial_results", record_names)
+    monkeypatch.setattr("fog_learning.core.evaluation.evaluation_sums.pool_partial_results", record_names)
     _, status, _ = finished(JOB | FEDERATED, old_node="cloud-1")
     assert (names, status.baseline) == ({"accuracy", "loss", "examples"}, UNSET)
 

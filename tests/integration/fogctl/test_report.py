@@ -11,7 +11,7 @@ from sklearn.metrics import confusion_matrix
 
 import foglearn
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, RemoveJob, StopJob
-from fog_learning.core.evaluation_sums import pool_partial_results
+from fog_learning.core.evaluation.evaluation_sums import pool_partial_results
 from fog_sim import worker
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
@@ -103,7 +103,7 @@ def test_nodes_send_the_matrix_for_the_last_model_only_and_no_round_records_it(m
         has_matrix.append(any("confusion" in name for result in partial_results for name in result))
         return pool_partial_results(partial_results)
 
-    monkeypatch.setattr("fog_learning.core.evaluation_sums.pool_partial_results", pool)
+    monkeypatch.setattr("fog_learning.core.evaluation.evaluation_sums.pool_partial_results", pool)
     world, status = finished(FEDERATED | {"train": {"rounds": 3}})
     assert len(has_matrix) >= 3 and has_matrix[-1] and not any(has_matrix[:-1])
     rounds = world.coordinator.core.job_table["j"].history.rounds_after(0)

@@ -10,7 +10,7 @@ from fog_common.runtime.machine import Metrics
 from fog_common.wire.api.baselines import Baseline, TrivialPrediction
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.text import printable
-from fog_learning.core.baselines import (
+from fog_learning.core.evaluation.baselines import (
     COMMONEST_CLASS,
     LAST_VALUE,
     MEAN,

@@ -11,17 +11,17 @@ from fog_common.wire.data.boxes import DEFAULT_MIN_SCORE
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.text import printable
 from fog_coordinator.state.jobs.job import Job
-from fog_learning.core.average_precision import CLASS_PREFIX
-from fog_learning.core.box_histograms import MAX_BOX_CLASSES
-from fog_learning.core.class_counts import (
+from fog_learning.core.evaluation.average_precision import CLASS_PREFIX
+from fog_learning.core.evaluation.box_histograms import MAX_BOX_CLASSES
+from fog_learning.core.evaluation.class_counts import (
     are_counts_consistent,
     class_totals,
     confusion_matrix,
     confusion_matrix_or_class_totals,
     extract_counts,
 )
-from fog_learning.core.evaluation_sums import is_number_in_range
-from fog_learning.core.job_metrics import CLASS_COUNTS_ROUND
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.job_metrics import CLASS_COUNTS_ROUND
 
 
 def class_metrics(job: Job) -> ClassMetrics | UnsetType:

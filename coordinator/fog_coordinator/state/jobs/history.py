@@ -21,8 +21,8 @@ from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import Finite, NonNegativeInt
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.problem_texts import truncate_text
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, is_number_in_range
-from fog_learning.core.source_contributions import (
+from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX, is_number_in_range
+from fog_learning.core.evaluation.source_contributions import (
     ADDED_VALUE_PREFIX,
     GAIN_PREFIX,
     POOLED_PREFIX,

@@ -22,7 +22,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
-from fog_learning.core.source_contributions import without_breakdowns
+from fog_learning.core.evaluation.source_contributions import without_breakdowns
 
 READY: Final = "ready"
 REFUSED: Final = "refused"

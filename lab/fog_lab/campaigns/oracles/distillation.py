@@ -24,7 +24,7 @@ from fog_lab.campaigns.oracles.vectors import TOLERANCE, VectorOracle
 from fog_learning.core.array_backend import run_numpy_op
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.evaluation_sums import regression_partial_result
+from fog_learning.core.evaluation.evaluation_sums import regression_partial_result
 from fog_learning.job.sections import JobFile
 from fog_sim.standins.shares_ops import examples  # the made-up number of examples of a slot
 

@@ -13,8 +13,8 @@ from typing import Any, Final
 from msgspec import Struct, field
 
 from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, star_tasks
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX
-from fog_learning.core.source_contributions import metrics_by_slot
+from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX
+from fog_learning.core.evaluation.source_contributions import metrics_by_slot
 from fog_learning.data.known import DATASETS
 from fog_sim.links import LAN
 

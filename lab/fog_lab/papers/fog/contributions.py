@@ -25,8 +25,8 @@ from fog_lab.papers.base import (
     mean_row_with_interval,
 )
 from fog_learning.core.backend import OpResult
+from fog_learning.core.evaluation.source_contributions import GAIN_PREFIX, metrics_by_slot
 from fog_learning.core.round_settings import StarSettings
-from fog_learning.core.source_contributions import GAIN_PREFIX, metrics_by_slot
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.shapley import exact_shapley
 from fog_learning.training.backends.torch import TorchBackend

@@ -17,7 +17,7 @@ from msgspec import Struct
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, Plot, PlotLine, mean_row, verdict_above
 from fog_lab.papers.fpl.learning import SOURCES, FiveSourceSetup, JointModel, open_arm_backend
 from fog_lab.papers.fpl.runs import FULL_SETUP, JOINT_ARMS, QUICK_SETUP
-from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
+from fog_learning.core.evaluation.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.runs.progress import report_progress
 

@@ -18,7 +18,7 @@ from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_lab.papers.personalised.har import ACTIVITIES, TimeSplit, read_windows, standardise_features
 from fog_learning.core.arrays import Array
 from fog_learning.core.backend import Backend
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX
+from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX
 from fog_learning.data import Dataset, LoadOptions
 from fog_learning.job.sections import JobFile
 from fog_learning.research.fmtl.ops.relations import SMOOTHING

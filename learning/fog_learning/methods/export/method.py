@@ -34,7 +34,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.serving.deployment import Precision
-from fog_learning.core.evaluation_sums import EXAMPLES
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
 from fog_learning.core.method import Method, Role, no_rounds
 from fog_learning.core.op import Op
 from fog_learning.job.ineffective_keys import refuse_ineffective_keys

@@ -62,7 +62,7 @@ from fog_learning.compression import descriptor as compression
 from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.core.costs.large_models import MIXING_COPIES, averaging_copies, training_copies
-from fog_learning.core.job_metrics import JobMetrics
+from fog_learning.core.evaluation.job_metrics import JobMetrics
 from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, ModelFacts, Role, round_log_of
 from fog_learning.core.op_table import ops_named
 from fog_learning.features.aggregation import check_decentralised_rule

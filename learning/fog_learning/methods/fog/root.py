@@ -40,7 +40,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS, CompressedServerChannel
-from fog_learning.core.evaluation_sums import round_evaluation
+from fog_learning.core.evaluation.evaluation_sums import round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.core.round_settings import START_LOSS
 from fog_learning.methods.fog.plan import BlockSchedule, Plan

@@ -39,9 +39,9 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.evaluation_sums import federated_metrics, round_evaluation
+from fog_learning.core.evaluation.evaluation_sums import federated_metrics, round_evaluation
+from fog_learning.core.evaluation.source_contributions import without_breakdowns
 from fog_learning.core.round_log import RoundLog
-from fog_learning.core.source_contributions import without_breakdowns
 from fog_learning.methods.gossip.final_model import RESULT_TAG, FinalModelCollector
 from fog_learning.methods.gossip.messages import ModelReply, ModelRequest, PeerFailed, Plan, RoundReport
 from fog_learning.protocols.evaluator.federated import PeerEvaluations

@@ -37,7 +37,7 @@ from fog_common.runtime.machine import (
 from fog_common.wire.text import printable
 from fog_learning.compression.follower import ModelFollower
 from fog_learning.compression.messages import ModelDelivery
-from fog_learning.core.evaluation_sums import federated_metrics, primary_metric_value
+from fog_learning.core.evaluation.evaluation_sums import federated_metrics, primary_metric_value
 from fog_learning.core.op import FINAL_EVALUATION_PARAM
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Adaptation, JobFile

@@ -44,7 +44,7 @@ from fog_common.runtime.machine import (
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.text import printable
 from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS
-from fog_learning.core.evaluation_sums import round_evaluation
+from fog_learning.core.evaluation.evaluation_sums import round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.sections import Asynchrony

@@ -36,7 +36,7 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.text import printable
 from fog_common.wire.types import NonNegativeInt, Round, Text
-from fog_learning.core.evaluation_sums import sanitise_evaluation
+from fog_learning.core.evaluation.evaluation_sums import sanitise_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import JobFile
 

@@ -13,8 +13,8 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 
 from fog_common.runtime.machine import Command, Metrics, OpParams, Ref, RunOp, Tag
-from fog_learning.core.evaluation_sums import federated_metrics, is_number_in_range
-from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
+from fog_learning.core.evaluation.evaluation_sums import federated_metrics, is_number_in_range
+from fog_learning.core.evaluation.source_contributions import MAX_REPORTED_SLOTS
 from fog_learning.job.sections import Adaptation
 
 ADAPTED_PREFIX: Final = "adapted/"

@@ -14,7 +14,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Metrics, Ref
-from fog_learning.core.source_contributions import GAIN_PREFIX, MAX_REPORTED_SLOTS, POOLED_PREFIX
+from fog_learning.core.evaluation.source_contributions import GAIN_PREFIX, MAX_REPORTED_SLOTS, POOLED_PREFIX
 from fog_learning.job.aggregation import Aggregation
 from fog_learning.job.contributions import Contributions
 from fog_learning.job.sections import JobFile

@@ -17,7 +17,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.energy.hardware import resolve_board
 from fog_common.runtime.machine import Metrics, Peer, RoundRecord
-from fog_learning.core.evaluation_sums import is_number_in_range, weighted_mean
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range, weighted_mean
 from fog_learning.core.round_settings import INITIAL_AUTO_STEPS, START_LOSS
 from fog_learning.job.node_profile import DEFAULT_BYTE_J
 from fog_learning.job.sections import Budgets, JobFile

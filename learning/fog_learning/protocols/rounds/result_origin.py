@@ -12,7 +12,7 @@ from typing import Final, get_args
 
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.api.slots import PeerModelOutcome
-from fog_learning.core.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 
 PEER_SLOT_KEY, PEER_ROUND_KEY = "peer/slot", "peer/round"
 """The metrics that say whose model alone a round has evaluated, and up to which round that model had trained."""

@@ -19,7 +19,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from fog_common.runtime.machine import Metrics, Peer
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MAX_FLEET_ITEMS, NonNegativeFloat, SlotNumber
-from fog_learning.core.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 from fog_learning.core.round_settings import START_LOSS
 from fog_learning.job.participation import Participation, SlotSamplingStats, random_draw
 from fog_learning.job.sections import JobFile

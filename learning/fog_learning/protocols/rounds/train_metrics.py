@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from fog_common.runtime.machine import Command, Metrics, ReportMetric
-from fog_learning.core.class_counts import MAX_METRICS_PER_RESULT
-from fog_learning.core.evaluation_sums import is_number_in_range, weighted_mean
+from fog_learning.core.evaluation.class_counts import MAX_METRICS_PER_RESULT
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range, weighted_mean
 
 LOSS: Final = "loss"
 _TRAIN_METRIC_NAME: Final = re.compile(r"train_[A-Za-z0-9_]{0,40}")

@@ -36,7 +36,7 @@ from fog_common.runtime.machine import (
     Send,
     Waiting,
 )
-from fog_learning.core.baselines import without_baselines
+from fog_learning.core.evaluation.baselines import without_baselines
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy

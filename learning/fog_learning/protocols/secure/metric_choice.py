@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.baselines import CLASS_SHARE_PREFIX
-from fog_learning.core.box_histograms import BOXES_PREFIX
+from fog_learning.core.evaluation.baselines import CLASS_SHARE_PREFIX
+from fog_learning.core.evaluation.box_histograms import BOXES_PREFIX
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 
 TRAINING_PREFIX, EVALUATION_PREFIX = "t:", "e:"

@@ -40,7 +40,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import round_evaluation
+from fog_learning.core.evaluation.evaluation_sums import round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.aggregation import Aggregation

@@ -39,8 +39,8 @@ from fog_common.runtime.machine import (
 )
 from fog_learning.compression.change_log import HeldModel
 from fog_learning.compression.channel import SERVER_OP_DESCRIPTIONS, CompressedServerChannel, PlainServerChannel
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, federated_metrics
-from fog_learning.core.job_metrics import JobMetrics
+from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX, federated_metrics
+from fog_learning.core.evaluation.job_metrics import JobMetrics
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.protocols.secure.channel import (
     CLIPPED_COUNT_METRIC,

@@ -10,7 +10,7 @@ from msgspec import Struct, field
 
 from fog_common.runtime.machine import Handle, Metrics, Ref
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import weighted_mean
+from fog_learning.core.evaluation.evaluation_sums import weighted_mean
 from fog_learning.protocols.rounds.slow_members import Instance
 from fog_learning.protocols.star.messages import UpdateIds, UpdateKey
 from fog_learning.strategies.commands import UpdateBatches

@@ -37,7 +37,7 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.control.slots import Slots
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.core.evaluation_sums import primary_metric_value
+from fog_learning.core.evaluation.evaluation_sums import primary_metric_value
 from fog_learning.core.op import CONSUME_PARAM, FINAL_EVALUATION_PARAM
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import Adaptation

@@ -16,7 +16,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MAX_FLEET_ITEMS, AnyFloat, ShortStr, SlotNumber
-from fog_learning.core.evaluation_sums import (
+from fog_learning.core.evaluation.evaluation_sums import (
     PER_SLOT_PREFIX,
     evaluation_metrics,
     federated_metrics,
@@ -24,9 +24,9 @@ from fog_learning.core.evaluation_sums import (
     primary_metric_value,
     sanitise_evaluation,
 )
-from fog_learning.core.job_metrics import JobMetrics
-from fog_learning.core.noisy_accuracy import is_noisy
-from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS
+from fog_learning.core.evaluation.job_metrics import JobMetrics
+from fog_learning.core.evaluation.noisy_accuracy import is_noisy
+from fog_learning.core.evaluation.source_contributions import MAX_REPORTED_SLOTS
 
 EvaluationMode = Literal["first", "only"]
 """How a call (the message with which a head opens a round) asks for an evaluation of the weights that it brings.

@@ -40,7 +40,7 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.job_metrics import JobMetrics
+from fog_learning.core.evaluation.job_metrics import JobMetrics
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.protocols.rounds.quorum_and_deadline import RoundClosingPolicy
 from fog_learning.protocols.rounds.slow_members import StragglerBackoff

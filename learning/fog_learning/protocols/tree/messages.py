@@ -39,7 +39,7 @@ from fog_common.wire.types import (
     Text,
 )
 from fog_learning.compression.messages import ModelDelivery, Receipt, UpdateId
-from fog_learning.core.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import Count, NonNegative, Positive

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from fog_common.runtime.machine import Command, Delivered, Event, Joined, Left, Metrics, Ref, Send, TimerFired, Waiting
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.protocols.secure.channel import (
     CLIPPED_COUNT_METRIC,

@@ -36,7 +36,7 @@ from fog_common.runtime.machine import (
     Started,
     Waiting,
 )
-from fog_learning.core.evaluation_sums import federated_metrics, round_evaluation
+from fog_learning.core.evaluation.evaluation_sums import federated_metrics, round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.protocols.evaluator.federated import PeerEvaluations
 from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from fog_common.errors import OpError
 from fog_learning.core.backend import OpResult
 from fog_learning.core.costs.cut_codecs import CutCodec
-from fog_learning.core.evaluation_sums import EXAMPLES
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
 from fog_learning.research.fcddt.messages import Plan, trunk_block_range
@@ -345,7 +345,7 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
     It adds the trunk's `features` for the previous batch to `outputs`, in place, and returns the activations (B, Z) of
     batch number `batch` as `rows`. After the last batch it instead reports the metrics of all held-out rows, in the
-    form of `core.evaluation_sums`.
+    form of `core.evaluation.evaluation_sums`.
     """
     held_out = backend.rows.held_out(backend.slot_of(task, params))
     batch_size = evaluation_batch_size(backend)

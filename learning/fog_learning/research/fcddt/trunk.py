@@ -46,7 +46,7 @@ from fog_common.runtime.machine import (
     Tag,
     Waiting,
 )
-from fog_learning.core.evaluation_sums import federated_metrics, round_evaluation
+from fog_learning.core.evaluation.evaluation_sums import federated_metrics, round_evaluation
 from fog_learning.core.round_log import RoundLog
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.step_sums import StepSums

@@ -33,7 +33,7 @@ from fog_common.runtime.machine import (
     Started,
 )
 from fog_common.wire.control.pair_matrix import MAX_PAIRED_SLOTS
-from fog_learning.core.evaluation_sums import weighted_mean
+from fog_learning.core.evaluation.evaluation_sums import weighted_mean
 from fog_learning.protocols.star.messages import RoundCall, Update
 from fog_learning.protocols.star.participants import TrainerPool
 from fog_learning.protocols.star.server import Server

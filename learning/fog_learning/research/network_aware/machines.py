@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Event, Metrics, Peer, Ref, RoundRecord
 from fog_learning.compression.error_feedback import SentUpdate
-from fog_learning.core.evaluation_sums import is_number_in_range
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
 from fog_learning.protocols.offload.movement.costs import FLOW_PREFIX, flow_metrics_of, largest_flows
 from fog_learning.protocols.offload.movement.lost_rows import LostTrainers
 from fog_learning.protocols.offload.movement.messages import RowPortions

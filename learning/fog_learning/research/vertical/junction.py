@@ -72,9 +72,9 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import round_evaluation
+from fog_learning.core.evaluation.evaluation_sums import round_evaluation
+from fog_learning.core.evaluation.source_contributions import contribution_metrics
 from fog_learning.core.round_log import RoundLog
-from fog_learning.core.source_contributions import contribution_metrics
 from fog_learning.protocols.rounds.step_sums import StepSums
 from fog_learning.protocols.rounds.timers import MultiTimerMachine
 from fog_learning.research.vertical.members import GRAPH, OPT, WEIGHTS

@@ -16,8 +16,8 @@ from msgspec import Struct
 from fog_common.errors import ConfigError
 from fog_common.wire.data.inputs import Scale
 from fog_learning.core.arrays import Array
-from fog_learning.core.baselines import without_baselines
-from fog_learning.core.evaluation_sums import evaluation_metrics, regression_partial_result
+from fog_learning.core.evaluation.baselines import without_baselines
+from fog_learning.core.evaluation.evaluation_sums import evaluation_metrics, regression_partial_result
 from fog_learning.serving.export.files import BATCH_ROWS, ExportFiles
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.scale import SCALE_INPUTS

@@ -23,7 +23,7 @@ from fog_common.errors import ConfigError
 from fog_common.files.store import load_file
 from fog_common.wire.serving.deployment import ExitTable
 from fog_learning.core.backend import OpResult
-from fog_learning.core.evaluation_sums import EXAMPLES
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
 from fog_learning.core.method import EXPORTS
 from fog_learning.core.op import Arguments
 from fog_learning.job.export_job import check_precision

@@ -15,8 +15,8 @@ from fog_common.errors import OpError
 from fog_common.runtime.machine import Metrics
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.box_histograms import check_class_count
-from fog_learning.core.evaluation_sums import EXAMPLES
+from fog_learning.core.evaluation.box_histograms import check_class_count
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
 from fog_learning.detection.head import detect, initial_weights
 from fog_learning.detection.training import step_count, train_round
 from fog_learning.strategies.fedavg import round_to_grid

@@ -10,8 +10,8 @@ from msgspec import UNSET
 
 from fog_common.runtime.machine import Metrics
 from fog_common.wire.data.inputs import Inputs
-from fog_learning.core.anomaly_scores import MEAN_SCORE, scores_partial_result
-from fog_learning.core.evaluation_sums import EXAMPLES, regression_partial_result
+from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, scores_partial_result
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, regression_partial_result
 from fog_learning.job.sections import JobFile
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums_outputs import anomaly_scores, features_of, outputs_of

@@ -28,7 +28,7 @@ from flwr.proto.recorddict_pb2 import RecordDict as StoredRecords
 
 from fog_common.disclosure import Problem, public
 from fog_common.errors import ConfigError, OpError
-from fog_learning.core.class_counts import RESERVED, TRAIN_PREFIX
+from fog_learning.core.evaluation.class_counts import RESERVED, TRAIN_PREFIX
 from fog_learning.training.flower.module import EXPORT_DECLARATIONS, FlowerModule
 from fog_learning.training.flower.privacy import skip_private_mods
 from fog_learning.training.flower.server import FlowerProject, named_arrays

@@ -17,7 +17,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire import tensors
 from fog_common.wire.api.jobs import MODEL_CARD_KEY
 from fog_coordinator.registry.model_card import build_model_card
-from fog_learning.core.evaluation_sums import evaluation_metrics, pool_partial_results
+from fog_learning.core.evaluation.evaluation_sums import evaluation_metrics, pool_partial_results
 from fog_learning.data import LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.job.sections import Evaluation, JobFile, job_spec

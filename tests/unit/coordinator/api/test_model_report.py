@@ -12,8 +12,8 @@ from fog_common.wire.types import MAX_ITEMS
 from fog_coordinator.registry.model_report import version_report, wilson_interval
 from fog_coordinator.registry.report_text import Wording, with_sentences
 from fog_coordinator.state.jobs.class_results import class_metrics_from_counts
-from fog_learning.core.evaluation_sums import federated_metrics
-from fog_learning.core.report_counts import valid_answer_counts
+from fog_learning.core.evaluation.evaluation_sums import federated_metrics
+from fog_learning.core.evaluation.report_counts import valid_answer_counts
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Evaluation
 from fog_learning.training.answer_counts import answer_counts

@@ -12,8 +12,8 @@ from msgspec import UNSET
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Metrics, RoundRecord
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.average_precision import class_values_of
-from fog_learning.core.box_histograms import (
+from fog_learning.core.evaluation.average_precision import class_values_of
+from fog_learning.core.evaluation.box_histograms import (
     MAX_BOX_CLASSES,
     Bin,
     ClassHistogram,
@@ -21,9 +21,9 @@ from fog_learning.core.box_histograms import (
     pack_histograms,
     score_key,
 )
-from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics, sanitise_evaluation
+from fog_learning.core.evaluation.evaluation_sums import evaluation_metrics, federated_metrics, sanitise_evaluation
+from fog_learning.core.evaluation.report_counts import without_report_counts
 from fog_learning.core.registry import METHODS
-from fog_learning.core.report_counts import without_report_counts
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Evaluation
 from fog_learning.models.boxes import Detections

@@ -11,15 +11,15 @@ from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.types import MAX_ITEMS
 from fog_coordinator.state.jobs.baseline import baseline_of
-from fog_learning.core.baselines import baselines_of, forecast_lags, without_baselines
-from fog_learning.core.evaluation_sums import (
+from fog_learning.core.evaluation.baselines import baselines_of, forecast_lags, without_baselines
+from fog_learning.core.evaluation.evaluation_sums import (
     evaluation_metrics,
     federated_metrics,
     pool_into_subtotals,
     regression_partial_result,
     sanitise_evaluation,
 )
-from fog_learning.core.job_metrics import JobMetrics
+from fog_learning.core.evaluation.job_metrics import JobMetrics
 from fog_learning.protocols.secure.messages import EncodingScale, LocalUpdate, SummedMetrics
 from fog_learning.protocols.secure.metric_choice import Contributor, safe_metrics
 from fog_learning.protocols.secure.ops.encoding import FixedPointEncoding, add_to_big_int, metric_names

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Heartbeat, TaskState, WorkerState
-from fog_learning.core.source_contributions import (
+from fog_learning.core.evaluation.source_contributions import (
     ADDED_VALUE_PREFIX,
     SHARE_PREFIX,
     contribution_metrics,

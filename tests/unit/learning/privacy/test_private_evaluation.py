@@ -19,9 +19,9 @@ from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import FolderLedgerStore, LedgerEntry, MemoryLedgerStore, epsilon_spent
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.evaluation_sums import federated_metrics
-from fog_learning.core.job_metrics import JobMetrics
-from fog_learning.core.noisy_accuracy import ACCURACY, VARIANCE, noisy_partial_result
+from fog_learning.core.evaluation.evaluation_sums import federated_metrics
+from fog_learning.core.evaluation.job_metrics import JobMetrics
+from fog_learning.core.evaluation.noisy_accuracy import ACCURACY, VARIANCE, noisy_partial_result
 from fog_learning.core.op import FINAL_EVALUATION_PARAM
 from fog_learning.data.base import Dataset
 from fog_learning.privacy.guard import PrivacyGuard

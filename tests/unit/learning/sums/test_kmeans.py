@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fog_common.errors import OpError
-from fog_learning.core.anomaly_scores import THRESHOLD, scores_partial_result, with_threshold
+from fog_learning.core.evaluation.anomaly_scores import THRESHOLD, scores_partial_result, with_threshold
 from fog_learning.job.sums import KMEANS, MIN_EXAMPLES, ROUNDS, SumsParameters
 from fog_learning.models.layers import NearestCentre
 from fog_learning.models.spec import Block, ModelSpec

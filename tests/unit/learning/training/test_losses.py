@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from fog_common.errors import ConfigError
-from fog_learning.core.anomaly_scores import with_threshold
-from fog_learning.core.baselines import without_baselines
-from fog_learning.core.evaluation_sums import evaluation_metrics
+from fog_learning.core.evaluation.anomaly_scores import with_threshold
+from fog_learning.core.evaluation.baselines import without_baselines
+from fog_learning.core.evaluation.evaluation_sums import evaluation_metrics
 from fog_learning.core.method import METRICS_BY_LOSS
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.training.losses import LOSSES

@@ -14,7 +14,7 @@ from fog_common.wire.api.jobs import RoundInfo
 from fog_common.wire.api.json_form import OVERRIDABLE_ROUND_FIELDS, round_to_json
 from fog_common.wire.api.slots import EvaluatedPeer
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.class_counts import MAX_CLASSES, MAX_MATRIX_CLASSES, MAX_METRICS_PER_RESULT, RESERVED
+from fog_learning.core.evaluation.class_counts import MAX_CLASSES, MAX_MATRIX_CLASSES, MAX_METRICS_PER_RESULT, RESERVED
 from fog_learning.training.metrics import Count, class_counts, to_op_metrics
 from fog_learning.validation.job_reader import job_from
 from fogctl.show.history import COST_COLUMNS, REMARK_COLUMNS

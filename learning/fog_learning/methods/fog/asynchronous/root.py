@@ -29,7 +29,7 @@ from fog_common.runtime.machine import (
 )
 from fog_common.wire.control.slots import Slots
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.evaluation_sums import is_number_in_range, weighted_mean
+from fog_learning.core.evaluation.evaluation_sums import is_number_in_range, weighted_mean
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
 from fog_learning.protocols.buffered.messages import EvaluationAnswer, LocalRoundUpdate
 from fog_learning.protocols.buffered.server import BufferServer, SlotUpdate

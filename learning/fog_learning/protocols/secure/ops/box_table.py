@@ -15,7 +15,7 @@ import numpy as np
 
 from fog_common.wire.data.boxes import DEFAULT_MIN_SCORE
 from fog_learning.core.arrays import Array
-from fog_learning.core.box_histograms import BOXES_PREFIX, MAX_BOX_CLASSES, Bin, ClassHistogram
+from fog_learning.core.evaluation.box_histograms import BOXES_PREFIX, MAX_BOX_CLASSES, Bin, ClassHistogram
 
 CLASS_COUNT_BY_TABLE: Final = {f"{BOXES_PREFIX}{count}": count for count in range(1, MAX_BOX_CLASSES + 1)}
 _MAX_BINS_PER_CLASS, _MAX_BINS = 1024, 16_384

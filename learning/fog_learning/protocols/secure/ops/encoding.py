@@ -24,12 +24,12 @@ from typing import Final
 import numpy as np
 
 from fog_common.errors import OpError
-from fog_learning.core.anomaly_scores import HIGHEST_BIN, LOWEST_BIN, SCORES_PREFIX
 from fog_learning.core.arrays import Array, Arrays, cast_to, to_float64
-from fog_learning.core.baselines import BASELINE_PREFIX
-from fog_learning.core.box_histograms import pack_histograms, unpack_histograms, without_box_histograms
-from fog_learning.core.class_counts import COUNT_PREFIX, MAX_CLASSES, MAX_MATRIX_CLASSES, ClassTotals
-from fog_learning.core.evaluation_sums import EXAMPLES, TARGET_PREFIX, VARIANCE_PREFIX, is_number_in_range
+from fog_learning.core.evaluation.anomaly_scores import HIGHEST_BIN, LOWEST_BIN, SCORES_PREFIX
+from fog_learning.core.evaluation.baselines import BASELINE_PREFIX
+from fog_learning.core.evaluation.box_histograms import pack_histograms, unpack_histograms, without_box_histograms
+from fog_learning.core.evaluation.class_counts import COUNT_PREFIX, MAX_CLASSES, MAX_MATRIX_CLASSES, ClassTotals
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, TARGET_PREFIX, VARIANCE_PREFIX, is_number_in_range
 from fog_learning.job.privacy import MAX_MASKED_BUFFER
 from fog_learning.privacy.noise import BLOCK_VALUES
 from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC

@@ -28,7 +28,7 @@ from fog_common.wire.data.inputs import ExampleSummary
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.class_counts import MAX_CLASSES
+from fog_learning.core.evaluation.class_counts import MAX_CLASSES
 from fog_learning.core.op import Arguments
 from fog_learning.job.privacy import MIN_GROUP_SIZE
 from fog_learning.privacy.secrets import NodeSecrets

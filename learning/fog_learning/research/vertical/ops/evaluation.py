@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Metrics
 from fog_learning.core.backend import OpResult
-from fog_learning.core.evaluation_sums import EXAMPLES, evaluation_metrics
+from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, evaluation_metrics
+from fog_learning.core.evaluation.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
 from fog_learning.core.method import METRICS_BY_LOSS
 from fog_learning.core.op import Arguments
-from fog_learning.core.source_contributions import ADDED_VALUE_PREFIX, SHARE_PREFIX
 from fog_learning.core.torch_weights import Weights
 from fog_learning.research.segments import forward_in_eval_mode, numbers_after_prefix, unpack_activations
 from fog_learning.research.vertical.ops.training import (
@@ -145,7 +145,7 @@ def _batches_from_sources(backend: TensorBackend, inputs: dict[str, Any], slots:
 def _evaluate_batches(
     backend: TensorBackend, batches: _EvaluationBatches, segments: list[tuple[nn.Module, Weights]]
 ) -> Metrics:
-    """Run the segments on the features, and return the metrics in the form of `core.evaluation_sums`."""
+    """Run the segments on the features, and return the metrics in the form of `core.evaluation.evaluation_sums`."""
     loss = 0.0
     outputs = []
     for features, targets in zip(batches.features, batches.targets, strict=True):

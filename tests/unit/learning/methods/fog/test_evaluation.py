@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Metrics, Peer
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.anomaly_scores import scores_partial_result
-from fog_learning.core.evaluation_sums import PER_SLOT_PREFIX, federated_metrics, regression_partial_result
-from fog_learning.core.job_metrics import JobMetrics
-from fog_learning.core.source_contributions import metrics_by_slot
+from fog_learning.core.evaluation.anomaly_scores import scores_partial_result
+from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX, federated_metrics, regression_partial_result
+from fog_learning.core.evaluation.job_metrics import JobMetrics
+from fog_learning.core.evaluation.source_contributions import metrics_by_slot
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.protocols.tree.evaluation import EvaluationSums
 from fog_sim.standins.shares_ops import OPS, expected_accuracy, expected_fedavg_parameter, training_increment

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fog_learning.core.evaluation_sums import (
+from fog_learning.core.evaluation.evaluation_sums import (
     evaluation_metrics,
     federated_metrics,
     pool_partial_results,

@@ -11,11 +11,11 @@ from sklearn.metrics import accuracy_score, f1_score, recall_score
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Handle, Metrics, ReportMetric, RoundRecord
-from fog_learning.core.evaluation_sums import evaluation_metrics, federated_metrics, sanitise_evaluation
+from fog_learning.core.evaluation.evaluation_sums import evaluation_metrics, federated_metrics, sanitise_evaluation
+from fog_learning.core.evaluation.metric_formula import evaluate_formula, formula_variables
+from fog_learning.core.evaluation.report_counts import without_report_counts
 from fog_learning.core.method import round_log_of
-from fog_learning.core.metric_formula import evaluate_formula, formula_variables
 from fog_learning.core.registry import METHODS
-from fog_learning.core.report_counts import without_report_counts
 from fog_learning.features.metrics import missing_metrics
 from fog_learning.training.metrics import Count, class_counts, to_op_metrics
 from fog_learning.validation.job_reader import job_from

@@ -8,8 +8,8 @@ import random
 import pytest
 
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.core.anomaly_scores import scores_partial_result, upper_edge, with_threshold
-from fog_learning.core.evaluation_sums import federated_metrics, sanitise_evaluation
+from fog_learning.core.evaluation.anomaly_scores import scores_partial_result, upper_edge, with_threshold
+from fog_learning.core.evaluation.evaluation_sums import federated_metrics, sanitise_evaluation
 
 
 def part(scores: list[float]) -> dict[str, float]:

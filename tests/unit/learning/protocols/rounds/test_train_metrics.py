@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from fog_learning.core.class_counts import MAX_METRICS_PER_RESULT
+from fog_learning.core.evaluation.class_counts import MAX_METRICS_PER_RESULT
 from fog_learning.protocols.rounds.train_metrics import mean_metrics
 
 

@@ -13,7 +13,7 @@ from fog_common.runtime.machine import Delivered
 from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_lab.testbed.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
-from fog_learning.core.evaluation_sums import pool_partial_results, regression_partial_result
+from fog_learning.core.evaluation.evaluation_sums import pool_partial_results, regression_partial_result
 from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC, RETRY_S, AggregationFailed, AttemptAbandoned
 from fog_learning.protocols.secure.messages import (
     Declined,

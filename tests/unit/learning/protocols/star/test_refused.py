@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Delivered, Finish, Handle, Joined, OpCompleted, OpFailed, ReportMetric, RunOp
 from fog_common.wire.control.slots import Slots
-from fog_learning.core.evaluation_sums import pool_partial_results
+from fog_learning.core.evaluation.evaluation_sums import pool_partial_results
 from fog_learning.job.sections import JobFile, Stragglers
 from fog_learning.protocols.star.messages import Update
 from fog_learning.protocols.star.server import Server

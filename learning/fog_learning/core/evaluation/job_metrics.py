@@ -15,8 +15,8 @@ from typing import Final
 from msgspec import UNSET, Struct, UnsetType, field
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.baselines import class_baseline_from_totals
-from fog_learning.core.class_counts import (
+from fog_learning.core.evaluation.baselines import class_baseline_from_totals
+from fog_learning.core.evaluation.class_counts import (
     COUNT_PREFIX,
     MAX_METRICS_PER_RESULT,
     RESERVED,
@@ -24,7 +24,7 @@ from fog_learning.core.class_counts import (
     class_totals,
     extract_counts,
 )
-from fog_learning.core.metric_formula import evaluate_formula, formula_variables
+from fog_learning.core.evaluation.metric_formula import evaluate_formula, formula_variables
 from fog_learning.job.learner import Metric
 from fog_learning.job.sections import JobFile
 

@@ -24,7 +24,7 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.anomaly_scores import (
+from fog_learning.core.evaluation.anomaly_scores import (
     MEAN_SCORE,
     SCORES_PREFIX,
     histogram_of,
@@ -32,8 +32,8 @@ from fog_learning.core.anomaly_scores import (
     sum_histograms,
     without_histogram,
 )
-from fog_learning.core.average_precision import class_values_of, detection_metrics, mean_average_precision
-from fog_learning.core.baselines import (
+from fog_learning.core.evaluation.average_precision import class_values_of, detection_metrics, mean_average_precision
+from fog_learning.core.evaluation.baselines import (
     baselines_of,
     class_baseline,
     pool_baselines,
@@ -41,7 +41,7 @@ from fog_learning.core.baselines import (
     valid_baselines,
     without_baselines,
 )
-from fog_learning.core.box_histograms import (
+from fog_learning.core.evaluation.box_histograms import (
     BOXES_PREFIX,
     ClassHistogram,
     add_histograms,
@@ -50,7 +50,7 @@ from fog_learning.core.box_histograms import (
     unpack_histograms,
     without_box_histograms,
 )
-from fog_learning.core.class_counts import (
+from fog_learning.core.evaluation.class_counts import (
     COUNT_PREFIX,
     MAX_METRIC_VALUE,
     MAX_METRICS_PER_RESULT,
@@ -63,16 +63,16 @@ from fog_learning.core.class_counts import (
     extract_counts,
     with_count_prefix,
 )
-from fog_learning.core.job_metrics import JobMetrics, recorded_name
-from fog_learning.core.noisy_accuracy import is_noisy, is_valid_noisy_result, noisy_metrics
-from fog_learning.core.report_counts import (
+from fog_learning.core.evaluation.job_metrics import JobMetrics, recorded_name
+from fog_learning.core.evaluation.noisy_accuracy import is_noisy, is_valid_noisy_result, noisy_metrics
+from fog_learning.core.evaluation.report_counts import (
     REPORT_EXAMPLES,
     SLOT_EXAMPLES_PREFIX,
     pool_answer_counts,
     report_counts_of,
     without_report_counts,
 )
-from fog_learning.core.source_contributions import MAX_REPORTED_SLOTS, without_breakdowns
+from fog_learning.core.evaluation.source_contributions import MAX_REPORTED_SLOTS, without_breakdowns
 
 EXAMPLES: Final = "examples"
 _MAX_EXAMPLES: Final = 2.0**32

@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.class_counts import MAX_METRIC_VALUE, ClassTotals
+from fog_learning.core.evaluation.class_counts import MAX_METRIC_VALUE, ClassTotals
 
 BASELINE_PREFIX: Final = "baseline/"
 CLASS_SHARE_PREFIX: Final = "baseline/class/"

@@ -14,7 +14,7 @@ from itertools import accumulate
 from typing import Final
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.box_histograms import OVERLAP_LEVELS, SERVED_KEY, ClassHistogram
+from fog_learning.core.evaluation.box_histograms import OVERLAP_LEVELS, SERVED_KEY, ClassHistogram
 
 MAP50: Final = "map50"
 MAP50_95: Final = "map50_95"

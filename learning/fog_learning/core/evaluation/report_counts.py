@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from fog_common.runtime.machine import Metrics
-from fog_learning.core.class_counts import (
+from fog_learning.core.evaluation.class_counts import (
     are_counts_consistent,
     class_totals,
     confusion_matrix_or_class_totals,
