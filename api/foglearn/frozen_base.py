@@ -24,8 +24,9 @@ from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.detector import DEFAULT_SIZE, DetectorParameters, is_detector
 from fog_learning.job.images import ImageSection
-from fog_learning.job.pretrained import DETECTOR, MAX_PATCHES_PER_SIDE, PinnedBase
-from fog_learning.job.sums import KMEANS, SumsParameters, sums_parameters
+from fog_learning.job.model_traits import DETECTOR, models_where, traits_of
+from fog_learning.job.pretrained import MAX_PATCHES_PER_SIDE, PinnedBase
+from fog_learning.job.sums import SumsParameters, sums_parameters
 from fog_learning.models.pretrained.base_file import BaseDescription, base_cache, file_matches, hash_file, store_base
 from fog_learning.models.pretrained.hub import HubCheckpoint
 
@@ -111,7 +112,7 @@ def default_image_settings(model: dict[str, Any], description: BaseDescription, 
     """Return the job's `data.image` with the size of the base's graph, and no crop if anything is to be located."""
     assert description.graph is not UNSET
     _, height, width = description.graph.input_shape
-    fit = "stretch" if model["name"] in (KMEANS, DETECTOR) and not given.fit else given.fit
+    fit = "stretch" if traits_of(model["name"]).reads_patches and not given.fit else given.fit
     return replace(given, size=given.size or (height, width), fit=fit)
 
 
@@ -121,12 +122,12 @@ def pin_frozen_base(
     """Return the keys of the `model` section that follow from the base's file.
 
     Raises:
-        ConfigError: The base was exported for another model or with other settings, or has no patches for `kmeans`.
+        ConfigError: The base was exported for another model or with other settings, or lacks the patches that it reads.
     """
     graph = description.graph
     assert graph is not UNSET
     if bool(graph.for_detector) != is_detector(model):
-        made_for = "the model detector" if graph.for_detector else "ridge or kmeans"
+        made_for = "the model detector" if graph.for_detector else models_where(lambda traits: traits.is_from_sums)
         raise ConfigError(
             f"model.source: {source} is a base for {made_for}, and {model['name']} needs it in another form; "
             "give the model's name on the hub, or its folder"
@@ -143,12 +144,12 @@ def pin_frozen_base(
     if image.shape != graph.input_shape:
         _, height, width = graph.input_shape
         raise ConfigError(f"data.image.size: {source} was exported for [{height}, {width}] pixels; {remedy}")
-    if model["name"] not in (KMEANS, DETECTOR):
+    if not traits_of(model["name"]).reads_patches:
         return keys | {"base": PinnedBase(file, description.width, image)}
     if graph.patches is None:
         raise ConfigError(
             f"model.source: {source} does not give the features of at most {MAX_PATCHES_PER_SIDE} patches a side, "
-            f"which {KMEANS} needs; lower data.image.size, or choose a model such as facebook/dinov2-small"
+            f"which {model['name']} needs; lower data.image.size, or choose a model such as facebook/dinov2-small"
         )
     patch_width, rows, columns = graph.patches
     return keys | {"base": PinnedBase(file, patch_width, image, (rows, columns), graph.for_detector)}

@@ -15,6 +15,7 @@ from fog_common.errors import ConfigError
 from fog_common.ids import validate_id
 from fog_common.wire.text import printable
 from fog_learning.data.known import find_known_dataset
+from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import NodeSelector
 from fog_learning.job.table_format import TableFormat
@@ -43,8 +44,6 @@ __all__ = [
 MIN_MASKING_NODES: Final = 3
 MAX_LISTED_ANSWERS: Final = 6
 EXPORT_PACKAGES: Final = ("huggingface_hub", "torch", "transformers", "onnx", "onnxscript", "onnxruntime")
-_MODELS_WITHOUT_STEPS: Final = ("ridge", "kmeans", "detector", "pretrained")
-"""The models whose own defaults for `train` suit them."""
 
 
 def choose_job(
@@ -150,7 +149,7 @@ def _choose(
     given_model = given["model"].get("name") if isinstance(given.get("model"), dict) else None
     if given_model not in (None, draft.model["name"]):
         _use_model(draft, str(given_model))
-    if draft.withholds_classes and draft.model["name"] == "ridge":
+    if draft.withholds_classes and traits_of(draft.model["name"]).sums_by_class:
         _hide_class_counts(survey, draft)
     job = _with_changes(_job_of(survey, draft, name, select), changes)
     reasons = [draft.finding, draft.model_reason, *draft.details, _evaluation_reason(survey, draft)]
@@ -209,10 +208,11 @@ def _unknown_kind_reason(holding: Holding) -> str:
 
 def _use_model(draft: Draft, name: str) -> None:
     """Replace the chosen model, along with the keys that suit only that one."""
-    keeps_base = name in ("ridge", "kmeans", "pretrained") and "source" in draft.model
+    traits = traits_of(name)
+    keeps_base = traits.takes_base and not traits.finds_objects and "source" in draft.model
     draft.model = {"name": name, **({"source": PHOTO_BASE} if keeps_base else {})}
     draft.model_reason = ""
-    if name not in _MODELS_WITHOUT_STEPS:
+    if traits.needs_torch and not traits.takes_base:  # the others have suitable defaults for `train`
         draft.other_sections = training_in_steps() | draft.other_sections
     elif "privacy" not in draft.other_sections:
         draft.other_sections = {}

@@ -14,7 +14,12 @@ def unneeded_base_digest(desired: DesiredJob, node: str) -> str | None:
     """
     model = _section(desired.spec, "model")
     base = _section(model, "base")
-    if model.get("name") not in ("ridge", "kmeans") or not base:
+    if not base:
+        return None
+    from fog_learning.job.model_traits import traits_of
+
+    traits = traits_of(model.get("name"))
+    if not traits.is_from_sums:
         return None
     evaluation = _section(desired.spec, "evaluation")
     evaluating_role = None
@@ -23,7 +28,7 @@ def unneeded_base_digest(desired: DesiredJob, node: str) -> str | None:
     tasks = [peer for peer in desired.placement.tasks if peer.node == node]
     reads_examples = any(peer.slot >= 0 or peer.role == evaluating_role for peer in tasks)
     # Unless the job states its classes, every node counts them in its data, and reading texts takes the tokenizer.
-    counts_classes_of_texts = not base.get("image") and model["name"] == "ridge" and "classes" not in model
+    counts_classes_of_texts = not base.get("image") and traits.sums_by_class and "classes" not in model
     if reads_examples or counts_classes_of_texts:
         return None
     return str(_section(base, "file").get("digest"))

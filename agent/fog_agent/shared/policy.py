@@ -277,10 +277,9 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
                 "this node trains only with secure aggregation; add `privacy: {secure_aggregation: "
                 f"true}}` to the job ({CONFIG_HINT})"
             )
-        sums_classes = model.get("name") == "ridge" and spec.get("loss", "cross_entropy") == "cross_entropy"
-        if "class_counts" in self.withhold and trains and sums_classes and not privacy.get("secure_aggregation"):
+        if "class_counts" in self.withhold and trains and _sums_classes(spec) and not privacy.get("secure_aggregation"):
             return (
-                "this node withholds its class counts, which the sums of ridge would show; "
+                f"this node withholds its class counts, which the sums of {model['name']} would show; "
                 f"add `privacy: {{secure_aggregation: true}}` to the job ({CONFIG_HINT})"
             )
         if not self.privacy_budgets or desired.deployment is not None:  # only a serving job has a deployment
@@ -515,6 +514,13 @@ def _node_sites(desired: DesiredJob) -> Iterator[tuple[str, str]]:
     """Yield each node of the placement with its site."""
     yield from ((node, site) for node, (site, _) in desired.placement.places.items())
     yield from ((peer.node, peer.site) for peer in desired.placement.tasks)
+
+
+def _sums_classes(spec: dict[str, Any]) -> bool:
+    from fog_learning.job.model_traits import traits_of
+
+    traits = traits_of(_section(spec, "model").get("name"))
+    return traits.sums_by_class and spec.get("loss", "cross_entropy") == "cross_entropy"
 
 
 def _section(spec: dict[str, Any], name: str) -> dict[str, Any]:

@@ -13,12 +13,11 @@ from msgspec import Meta, Struct
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.ids import Id
-from fog_common.wire.serving.sources import SourceKind
+from fog_common.wire.serving.sources import SOURCE_KINDS, SourceKind, SourceTraits
 
 Fraction = Annotated[float, Meta(ge=0, le=1, description="a fraction of the width or height, from 0 to 1")]
 QuantityName = Annotated[str, Meta(min_length=1, max_length=200)]
 DEFAULT_FRAME_RATE: Final = 5.0
-_KINDS: Final[tuple[SourceKind, ...]] = ("rtsp", "device", "video", "folder", "mqtt")
 _RTSP_ADDRESS: Final = re.compile(
     r"(?P<scheme>rtsps?)://(?:[^/?#\[\]]*@)?"
     r"(?P<host>(?:[\w.-]+|\[[0-9a-f.]*:[0-9a-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d{0,5}))?)(?P<rest>[/?#].*)?",
@@ -136,20 +135,20 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """The most frames per second that are taken from a camera or a video. `null` means 5."""
 
     def __post_init__(self) -> None:
-        if sum(bool(getattr(self, kind)) for kind in _KINDS) != 1:
-            raise ValueError(f"give exactly one of {', '.join(_KINDS)}")
+        if sum(bool(getattr(self, kind)) for kind in SOURCE_KINDS) != 1:
+            raise ValueError(f"give exactly one of {', '.join(SOURCE_KINDS)}")
         if self.rtsp and not _is_rtsp_address(self.rtsp):  # the address may hold a password, so it is not quoted
             raise ValueError(
                 "rtsp: expected an address such as rtsp://10.0.0.9/main; "
                 "give a login with `username` and `password_file`"
             )
-        for key, kinds in (
-            ("username", ("rtsp",)),
-            ("password_file", ("rtsp",)),
-            ("region", ("rtsp", "device", "video", "folder")),
-            ("rate", ("rtsp", "device", "video")),
+        for key, applies in (
+            ("username", self.kind == "rtsp"),
+            ("password_file", self.kind == "rtsp"),
+            ("region", self.traits.gives == "photos"),
+            ("rate", self.traits.is_video),
         ):
-            if getattr(self, key) and self.kind not in kinds:
+            if getattr(self, key) and not applies:
                 raise ValueError(f"{key}: it does not apply to a source with `{self.kind}`; leave it out")
         if self.region is not None:
             left, top, right, bottom = self.region
@@ -158,7 +157,11 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def kind(self) -> SourceKind:
-        return next(kind for kind in _KINDS if getattr(self, kind))
+        return next(kind for kind in SOURCE_KINDS if getattr(self, kind))
+
+    @property
+    def traits(self) -> SourceTraits:
+        return SOURCE_KINDS[self.kind]
 
     @property
     def frame_rate(self) -> float:

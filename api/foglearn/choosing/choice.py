@@ -13,6 +13,7 @@ from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import DatasetSummary
 from fog_common.wire.data.recordings import RecordedDataset
 from fog_common.wire.text import format_list, printable
+from fog_learning.job.model_traits import KMEANS, RIDGE
 from fog_learning.job.table_format import TableFormat
 
 Task = Literal["classes", "numbers", "anomalies", "forecast", "boxes"]
@@ -138,3 +139,8 @@ def names_text(names: Sequence[str], max_names: int = 6) -> str:
 def power_of_two_below(number: float) -> int:
     """Return the largest power of two that is at most this number, and at least 1."""
     return 1 << max(0, int(number).bit_length() - 1)
+
+
+def default_model(task: Task) -> str:
+    """Return the name of the model from sums for this task."""
+    return KMEANS if task == "anomalies" else RIDGE

@@ -9,10 +9,11 @@ from typing import Any, Final
 
 from fog_common.errors import ConfigError
 from fog_common.wire.text import format_list
+from fog_learning.job.model_traits import traits_of
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.spectral_layout import MIN_LENGTH, spectral_width
 from fog_learning.models.sums import MAX_FEATURES
-from foglearn.choosing.choice import Draft, Holding, Survey, Task, names_text, power_of_two_below
+from foglearn.choosing.choice import Draft, Holding, Survey, Task, default_model, names_text, power_of_two_below
 
 PHOTO_BASE: Final = "facebook/dinov2-small"
 MIN_PHOTOS: Final = 100
@@ -50,7 +51,7 @@ def draft_for_examples(survey: Survey, kind: str, task: Task | None) -> Draft:
         draft.finding = f"{subject} in {_classes_text(survey)}, so the model learns to tell these apart."
         draft.withholds_classes = not survey.is_built_in and not all(each.contents.counts for each in survey.holdings)
         counts = {holding.node: holding.contents.counts for holding in survey.holdings}
-        draft.warnings += class_warnings(survey, counts, is_from_sums=draft.model["name"] == "ridge")
+        draft.warnings += class_warnings(survey, counts, is_from_sums=traits_of(draft.model["name"]).sums_by_class)
         if kind == "photos" and count < MIN_PHOTOS:
             draft.warnings.append(f"{count} photos are few, and the test on a fifth of them says little; add more")
     elif task == "numbers":
@@ -187,7 +188,7 @@ def _lacks_onnx(survey: Survey) -> str:
 
 def _draft_with_model(survey: Survey, kind: str, task: Task) -> Draft:
     """Return a draft with the model and the reason for it, but without the finding."""
-    name = "kmeans" if task == "anomalies" else "ridge"
+    name = default_model(task)
 
     def draft(keys: dict[str, Any], features: str) -> Draft:
         return Draft(task, {"name": name, **keys}, "", f"It is `{name}` on {features}, {NO_TUNING}.")

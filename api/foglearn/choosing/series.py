@@ -11,7 +11,7 @@ from fog_common.wire.data.windows import is_same_rate
 from fog_common.wire.text import printable
 from fog_learning.models.spectral_layout import MIN_LENGTH, spectral_width
 from fog_learning.models.sums import MAX_FEATURES
-from foglearn.choosing.choice import Draft, Survey, Task, names_text, power_of_two_below
+from foglearn.choosing.choice import Draft, Survey, Task, default_model, names_text, power_of_two_below
 from foglearn.choosing.examples import NO_TUNING, few_normal_examples
 from foglearn.choosing.table_facts import TableFacts
 
@@ -118,7 +118,7 @@ def _window_model(
     else:
         length = max(1, min(WINDOW_ROWS, MAX_WINDOW_VALUES // channels, rows // MIN_LENGTHS, steady_rows // 2))
         features, reason = "values", "the values"
-    name = "kmeans" if task == "anomalies" else "ridge"
+    name = default_model(task)
     if task == "anomalies":
         finding = f"{subject}. All of it is taken as normal, and the model learns to report what is different."
     else:

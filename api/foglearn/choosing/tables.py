@@ -8,7 +8,7 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
-from foglearn.choosing.choice import Answer, Draft, Question, Survey, Task, names_text
+from foglearn.choosing.choice import Answer, Draft, Question, Survey, Task, default_model, names_text
 from foglearn.choosing.examples import NO_TUNING, few_normal_examples, recorded_classes, table_random_features
 from foglearn.choosing.series import (
     MAX_WINDOW_VALUES,
@@ -106,7 +106,7 @@ def _draft_without_statistics(survey: Survey, label: str, task: Task | None) -> 
             "A forecast needs a job file; see `fogctl docs time-series`"
         )
     task = task or "classes"
-    model = {"name": "kmeans" if task == "anomalies" else "ridge"}
+    model = {"name": default_model(task)}
     if label:
         data["label"] = label
     if is_recorded:
@@ -215,9 +215,8 @@ def _draft_for_rows(survey: Survey, facts: TableFacts, label: str, task: Task, f
     data: dict[str, Any] = {}
     if task == "anomalies":
         finding = f"{subject}. They are all taken as normal, and the model learns to report unusual ones."
-        draft = Draft(
-            task, {"name": "kmeans"}, finding, f"It is `kmeans` on {names_text(features)}, {NO_TUNING}.", data
-        )
+        name = default_model(task)
+        draft = Draft(task, {"name": name}, finding, f"It is `{name}` on {names_text(features)}, {NO_TUNING}.", data)
         draft.warnings += few_normal_examples(facts.rows, "rows")
     else:
         words = f" ({names_text(facts.words(label))})" if facts.words(label) else ""

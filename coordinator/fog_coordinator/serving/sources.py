@@ -13,7 +13,7 @@ from typing import Any, Final
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.serving.sources import counting_mismatch, source_mismatch
+from fog_common.wire.serving.sources import SOURCE_KINDS, counting_mismatch, source_mismatch
 from fog_common.wire.text import format_list
 from fog_common.wire.versions import source_refusal
 from fog_coordinator.placement import node_selection
@@ -25,8 +25,6 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
 from fog_learning.job.sections import JobFile
 
-CAMERA_KINDS: Final = ("rtsp", "device", "video")
-"""The kinds of sources that are decoded in a process of their own."""
 MAX_NAMED_SOURCES: Final = 3
 """The most missing sources that one error explains."""
 
@@ -40,7 +38,7 @@ def selected_nodes(job: Job, file: JobFile, nodes: Iterable[Node]) -> list[Node]
 
 
 def camera_count(job: Job, node: Node) -> int:
-    return sum(kind in CAMERA_KINDS for kind in sources_on(job, node).values())
+    return sum(SOURCE_KINDS[kind].is_video for kind in sources_on(job, node).values())
 
 
 def source_refusals(job: Job, node: Node) -> tuple[Refusal, ...]:

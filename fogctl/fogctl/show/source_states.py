@@ -10,7 +10,7 @@ from msgspec import UNSET
 
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.serving.source_problems import CHECK_SOURCE, broker_remedy, delivery_problem, state_text
-from fog_common.wire.serving.sources import MAX_REPORTED_CLASSES, EventDelivery, SourceState
+from fog_common.wire.serving.sources import MAX_REPORTED_CLASSES, SOURCE_KINDS, EventDelivery, SourceState
 from fog_common.wire.text import format_list, group_nodes_by_text
 from fogctl.show.output import format_table
 
@@ -114,7 +114,7 @@ def _problems(source: SourceState) -> Iterator[tuple[str, str]]:
     if sum(source.faults.values()) >= max(MIN_FREQUENT_FAULTS, MIN_FAULT_SHARE * source.received):
         yield _faults_text(source), CHECK_SOURCE
     # A camera's newest frame always wins, so dropped frames are normal.
-    if source.dropped and source.kind in ("mqtt", "folder"):
+    if source.dropped and not SOURCE_KINDS[source.kind].is_video:
         text = f"delivers faster than the model answers ({source.dropped} dropped)"
         yield text, "send less often, or serve a faster model"
     if (events := source.events) is None:

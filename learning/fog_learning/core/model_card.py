@@ -37,9 +37,9 @@ from fog_learning.data.scaling import IDENTITY_SCALE
 from fog_learning.data.tables.columns import with_encoded_input_shape
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.flower import describe_strategy
+from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import is_numpy_model, pretrained_of
 from fog_learning.job.sections import JobFile
-from fog_learning.job.sums import KMEANS
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
@@ -326,11 +326,12 @@ def anomaly_threshold(path: str, card: ModelCard, spec: ModelSpec) -> float | No
     Raises:
         ConfigError: The job found no threshold, or the model does not go with the loss.
     """
+    traits = traits_of(spec.name)
     if card.loss != "reconstruction":
-        if spec.name == KMEANS:
-            raise ConfigError(f"{path}: its model {KMEANS} finds anomalies, but its loss is {card.loss}")
+        if traits.gives_distances:
+            raise ConfigError(f"{path}: its model {spec.name} finds anomalies, but its loss is {card.loss}")
         return None
-    if spec.name not in ("autoencoder", KMEANS):
+    if not traits.finds_anomalies:
         raise ConfigError(f"{path}: its loss is reconstruction, but its model {spec.name} is no autoencoder")
     if card.threshold is msgspec.UNSET:
         raise ConfigError(

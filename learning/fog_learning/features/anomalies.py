@@ -16,12 +16,12 @@ from fog_common.errors import ConfigError
 from fog_learning.core.registry import method_of
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
 from fog_learning.features.personalisation import has_personalised_blocks
+from fog_learning.job.model_traits import AUTOENCODER, models_where, traits_of
 from fog_learning.job.sections import JobFile
-from fog_learning.job.sums import KMEANS
 from fog_learning.models.groups import model_sections
 
-AUTOENCODER: Final = "autoencoder"
 DOCS_HINT: Final = "see `fogctl docs anomalies`"
+_ANOMALY_MODELS: Final = models_where(lambda traits: traits.finds_anomalies, "`model: {{name: {}}}`")
 _ONE_MODEL_REASON: Final = "one threshold needs one model for all nodes"
 
 
@@ -52,8 +52,8 @@ FEATURE: Final = Feature(
         ),
         Conflict(
             "model",
-            f"`loss: reconstruction` needs `model: {{name: {AUTOENCODER}}}` or `model: {{name: {KMEANS}}}`",
-            lambda job: job.model.get("name") not in (AUTOENCODER, KMEANS),
+            f"`loss: reconstruction` needs {_ANOMALY_MODELS}",
+            lambda job: not traits_of(job.model.get("name")).finds_anomalies,
         ),
         Conflict(
             "model.classes",

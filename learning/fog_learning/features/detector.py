@@ -15,7 +15,7 @@ from fog_common.errors import ConfigError
 from fog_learning.core.method import DETECTOR_METHODS
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
 from fog_learning.job.detector import DEFAULT_SOURCE, TRAIN_DEFAULTS, is_detector
-from fog_learning.job.pretrained import DETECTOR
+from fog_learning.job.model_traits import DETECTOR
 from fog_learning.job.sections import JobFile, Train
 from fog_learning.models.groups import model_sections
 

@@ -12,11 +12,13 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, conflict_unless_default
+from fog_learning.job.model_traits import KMEANS, RIDGE, models_where, traits_of
 from fog_learning.job.privacy import SecureAggregation
 from fog_learning.job.sections import JobFile, Train
-from fog_learning.job.sums import KMEANS, RIDGE, ROUNDS, is_from_sums
+from fog_learning.job.sums import is_from_sums
 from fog_learning.models.groups import model_sections
 
+_MODELS: Final = models_where(lambda traits: traits.is_from_sums)
 _NO_STEPS: Final = "a model from sums takes no training steps; remove the key"
 _WHOLE_SUMS: Final = "a model from sums needs the plain sum over all nodes in each round"
 _ONE_MODEL: Final = "a model from sums is one model for all nodes, fitted afresh; remove the key"
@@ -28,20 +30,21 @@ def check_other_models(job: JobFile) -> None:
     view_models = [view.model for view in job.data.resolved_views.values()]
     if not job.fits_from_sums and any(map(is_from_sums, (*model_sections(job).values(), *view_models))):
         key = "models" if job.models else "data.views"
-        raise ConfigError(f"{key}: only the job's own section `model` can name {RIDGE} or {KMEANS}")
+        raise ConfigError(f"{key}: only the job's own section `model` can name {_MODELS}")
 
 
 def _with_implied_keys(job: JobFile) -> JobFile:
     """Return the job with the rounds, the loss and the features that its model implies."""
     name = job.model["name"]
-    rounds = ROUNDS[name]
+    traits = traits_of(name)
+    rounds = traits.sums_rounds
     if job.train.rounds not in (rounds, Train().rounds):
         raise ConfigError(f"train.rounds: {name} chooses its own number of rounds, {rounds}; remove the key")
     model, loss = job.model, job.loss
     is_forecast = bool(job.data.windows and job.data.windows.forecast)
     if is_forecast and model.get("features", "auto") == "auto":
         model = model | {"features": "values"}
-    if loss == "cross_entropy" and name == KMEANS:
+    if loss == "cross_entropy" and traits.finds_anomalies:
         loss = "reconstruction"
     elif loss == "cross_entropy" and is_forecast:
         loss = "mse"
@@ -53,7 +56,7 @@ def _with_implied_keys(job: JobFile) -> JobFile:
 
 
 def _has_other_evaluation_rounds(job: JobFile) -> bool:
-    return job.evaluation.every not in (1, ROUNDS[job.model["name"]])
+    return job.evaluation.every not in (1, traits_of(job.model["name"]).sums_rounds)
 
 
 def _has_own_bound(job: JobFile) -> bool:
@@ -69,7 +72,7 @@ def _key_without_source(key: str) -> Conflict:
 
 
 FEATURE: Final = Feature(
-    f"model.name: {RIDGE} or {KMEANS}",
+    f"model.name: {_MODELS}",
     "Models from sums",
     when=lambda job: job.fits_from_sums,
     error_template=f"{ERROR_AT_CONFLICTING_KEY}; see `fogctl docs sums`",
@@ -87,7 +90,7 @@ FEATURE: Final = Feature(
         Conflict(
             "loss",
             f"{RIDGE} learns classes or numbers, and {KMEANS} finds anomalies; remove the key, or take the other model",
-            lambda job: job.loss == ("mse" if job.model["name"] == KMEANS else "reconstruction"),
+            lambda job: job.loss == ("mse" if traits_of(job.model["name"]).finds_anomalies else "reconstruction"),
         ),
         *(
             conflict_unless_default(f"train.{key}", _NO_STEPS)

@@ -10,7 +10,8 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_learning.job.pretrained import DETECTOR, PinnedBase
+from fog_learning.job.model_traits import DETECTOR
+from fog_learning.job.pretrained import PinnedBase
 
 DEFAULT_SOURCE: Final = "microsoft/resnet-50"
 DEFAULT_SIZE: Final = (320, 320)

@@ -15,13 +15,8 @@ from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import ImageInput, TokenCount
 from fog_common.wire.serving.deployment import StoredFile
+from fog_learning.job.model_traits import PRETRAINED, traits_of
 
-PRETRAINED: Final = "pretrained"
-SUMS_MODELS: Final = ("ridge", "kmeans")
-"""The models that are fixed by sums. They too can have a base, which then only computes their features."""
-DETECTOR: Final = "detector"
-NUMPY_MODELS: Final = (*SUMS_MODELS, DETECTOR)
-"""The models that nodes train with numpy alone. Their base is frozen, and is an ONNX graph."""
 MAX_PATCHES_PER_SIDE: Final = 64
 PatchCount = Annotated[int, Meta(ge=1, le=MAX_PATCHES_PER_SIDE)]
 POOLED_OUTPUT, PATCHES_OUTPUT = "base/pooled", "base/patches"
@@ -99,7 +94,7 @@ def is_pretrained(model: Mapping[str, Any]) -> bool:
 
 
 def is_numpy_model(model: Mapping[str, Any]) -> bool:
-    return model.get("name") in NUMPY_MODELS
+    return not traits_of(model.get("name")).needs_torch
 
 
 def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:

@@ -12,11 +12,9 @@ from msgspec import Meta, Struct
 
 from fog_common import config
 from fog_common.wire.data.media import TokenCount
-from fog_learning.job.pretrained import SUMS_MODELS, PinnedBase
+from fog_learning.job.model_traits import traits_of
+from fog_learning.job.pretrained import PinnedBase
 
-RIDGE, KMEANS = SUMS_MODELS
-ROUNDS: Final = {RIDGE: 1, KMEANS: 6}
-"""The number of rounds in which each model is fitted. Stored jobs hold it as `train.rounds`."""
 MIN_EXAMPLES: Final = 5
 """The fewest examples of one class, or around one centre, whose sum a node sends without a mask."""
 MORE_EXAMPLES_REMEDY: Final = "add examples, use fewer nodes, or set `privacy: {secure_aggregation: true}`"
@@ -48,7 +46,7 @@ class RidgeParameters(SumsParameters, frozen=True, forbid_unknown_fields=True):
 
 
 def is_from_sums(model: Mapping[str, Any]) -> bool:
-    return model.get("name") in SUMS_MODELS
+    return traits_of(model.get("name")).is_from_sums
 
 
 def sums_parameters(model: Mapping[str, Any]) -> SumsParameters:

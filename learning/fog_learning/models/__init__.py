@@ -26,8 +26,9 @@ from fog_common.ids import is_id
 from fog_common.wire.api.models import ModelReference
 from fog_common.wire.files.modules import pinned_module
 from fog_learning.job.detector import DetectorParameters
-from fog_learning.job.pretrained import DETECTOR, PRETRAINED, Pretrained, is_numpy_model, is_pretrained, pretrained_of
-from fog_learning.job.sums import KMEANS, RIDGE, RidgeParameters, SumsParameters
+from fog_learning.job.model_traits import AUTOENCODER, DETECTOR, KMEANS, PRETRAINED, RIDGE, traits_of
+from fog_learning.job.pretrained import Pretrained, is_numpy_model, is_pretrained, pretrained_of
+from fog_learning.job.sums import RidgeParameters, SumsParameters
 from fog_learning.models.detector import detector_spec
 from fog_learning.models.exits import EXIT_KEYS, parse_exit_keys, with_exits
 from fog_learning.models.layers import Shape
@@ -62,8 +63,6 @@ class ModelEntry(Struct, frozen=True):
     make_spec: Callable[[Any, Shape, int], ModelSpec]
     example_shape: Shape = (1, 28, 28)
     """The input shape for which the model is designed, and the default of `fogctl architectures show`."""
-    reconstructs: bool = False
-    """Whether the model reconstructs its inputs, so that the data's classes do not matter."""
 
 
 MODELS: dict[str, ModelEntry] = {
@@ -73,14 +72,12 @@ MODELS: dict[str, ModelEntry] = {
     "leaf_cnn": ModelEntry("the CNN of the LEAF benchmark", LeafParameters, leaf_cnn),
     "alexnet": ModelEntry("narrow AlexNet, for images of 32x32 or more", NoParameters, alexnet, (3, 96, 96)),
     "vgg16": ModelEntry("VGG-16 with GroupNorm, for images of 32x32 or more", VggParameters, vgg16, (3, 32, 32)),
-    "autoencoder": ModelEntry(
-        "finds anomalies, for any input", AutoencoderParameters, autoencoder, (10,), reconstructs=True
-    ),
+    AUTOENCODER: ModelEntry("finds anomalies, for any input", AutoencoderParameters, autoencoder, (10,)),
 }
 
 NON_ZOO_MODELS: dict[str, ModelEntry] = {
     RIDGE: ModelEntry("classes, numbers or forecasts in one round", RidgeParameters, ridge_spec, (9, 128)),
-    KMEANS: ModelEntry("finds anomalies and defects", SumsParameters, kmeans_spec, (9, 128), reconstructs=True),
+    KMEANS: ModelEntry("finds anomalies and defects", SumsParameters, kmeans_spec, (9, 128)),
     DETECTOR: ModelEntry("finds and counts objects in photos", DetectorParameters, detector_spec),
     PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec),
 }
@@ -136,7 +133,7 @@ def resolve_model(
     entry, parameters, declared_shape, declared_classes = _parse_model_section(model)
     shape = declared_shape or input_shape
     outputs = declared_classes or classes
-    if entry is not None and entry.reconstructs:
+    if entry is not None and traits_of(model.get("name")).finds_anomalies:
         outputs = 1  # a placeholder, because such a model needs no classes
     if entry is not None and is_pretrained(model):
         if outputs is None:

@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import Final
 
 from fog_learning.job.detector import DetectorParameters
-from fog_learning.job.pretrained import DETECTOR, pinned_or_refuse
+from fog_learning.job.model_traits import DETECTOR
+from fog_learning.job.pretrained import pinned_or_refuse
 from fog_learning.models.layers import BoxHead, Shape
 from fog_learning.models.spec import Block, ModelSpec
 

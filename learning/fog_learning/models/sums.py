@@ -11,8 +11,9 @@ from math import prod
 from typing import Final
 
 from fog_common.errors import ConfigError
+from fog_learning.job.model_traits import KMEANS, RIDGE
 from fog_learning.job.pretrained import pinned_or_refuse
-from fog_learning.job.sums import KMEANS, RIDGE, RidgeParameters, SumsParameters
+from fog_learning.job.sums import RidgeParameters, SumsParameters
 from fog_learning.models.layers import Flatten, Linear, NearestCentre, Relu, Shape, Spectral
 from fog_learning.models.spec import Block, ModelSpec
 from fog_learning.models.spectral_layout import MIN_LENGTH

@@ -12,6 +12,7 @@ from typing import get_args
 import numpy as np
 import pytest
 
+from fog_agent.shared.source_config import SourceConfig
 from fog_common.energy.sensors import SENSORS
 from fog_common.runtime.machine import Peer
 from fog_common.telemetry.metrics import METRICS
@@ -19,6 +20,7 @@ from fog_common.wire import topics
 from fog_common.wire.api.requests import API_REQUESTS, ApiRequest
 from fog_common.wire.control import messages
 from fog_common.wire.data.inputs import Scale
+from fog_common.wire.serving.sources import SOURCE_KINDS, SourceKind
 from fog_learning import data
 from fog_learning.core.op import resolve_function
 from fog_learning.core.registry import METHODS
@@ -26,9 +28,12 @@ from fog_learning.data import loading
 from fog_learning.data.array_files import idx, npz
 from fog_learning.data.images import folders as images
 from fog_learning.data.tables import dataset
+from fog_learning.job.model_traits import TRAITS, ModelTraits, traits_of
 from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sections import JobFile
+from fog_learning.models import MODELS, NON_ZOO_MODELS
 from fog_learning.protocols.star.trainer import Trainer, TrainerOps
+from fog_learning.training.backends.sums import SUMS_MODELS
 from fog_learning.validation.job_reader import resolve_method
 from foglearn.fleet.mosquitto import access_list
 from support.extension import install_method
@@ -44,6 +49,8 @@ def test_every_checklist_lists_its_files():
     assert LISTS == [
         "a feature",
         "a method",
+        "a model",
+        "a source",
         "a message",
         "a metric",
         "an energy sensor",
@@ -148,3 +155,14 @@ def test_every_placement_objective_is_documented():
 
 def test_every_api_request_is_registered_under_its_command():
     assert [each for each in ApiRequest.__subclasses__() if API_REQUESTS.get(each.command) is not each] == []
+
+
+def test_every_model_with_traits_exists_and_each_one_from_sums_can_be_fitted():
+    assert TRAITS.keys() <= MODELS.keys() | NON_ZOO_MODELS.keys()
+    assert {name for name, traits in TRAITS.items() if traits.is_from_sums} == SUMS_MODELS.keys()
+    assert traits_of("mlp") == traits_of(None) == traits_of(["ridge"]) == ModelTraits()
+
+
+def test_every_kind_of_source_has_traits_and_a_key():
+    assert tuple(SOURCE_KINDS) == get_args(SourceKind)
+    assert SOURCE_KINDS.keys() <= set(SourceConfig.__struct_fields__)

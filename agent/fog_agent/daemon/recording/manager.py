@@ -192,7 +192,7 @@ class RecordingManager:
         return self._config.policy.record.refusal(source)
 
     def _kind_of(self, source: str) -> RecordingKind:
-        return "sensor" if self._config.sources[source].kind == "mqtt" else "camera"
+        return "sensor" if self._config.sources[source].traits.gives == "readings" else "camera"
 
     def _name_refusal(self, order: RecordingOrder, earlier: Sequence[Recording]) -> str | None:
         """Return why the recording may not go into the data set of this name, which has the `earlier` ones."""

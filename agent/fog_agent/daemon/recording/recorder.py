@@ -59,7 +59,7 @@ class Recorder:
         self._store = RecordingStore(Path(setup.state_dir))
         self._recording = setup.recording
         self._max_mb = setup.max_mb
-        self._spreads_photos = setup.source.kind != "folder"
+        self._spreads_photos = setup.source.traits.is_video
         self._source = source
         self._clock = clock
         self._ends_at = clock() + setup.recording.duration_s - setup.recording.elapsed_s

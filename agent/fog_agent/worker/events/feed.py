@@ -36,6 +36,7 @@ from fog_common.wire.data.examples import MAX_EVENTS
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import (
     MAX_PROBLEM_CHARS,
+    SOURCE_KINDS,
     SourceHealth,
     SourceKind,
     SourceState,
@@ -217,7 +218,7 @@ class Feed:
         """Ask the model about the examples, and publish its answers in order."""
         started_at = time.monotonic()
         # A sensor may give thousands of small examples a second, and a request for each would cost more than the model.
-        shares_requests = self._kind == "mqtt" and signature.batches
+        shares_requests = SOURCE_KINDS[self._kind].gives == "readings" and signature.batches
         answers = self._ask([examples] if shares_requests else [[example] for example in examples])
         now = time.monotonic()
         if answers:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, NamedTuple
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -29,6 +29,21 @@ SourceStatus = Literal["connecting", "live", "silent", "failed"]
 the model needs, and `failed` if it cannot be opened. The node keeps trying in every state.
 """
 Problem = Annotated[str, Meta(max_length=MAX_PROBLEM_CHARS)]
+
+
+class SourceTraits(NamedTuple):
+    gives: Literal["readings", "photos"]
+    is_video: bool = False
+    """Its photos are frames, which a process of its own decodes. Only the newest counts, and the others are dropped."""
+
+
+SOURCE_KINDS: Final[dict[SourceKind, SourceTraits]] = {
+    "rtsp": SourceTraits("photos", is_video=True),
+    "device": SourceTraits("photos", is_video=True),
+    "video": SourceTraits("photos", is_video=True),
+    "folder": SourceTraits("photos"),
+    "mqtt": SourceTraits("readings"),
+}
 
 
 class SourceHealth(Struct, frozen=True, kw_only=True):
@@ -124,7 +139,7 @@ def counting_mismatch(signature: Signature, count_classes: Sequence[str], min_sc
 
 def source_mismatch(kind: SourceKind, signature: Signature) -> str | None:
     """Return why a source of this kind cannot feed the model, worded to follow the source's name, or None if it can."""
-    if kind != "mqtt":
+    if SOURCE_KINDS[kind].gives == "photos":
         if signature.accepted_image:
             return None
         return "gives images, but the model takes none; train on photos, or see `fogctl docs photos-and-sound`"

@@ -31,7 +31,8 @@ from fog_common.compat.deprecation import alias_deprecated_names
 from fog_learning.core.costs.sums import FITTING_COPIES, SUMMING_COPIES, exchanged_values, reading_bytes, working_bytes
 from fog_learning.data.known import DATASETS
 from fog_learning.job.blocks import shared_blocks
-from fog_learning.job.pretrained import SUMS_MODELS, pretrained_of
+from fog_learning.job.model_traits import traits_of
+from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 
@@ -156,7 +157,7 @@ def value_bytes(job: JobFile) -> int:
 
 def shared_parameter_count(spec: ModelSpec, layers: Sequence[str]) -> int:
     """Return the number of parameters in the blocks that nodes exchange."""
-    if spec.name in SUMS_MODELS and not spec.factory:
+    if traits_of(spec.name).is_from_sums and not spec.factory:
         return exchanged_values(spec)
     if not layers:
         return spec.exchanged  # all that are not frozen

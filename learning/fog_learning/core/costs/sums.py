@@ -5,9 +5,9 @@ from __future__ import annotations
 from math import ceil
 from typing import Final
 
+from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import JobFile
-from fog_learning.job.sums import RIDGE
 from fog_learning.models import ModelSpec
 from fog_learning.models.sums import CENTRES, feature_count, has_patches
 
@@ -24,7 +24,7 @@ FITTING_COPIES: Final = 11
 def exchanged_values(spec: ModelSpec) -> int:
     """Return about how many values a call or an update has: the weights, and the sums beside them."""
     width = feature_count(spec)
-    groups = spec.classes if spec.name == RIDGE else spec.parameter_shapes()[CENTRES][0]
+    groups = spec.classes if traits_of(spec.name).sums_by_class else spec.parameter_shapes()[CENTRES][0]
     products = 0 if has_patches(spec) else width * (width + 1) // 2
     return spec.parameters + products + (groups + 1) * (width + 2)
 

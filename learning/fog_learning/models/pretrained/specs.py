@@ -13,7 +13,8 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from fog_learning.job.pretrained import PRETRAINED, Pretrained
+from fog_learning.job.model_traits import PRETRAINED
+from fog_learning.job.pretrained import Pretrained
 from fog_learning.models.layers import Flatten, Linear, Shape
 from fog_learning.models.spec import Block, ModelSpec
 

@@ -43,9 +43,9 @@ from fog_learning.core.model_card import (
 )
 from fog_learning.data.requests.column_order import numeric_column_scale
 from fog_learning.job.detector import is_detector
+from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.job.registry_model import card_learner
-from fog_learning.job.sums import KMEANS
 from fog_learning.models import is_custom_model, resolve_model
 from fog_learning.models.detector import DETECTOR_MAX_OVERLAP
 from fog_learning.models.layers import Shape
@@ -87,7 +87,7 @@ def _write_anomaly_outputs(writer: GraphWriter, scaled: str, value: str, spec: M
     `scaled` names the model's inputs and `value` its outputs. The graph loses its cut points, because an autoencoder's
     score needs the inputs, which would have to cross every cut, and `kmeans` has only one block.
     """
-    if spec.name == KMEANS:
+    if traits_of(spec.name).gives_distances:
         write_distance_score(writer, value, spec.classes)
     else:
         _write_reconstruction_score(writer, scaled, value, spec.input_shape)

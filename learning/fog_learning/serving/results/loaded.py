@@ -57,8 +57,8 @@ from fog_learning.data.requests.served_columns import format_names, mixed_up_war
 from fog_learning.data.sound import BadSound, decode_sound
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.base_weights import local_name
+from fog_learning.job.model_traits import models_where, traits_of
 from fog_learning.job.pretrained import Pretrained, frozen_base_of, pretrained_of
-from fog_learning.job.sums import KMEANS
 from fog_learning.models import is_factory_allowed
 from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import build_module
@@ -258,7 +258,8 @@ class LoadedModel(nn.Module):
         x = self.scaling(rows)
         outputs: Tensor = self.model(x)
         if self.threshold is not None:
-            return _distance_scores(outputs) if self.card.model.get("name") == KMEANS else anomaly_scores(outputs, x)
+            gives_distances = traits_of(self.card.model.get("name")).gives_distances
+            return _distance_scores(outputs) if gives_distances else anomaly_scores(outputs, x)
         if not len(self.target_shift):
             return outputs
         # Undo the scaling of a regression's targets. The reshape is for a module that returns (B,).
@@ -328,8 +329,9 @@ class LoadedModel(nn.Module):
             ValueError: The model does not judge the patches of photos, or a photo does not fit.
         """
         if not (isinstance(self.scaling, BaseFeatures) and self.scaling.grid):
+            models = models_where(lambda traits: traits.finds_anomalies and traits.reads_patches)
             raise ValueError(
-                f"the model cannot say where an anomaly is; that takes {KMEANS} with a model.source for photos"
+                f"the model cannot say where an anomaly is; that takes {models} with a model.source for photos"
             )
         rows, seen = (
             (photos, [(0.0, 0.0, 1.0, 1.0)] * len(photos))

@@ -19,8 +19,9 @@ from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Op
+from fog_learning.job.model_traits import KMEANS, RIDGE
 from fog_learning.job.privacy import MAX_MASKED_BUFFER
-from fog_learning.job.sums import MIN_EXAMPLES, RIDGE
+from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.sums import feature_count, has_patches
 from fog_learning.models.sums_outputs import features_of
 from fog_learning.strategies.custom import UntrainedNames, build_returned_sidecar, initial_with_sidecar, model_of
@@ -37,6 +38,8 @@ TOO_FAR_FOR_MASKS: Final = (
     "this node's values lie too far from those that set the job's scale, so its sums do not fit under a mask; "
     "lower data.min_rows to let them count for the scale, or look for extreme values with `fogctl data stats`"
 )
+
+SUMS_MODELS: Final[dict[str, type[SumsModel]]] = {RIDGE: Ridge, KMEANS: KMeans}
 
 
 class SumsBackend(NumpyModelBackend):
@@ -56,7 +59,7 @@ class SumsBackend(NumpyModelBackend):
 
     @property
     def _model(self) -> SumsModel:
-        model_class = Ridge if self.job.model["name"] == RIDGE else KMeans
+        model_class = SUMS_MODELS[self.job.model["name"]]
         return model_class(self.spec, self.job.train.rounds, self.job.seed, self.job.regression)
 
     @property

@@ -7,7 +7,8 @@ import pytest
 
 from fog_common.errors import OpError
 from fog_learning.core.evaluation.anomaly_scores import THRESHOLD, scores_partial_result, with_threshold
-from fog_learning.job.sums import KMEANS, MIN_EXAMPLES, ROUNDS, SumsParameters
+from fog_learning.job.model_traits import KMEANS, traits_of
+from fog_learning.job.sums import MIN_EXAMPLES, SumsParameters
 from fog_learning.models.layers import NearestCentre
 from fog_learning.models.spec import Block, ModelSpec
 from fog_learning.models.sums import CENTRES, LINEAR_BIAS, LINEAR_WEIGHT, kmeans_spec
@@ -16,7 +17,7 @@ from fog_learning.strategies.base import Update, Updates
 from fog_learning.sums.base import Batch
 from fog_learning.sums.kmeans import KMeans
 
-LAST_ROUND = ROUNDS[KMEANS]
+LAST_ROUND = traits_of(KMEANS).sums_rounds
 MASK_STEP = 2.0**-28
 
 
