@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+from fog_common.wire.data.anomalies import STANDARD_OUTPUTS
 from fog_common.wire.text import printable
 from fogctl.show.boxes import box_csv, box_lines
 from fogctl.show.output import Output, align_columns, format_full_table, format_number, format_score
@@ -75,8 +76,10 @@ def _answer_table(predictions: dict[str, Any], score_columns: tuple[str, ...]) -
 
 def _needs_output_table(predictions: dict[str, Any]) -> bool:
     """Whether the answers alone would hide an output, or be unreadable."""
-    if "outputs" not in predictions or "anomalies" in predictions:
+    if "outputs" not in predictions:
         return False
+    if "anomalies" in predictions:
+        return not STANDARD_OUTPUTS.issuperset(predictions["outputs"])
     sizes = {len(answer["answer"]) for answer in predictions["answers"] if isinstance(answer["answer"], list)}
     return len(predictions["outputs"]) > 1 or len(sizes) > 1 or any(not 0 < size <= MAX_ANSWER_VALUES for size in sizes)
 

@@ -148,7 +148,7 @@ def _cells(answer: dict[str, Any]) -> list[str]:
 
 def _has_anomaly_box(answer: dict[str, Any]) -> bool:
     box = answer["box"]
-    return answer.keys() == {"time", "score", "anomaly", "box"} and shape_of(box) == [4] and None not in box
+    return answer.keys() >= {"time", "score", "anomaly", "box"} and shape_of(box) == [4] and None not in box
 
 
 def _value_text(value: Any) -> str:

@@ -84,9 +84,14 @@ def _answer_entities(signature: Signature, outputs: Mapping[str, Any], count_cla
         names = counted_classes(signature.detector, count_classes)[:MAX_LISTED_CLASSES]
         return [_COUNT, *map(_class_count, names)]
     if is_anomaly_detector(signature):
-        return [_ANOMALY, _number("score")]
+        further = {name: value for name, value in outputs.items() if name not in ("anomaly", "score")}
+        return [_ANOMALY, _number("score"), *_value_entities(further)]
     if signature.classes:
         return [_CLASS, _number("probability")]
+    return _value_entities(outputs)
+
+
+def _value_entities(outputs: Mapping[str, Any]) -> list[_Entity]:
     entities = [
         _text(name) if isinstance(value, str | bool) else _number(name)
         for name, value in outputs.items()

@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 
 from fog_agent.shared.pipe_frames import WorkerSetup
+from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.monitoring import MAX_COUNT, MAX_COUNTED_CLASSES, MIN_COUNTED_ANSWERS, ClassCounts
 from fog_learning.serving.inference.answer_classes import AnswerClasses, answer_classes
@@ -88,7 +89,8 @@ class ClassTally:
 def _count_classes(signature: Signature, classes: AnswerClasses, outputs: InferTensors) -> tuple[int, dict[int, int]]:
     """Return the number of answers in a request's outputs, and how often each class occurs, by its index."""
     if classes.kind == "anomalies":
-        is_anomaly = tensor_array(outputs[1]) | ~np.isfinite(tensor_array(outputs[0]))
+        tensors = {tensor.name: tensor for tensor in outputs}
+        is_anomaly = tensor_array(tensors[ANOMALY_OUTPUT]) | ~np.isfinite(tensor_array(tensors[SCORE_OUTPUT]))
         return len(is_anomaly), {0: int(is_anomaly.sum())}
     if classes.kind == "objects":
         photos = unpack_boxes(outputs) if is_photo_answer(signature, outputs) else []

@@ -19,6 +19,8 @@ PATCH_SCORES_OUTPUT: Final = "patch_scores"
 """The score of each patch of the model's input, as (rows, columns)."""
 PATCHES_BOX_OUTPUT: Final = "patches_box"
 """The box that all patches cover together. It is less than the photo after a crop, and more with black bars."""
+STANDARD_OUTPUTS: Final = frozenset((SCORE_OUTPUT, ANOMALY_OUTPUT, BOX_OUTPUT, PATCH_SCORES_OUTPUT, PATCHES_BOX_OUTPUT))
+"""An anomaly model may have further outputs, which are shown under their names."""
 
 
 class Threshold(Struct, frozen=True):

@@ -54,19 +54,21 @@ STRUCT_CODES: Final[dict[Datatype, str]] = {
 }
 BOX_DIGITS: Final = 4
 _TOO_LARGE: Final = object()
-_PLACE_OUTPUTS: Final = (BOX_OUTPUT, PATCH_SCORES_OUTPUT, PATCHES_BOX_OUTPUT)
+_PATCH_OUTPUTS: Final = (PATCH_SCORES_OUTPUT, PATCHES_BOX_OUTPUT)
+_VERDICT_OUTPUTS: Final = frozenset(((SCORE_OUTPUT, "FP64", (-1,)), (ANOMALY_OUTPUT, "BOOL", (-1,))))
 
 
 def is_anomaly_detector(signature: Signature) -> bool:
-    outputs = [(spec.name, spec.datatype, spec.shape) for spec in signature.outputs]
-    has_verdict = outputs[:2] == [(SCORE_OUTPUT, "FP64", (-1,)), (ANOMALY_OUTPUT, "BOOL", (-1,))]
-    return has_verdict and tuple(name for name, _, _ in outputs[2:]) in ((), _PLACE_OUTPUTS)
+    """Whether the model has `score` and `anomaly` among its outputs. A classifier with these stays a classifier."""
+    outputs = ((spec.name, spec.datatype, spec.shape) for spec in signature.outputs)
+    return not signature.classes and _VERDICT_OUTPUTS.issubset(outputs)
 
 
 def locates_anomalies(signature: Signature) -> bool:
     """Whether the model also says where in a photo the anomaly is."""
-    outputs = signature.outputs
-    return len(outputs) > 2 and is_anomaly_detector(signature) and outputs[2].shape == (-1, 4)
+    shapes = {spec.name: spec.shape for spec in signature.outputs}
+    has_place = shapes.get(BOX_OUTPUT) == (-1, 4) and all(name in shapes for name in _PATCH_OUTPUTS)
+    return has_place and is_anomaly_detector(signature)
 
 
 def rounded_box(box: Iterable[float | None]) -> list[float | None]:
@@ -78,10 +80,11 @@ def flat_answers(
 ) -> list[FlatAnswer]:
     """Return the fields for each row, or a single answer for all rows if the outputs are not by row.
 
-    A classifier gives `class`, and `probability` if it has scores. An anomaly detector gives `score` and `anomaly`, and
-    `box` if it judges the patches of a photo, but not their scores. Any other model gives `value` for one number or
-    text, `values` for a list, or a field for each of several outputs. NaN and infinity become None. Scores with NaN name
-    no class, and count as an anomaly. An object detector answers a photo with the fields of `flat_boxes`.
+    A classifier gives `class`, and `probability` if it has scores. An anomaly model gives `score`, `anomaly` and any
+    further outputs. If it judges the patches of a photo, it gives `box`, but not their scores. Any other model gives
+    `value` for one number or text, `values` for a list, or a field for each of several outputs. NaN and infinity become
+    None. Scores with NaN name no class, and count as an anomaly. An object detector answers a photo with the fields of
+    `flat_boxes`.
 
     Args:
         signature: That of the version that answered.
@@ -99,11 +102,8 @@ def flat_answers(
         rows = 1
     answers, class_outputs = _class_answers(signature, tensors, rows)
     has_box = locates_anomalies(signature)
-    specs = [
-        spec
-        for spec in (signature.outputs[:3] if has_box else signature.outputs)
-        if spec.name not in class_outputs and spec.name not in length_outputs.values()
-    ]
+    left_out = (*class_outputs, *length_outputs.values(), *(_PATCH_OUTPUTS if has_box else ()))
+    specs = [spec for spec in signature.outputs if spec.name not in left_out]
     for spec, name in zip(specs, _field_names(specs, bool(class_outputs)), strict=True):
         tensor = tensors[spec.name]
         shape = _row_shape(signature, spec, tensor, rows)

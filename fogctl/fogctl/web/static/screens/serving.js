@@ -77,15 +77,17 @@ function objectCounts({ counts }) {
   return html`<${Table} rows=${rows} first=${10} columns=${columns} none="No objects were found." />`;
 }
 
+const ANOMALY_OUTPUTS = ["score", "anomaly", "box", "patch_scores", "patches_box"];
+
 function answers(found, photo) {
   const outputs = Object.entries(found.outputs);
-  const named = outputs.length > 1 && !("anomalies" in found) ? outputs : [];
+  const named = outputs.length > 1 && !("anomalies" in found && outputs.every(([name]) => ANOMALY_OUTPUTS.includes(name))) ? outputs : [];
   const probability = (row) => row.scores?.[row.answer];
   const columns = [
     !photo && ["Sample", (row) => row.row],
     (!named.length || "accuracy" in found) && ["Answer", (row) => values(row.answer)],
     found.answers.some((row) => probability(row) != null) && ["Probability", (row) => meter(probability(row), figure(probability(row)))],
-    "anomalies" in found && ["Score", (row) => figure(row.score), "number"],
+    "anomalies" in found && !named.length && ["Score", (row) => figure(row.score), "number"],
     found.answers.some((row) => row.box) && ["Where", (row) => (row.anomaly ? boxText(row.box) : ""), "text"],
     ...named.map(([name, all]) => [name, (row) => values(all.length === found.rows ? all[found.answers.indexOf(row)] : all), "text"]),
   ];

@@ -110,3 +110,10 @@ def test_home_assistant_never_shows_normal_for_a_dead_or_unsettled_source() -> N
     assert entity_states(DETECTOR, normal, LOST) == {"Anomaly": "unavailable", "Score": "unavailable", "Running": "OFF"}
     assert entity_states(DETECTOR, normal, unsettled=True)["Anomaly"] == "None"
     assert entity_states(CLASSIFIER, {"class": "good"}, unsettled=True)["Class"] == "None"
+
+
+def test_a_further_output_of_an_anomaly_model_gets_an_entity():
+    outputs = [TensorSpec(*spec, (-1,)) for spec in (("score", "FP64"), ("anomaly", "BOOL"), ("cause", "BYTES"))]
+    signature = Signature((TensorSpec("x", "FP32", (-1, 2)),), tuple(outputs))
+    states = entity_states(signature, {"score": 9.0, "anomaly": True, "cause": "flow"})
+    assert (states["Anomaly"], states["Score"], states["Cause"]) == ("ON", "9.0", "flow")

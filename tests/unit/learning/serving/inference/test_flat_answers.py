@@ -12,7 +12,7 @@ from msgspec import UNSET
 from fog_common.wire.serving.deployment import ModelLabel, Signature, TensorSpec
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.checks import DTYPES
-from fog_learning.serving.inference.flat_answers import flat_answers
+from fog_learning.serving.inference.flat_answers import flat_answers, is_anomaly_detector, locates_anomalies
 from fog_learning.serving.inference.scores import softmax
 from foglearn.prediction import Prediction
 
@@ -142,3 +142,16 @@ def test_a_large_output_is_named_and_never_decoded():
     tracemalloc.stop()
     assert answers == [{"class": "b", "probability": 1.0, "omitted": ["mask", "text"], "area": [1, 2]}]
     assert peak_bytes < 500_000
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+def test_an_anomaly_model_may_have_further_outputs(order):
+    verdict = {"score": [9.0], "anomaly": [True], "cause": ["flow"]}
+    place = {"box": [[0, 0, 0.5, 0.5]], "patch_scores": [[[9.0]]], "patches_box": [[0, 0, 1.0, 1.0]]}
+    for outputs, box in ((verdict, {}), (verdict | place, {"box": [0, 0, 0.5, 0.5]})):
+        signature, tensors = model(dict(order(outputs.items())))
+        assert is_anomaly_detector(signature)
+        assert locates_anomalies(signature) == bool(box)
+        assert flat_answers(signature, tensors) == [{"score": 9.0, "anomaly": True, "cause": "flow", **box}]
+    assert not is_anomaly_detector(model({"y": [[0.1, 0.2, 0.7]], **verdict}, classes=CLASSES)[0])
+    assert not is_anomaly_detector(model({"score": [9.0], "cause": ["flow"]})[0])
