@@ -7,10 +7,14 @@ from itertools import islice
 from urllib.parse import quote
 
 import numpy as np
+import psutil
 import pytest
+import yaml
+from bench.sources.camera_stand_in import find_mediamtx
 
 from fog_agent.sources.video_frames import video_rows
 from fog_common.errors import ConfigError
+from fog_common.system.ports import free_port
 from support.cameras import (
     BLUE,
     PASSWORD,
@@ -27,6 +31,7 @@ from support.cameras import (
     wait_for_health,
     write_clip,
 )
+from support.pages import DOCS, blocks
 from support.real_data import real_data
 
 
@@ -111,3 +116,21 @@ def test_a_real_clip_gives_the_same_rows_over_rtsp_as_from_its_file(tmp_path, na
         (example,) = camera.examples(image_signature(), TIMEOUT_S, 1)
         assert camera.health().faults == {}
     assert any(np.array_equal(row, row_of(example)) for _, row, _ in video_rows(str(clip), image_signature(), None))
+
+
+@pytest.mark.skipif(not find_mediamtx(), reason="needs mediamtx")
+def test_with_the_recipe_for_a_ribbon_camera_mediamtx_listens_only_on_loopback(tmp_path):
+    (recipe,) = (block for block in blocks(DOCS / "how-to/cameras.md") if block.title == "mediamtx.yml")
+    port = free_port()
+    settings = yaml.safe_load(recipe.text.replace(":8554", f":{port}"))
+    assert settings.pop("moq") is False  # the tested release has no MoQ
+    (tmp_path / "recipe.yml").write_text(yaml.safe_dump(settings))
+    with psutil.Popen([find_mediamtx(), "recipe.yml"], cwd=tmp_path) as mediamtx:
+        try:
+            with started_camera(rtsp=f"rtsp://127.0.0.1:{port}/cam") as camera:
+                wait_for_health(
+                    camera, lambda health: "(404)" in health.problem
+                )  # it may watch, but there is no camera
+            assert {tuple(connection.laddr) for connection in mediamtx.net_connections()} == {("127.0.0.1", port)}
+        finally:
+            mediamtx.kill()

@@ -133,6 +133,10 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     rate: Annotated[float, Meta(gt=0, le=1000)] | None = None
     """The most frames per second that are taken from a camera or a video. `null` means 5."""
+    tls_ca: str = ""
+    """A PEM file with the certificate of an `rtsps://` camera, or that of its CA. The camera's certificate must then
+    also name the host in `rtsp`. Without this key, it is not verified.
+    """
 
     def __post_init__(self) -> None:
         if sum(bool(getattr(self, kind)) for kind in SOURCE_KINDS) != 1:
@@ -150,6 +154,8 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
         ):
             if getattr(self, key) and not applies:
                 raise ValueError(f"{key}: it does not apply to a source with `{self.kind}`; leave it out")
+        if self.tls_ca and not self.rtsp.startswith("rtsps://"):
+            raise ValueError("tls_ca: it applies only to a camera whose address begins with rtsps://")
         if self.region is not None:
             left, top, right, bottom = self.region
             if left >= right or top >= bottom:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import socket
+import ssl
 import subprocess
 import sys
 import threading
@@ -25,6 +26,7 @@ from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.base import Example, Photo
 from fog_agent.sources.decoder_messages import (
     MAX_REPORT_GAP_S,
+    Crashed,
     Open,
     Report,
     Take,
@@ -40,6 +42,7 @@ from fog_common.system.credentials import read_credential
 from fog_common.system.die_with_parent import command_tied_to_parent
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import SourceHealth, SourceStatus
+from fog_common.wire.text import printable
 
 START_TIMEOUT_S: Final = 60.0
 """The time that a new decoder has for its imports, which are slow on a busy board."""
@@ -51,17 +54,24 @@ MAX_LOGIN_CHARS: Final = 127
 """FFmpeg cuts a longer `user:password` short."""
 
 
+class _DecoderError(Exception):
+    """An exception has ended the decoder. The message is its type."""
+
+
 class Camera:
     """Implements `Source`.
 
     Raises:
-        ConfigError: PyAV is not installed, or the password cannot be read.
+        ConfigError: PyAV is not installed, or the password or `tls_ca` cannot be read.
     """
 
     def __init__(self, name: str, config: SourceConfig) -> None:
         require_pyav(f"sources.{name}")
         address = rtsp_address(name, config) if config.rtsp else config.device or config.video
-        self._settings = Open(cast(VideoKind, config.kind), address, config.frame_rate, config.region or WHOLE_IMAGE)
+        if config.tls_ca:
+            _check_ca_file(name, config.tls_ca)
+        region = config.region or WHOLE_IMAGE
+        self._settings = Open(cast(VideoKind, config.kind), address, config.frame_rate, region, config.tls_ca)
         self._supervisor = threading.Thread(target=self._supervise, name=f"camera-{name}", daemon=True)
         self._closed = threading.Event()
         self._changed = threading.Condition()
@@ -153,8 +163,13 @@ class Camera:
         pause_s = FIRST_RESTART_S
         while not self._closed.is_set():
             started_at = time.monotonic()
+            remedy = "check the free memory, or try another codec"
             try:
                 fault, text = self._run_decoder()
+            except _DecoderError as error:
+                fault, text = "decoder_crashed", f"the decoder crashed with {error}"
+                if str(error) != "MemoryError":
+                    remedy = "try another release of PyAV, and report it as a bug"
             except OSError as error:
                 fault, text = "decoder_crashed", f"the decoder could not be started ({error.strerror})"
             if self._closed.is_set():
@@ -162,7 +177,7 @@ class Camera:
             with self._changed:
                 self._faults[fault] += 1
                 self._totals.last_fault = text
-                self._totals.problem = f"{text}; if that goes on, check the free memory, or try another codec"
+                self._totals.problem = f"{text}; if that goes on, {remedy}"
             has_lasted = time.monotonic() - started_at > START_TIMEOUT_S
             pause_s = FIRST_RESTART_S if has_lasted else min(2 * pause_s, MAX_RESTART_S)
             self._closed.wait(pause_s)
@@ -207,6 +222,8 @@ class Camera:
         with connection.makefile("rb") as stream:
             while not self._closed.is_set():
                 message = receive_message(stream)
+                if isinstance(message, Crashed):
+                    raise _DecoderError(printable(message.exception_type, 60))
                 if isinstance(message, Report):
                     cpu_s = max(cpu_seconds(pid), counted_cpu_s)
                     add_child_cpu_time(cpu_s - counted_cpu_s)
@@ -239,6 +256,16 @@ class Camera:
 def require_pyav(subject: str) -> None:
     if importlib.util.find_spec("av") is None:
         raise ConfigError(f"{subject}: cameras and videos need the extra `video`; pip install 'foglearn[video]'")
+
+
+def _check_ca_file(name: str, path: str) -> None:
+    """FFmpeg goes on without a file that it cannot read, and then blames the camera."""
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(path)
+    except ssl.SSLError:
+        raise ConfigError(f"sources.{name}.tls_ca: {path} holds no certificate; give a file in PEM format") from None
+    except OSError as error:
+        raise ConfigError(f"sources.{name}.tls_ca: cannot read {path}: {error.strerror}") from None
 
 
 def rtsp_address(name: str, config: SourceConfig) -> str:

@@ -5,13 +5,14 @@ The main thread decodes and reports. A second thread converts the newest frame w
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from io import BufferedIOBase
 
-from fog_agent.sources.decoder_messages import Message, Open, Take, Taken, receive_message, send_message
+from fog_agent.sources.decoder_messages import Crashed, Message, Open, Take, Taken, receive_message, send_message
 from fog_agent.sources.frame_converter import FrameConverter
 from fog_agent.sources.frame_reader import FrameReader, NewestFrame
 from fog_agent.sources.image_rows import jpeg_bytes
@@ -28,20 +29,29 @@ def main() -> None:
 
     settings = receive_message(requests)
     assert isinstance(settings, Open)
-    reader = FrameReader(settings.kind, settings.address, settings.rate, send)
+    reader = FrameReader(settings.kind, settings.address, settings.rate, send, settings.tls_ca)
     arguments = (requests, send, reader.newest, FrameConverter(settings.region))
     threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()
-    reader.run()
+    with _ending_the_process(send):
+        reader.run()
+
+
+@contextlib.contextmanager
+def _ending_the_process(send: Callable[[Message], None]) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        send(Crashed(type(error).__name__))
+    finally:
+        os._exit(1)  # the parent has gone, or will start a new decoder
 
 
 def _answer_requests(
     requests: BufferedIOBase, send: Callable[[Message], None], newest: NewestFrame, converter: FrameConverter
 ) -> None:
-    try:
+    with _ending_the_process(send):
         while isinstance(request := receive_message(requests), Take):
             send(_take(request, newest, converter))
-    finally:
-        os._exit(1)  # the parent has gone, or will start a new decoder
 
 
 def _take(request: Take, newest: NewestFrame, converter: FrameConverter) -> Taken:

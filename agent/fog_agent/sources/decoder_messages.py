@@ -28,6 +28,7 @@ class Open(Struct, frozen=True, tag=True):
     """The path, or the RTSP address with user name and password."""
     rate: float
     region: Region
+    tls_ca: str = ""
 
     def __repr__(self) -> str:
         return f"Open({self.kind})"
@@ -67,7 +68,13 @@ class Report(Struct, tag=True):
     last_fault: str = ""
 
 
-Message = Open | Take | Taken | Report
+class Crashed(Struct, frozen=True, tag=True):
+    """The last message of a decoder that an exception ends. The exception's text may quote the address."""
+
+    exception_type: str
+
+
+Message = Open | Take | Taken | Report | Crashed
 _DECODER: Final = msgspec.msgpack.Decoder(Message)
 
 

@@ -103,10 +103,13 @@ class CatchUp:
 class FrameReader:
     """Fills `newest` from the thread that calls `run`, and calls `on_report` from that thread every few seconds."""
 
-    def __init__(self, kind: VideoKind, address: str, rate: float, on_report: Callable[[Report], None]) -> None:
+    def __init__(
+        self, kind: VideoKind, address: str, rate: float, on_report: Callable[[Report], None], tls_ca: str = ""
+    ) -> None:
         self.newest = NewestFrame(rate)
         self._kind = kind
         self._address = address
+        self._tls_ca = tls_ca
         self._on_report = on_report
         self._stopped = threading.Event()
         self._report = Report()
@@ -121,7 +124,7 @@ class FrameReader:
         while not self._stopped.is_set():
             self._send_report()
             try:
-                with open_video(self._kind, self._address) as container:
+                with open_video(self._kind, self._address, self._tls_ca) as container:
                     if self._kind == "video":
                         self._play(container)
                     else:

@@ -5,11 +5,12 @@ PyAV's errors quote the address, which may hold a password. Only `explain` may t
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Any, Final
 
 import av
 from av.container import InputContainer
@@ -22,11 +23,19 @@ _FILE_FORMATS: Final = (
 )
 """The formats that hold their own frames. Playlists and lists of files are left out, since they name other addresses."""
 _DEFAULT_FILE_RATE: Final = 25
+_LENIENT_METADATA: Final[dict[str, Any]] = (
+    {"metadata_errors": "replace"} if int(av.__version__.split(".")[0]) < 19 else {}
+)
+"""PyAV 18 needs this for a file whose title is not UTF-8. Later releases accept such a file, but not the argument."""
 
 _WRONG_LOGIN: Final = "the camera refuses the user name or password (401); correct them"
 _NO_ANSWER: Final = "the camera does not answer; check its power, its cable and its address"
 _NO_ROUTE: Final = "the camera cannot be reached; check its power, its cable and its address"
 _CLOSED: Final = "the camera closed the connection; if that goes on, check how many viewers it allows"
+_UNTRUSTED: Final = (
+    "the camera's certificate is not signed by `tls_ca`, or has expired; check that file, and this machine's clock"
+)
+_OTHER_HOST: Final = "the camera's certificate is for another host; in `rtsp`, use the name that the certificate has"
 _DEVICE_FORBIDDEN: Final = (
     "the device may not be opened; for the service, run `sudo fog-agent install`, or else join the group video"
 )
@@ -70,8 +79,11 @@ class NoVideo(Exception):
     """The input gives no frames. The message quotes no address."""
 
 
-def open_video(kind: VideoKind, address: str) -> InputContainer:
-    """Open an input that has a video stream which can be decoded. Pass any error to `explain`."""
+def open_video(kind: VideoKind, address: str, tls_ca: str = "") -> InputContainer:
+    """Open an input that has a video stream which can be decoded. Pass any error to `explain`.
+
+    A camera's certificate is verified only if `tls_ca` names a file.
+    """
     if kind == "rtsp":
         options = {
             "rtsp_transport": "tcp",
@@ -79,19 +91,40 @@ def open_video(kind: VideoKind, address: str) -> InputContainer:
             "allowed_media_types": "video",
             "probesize": "32",  # the least; frames that are read for probing arrive late
         }
+        # FFmpeg 9 verifies by default, and FFmpeg 8 does not.
+        options |= {"tls_verify": "1", "ca_file": tls_ca} if tls_ca else {"tls_verify": "0"}
         timeouts = (OPEN_TIMEOUT_S, READ_TIMEOUT_S)
-        container = av.open(address, format="rtsp", container_options=options, timeout=timeouts)
+        with _naming_refused_certificates() if tls_ca else contextlib.nullcontext():
+            container = av.open(address, format="rtsp", container_options=options, timeout=timeouts)
     elif kind == "device":
         container = av.open(address, format="v4l2", container_options={"probesize": "32"})
     else:
         if not stat.S_ISREG(os.stat(address).st_mode):
             raise NoVideo("this is not a file; give the path of a video file")
         options = {"protocol_whitelist": "file", "format_whitelist": _FILE_FORMATS}
-        container = av.open(f"file:{address}", container_options=options, metadata_errors="replace")
+        container = av.open(f"file:{address}", container_options=options, **_LENIENT_METADATA)
     if not container.streams.video or container.streams.video[0].codec_context is None:
         container.close()
         raise NoVideo("there is no video in a known codec; use H.264, H.265 or MJPEG")
     return container
+
+
+@contextlib.contextmanager
+def _naming_refused_certificates() -> Iterator[None]:
+    """FFmpeg gives a refused certificate the same error as an unknown host, and only its log tells the two apart."""
+    level = av.logging.get_level()
+    av.logging.set_level(av.logging.ERROR)
+    av.logging.set_skip_repeated(False)  # each new attempt fails with the same line
+    try:
+        with av.logging.Capture() as log:
+            yield
+    except OSError:
+        reasons = " ".join(text for _, component, text in log if component == "tls")
+        if "certificate" not in reasons:
+            raise
+        raise NoVideo(_OTHER_HOST if "hostname" in reasons else _UNTRUSTED) from None
+    finally:
+        av.logging.set_level(level)
 
 
 def decode_packet(packet: av.Packet[av.VideoStream], on_damage: Callable[[], None]) -> list[av.VideoFrame]:

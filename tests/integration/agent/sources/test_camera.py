@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import os
+import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import time
@@ -21,6 +24,7 @@ from fog_agent.sources.camera import Camera, rtsp_address
 from fog_common.errors import ConfigError
 from fog_common.system import child_process
 from fog_learning.serving.inference.media import file_rows
+from support.broker import require_program
 from support.cameras import (
     BLUE,
     GREEN,
@@ -148,3 +152,58 @@ def test_what_is_missing_is_named_before_the_start(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "av", None)
     with pytest.raises(ConfigError, match=r"foglearn\[video\]"):
         Camera("belt", SourceConfig(video="clip.mp4"))
+
+
+@pytest.mark.parametrize("function", ["av.open", "PIL.Image.Image.save"])
+def test_an_exception_in_either_thread_of_the_decoder_is_named_without_its_text(tmp_path, monkeypatch, function):
+    code = f"import av, PIL.Image\ndef fail(*args, **keys): raise TypeError('secret')\n{function} = fail\n"
+    (tmp_path / "sitecustomize.py").write_text(code)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with started_camera(video=str(write_clip(tmp_path / "clip.mp4", [plain_image(RED)] * 5))) as camera:
+        health = wait_for_health(camera, lambda health: health.state == "failed" or camera.read(0.05))
+    assert health.problem.startswith("the decoder crashed with TypeError;")
+    assert "memory" not in health.problem and "secret" not in repr(health)
+
+
+def self_signed(file, name):
+    """Write a key and its certificate into one file."""
+    require_program("openssl", shutil.which("openssl"))
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout - -subj /CN=camera -addext"
+    file.write_bytes(subprocess.check_output([*command.split(), f"subjectAltName={name}"]))
+    return file
+
+
+@pytest.mark.parametrize(
+    ("name", "tls_ca", "words"),
+    [
+        ("DNS:camera", "", "(404)"),
+        ("IP:127.0.0.1", "camera.pem", "(404)"),
+        ("IP:127.0.0.1", "other.pem", "certificate is not signed by `tls_ca`"),
+        ("DNS:camera", "camera.pem", "certificate is for another host"),
+    ],
+)
+def test_a_cameras_certificate_is_verified_only_with_tls_ca(tmp_path, name, tls_ca, words):
+    """The camera answers 404 to whoever gets through the handshake."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(self_signed(tmp_path / "camera.pem", name))
+    self_signed(tmp_path / "other.pem", name)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(TIMEOUT_S)
+        address = f"rtsps://127.0.0.1:{listener.getsockname()[1]}/main"
+        with started_camera(rtsp=address, tls_ca=tls_ca and str(tmp_path / tls_ca)) as camera:
+            for _ in range(2):  # a repeated failure must keep its reason
+                connection, _ = listener.accept()
+                with contextlib.suppress(OSError), context.wrap_socket(connection, server_side=True) as secure:
+                    secure.recv(4096)
+                    secure.sendall(b"RTSP/1.0 404 Not Found\r\nCSeq: 1\r\n\r\n")
+            with listener.accept()[0]:
+                assert words in wait_for_health(camera, lambda health: health.problem).problem
+
+
+def test_a_tls_ca_that_cannot_verify_anything_is_refused(tmp_path):
+    (tmp_path / "text.pem").write_text("no certificate")
+    for file, words in (("text.pem", "holds no certificate"), ("missing.pem", "cannot read")):
+        with pytest.raises(ConfigError, match=f"sources.belt.tls_ca: .*{words}"):
+            Camera("belt", SourceConfig(rtsp="rtsps://127.0.0.1/main", tls_ca=str(tmp_path / file)))
+    with pytest.raises(ValueError, match="begins with rtsps://"):
+        SourceConfig(rtsp="rtsp://127.0.0.1/main", tls_ca="camera.pem")

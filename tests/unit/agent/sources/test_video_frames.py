@@ -179,3 +179,10 @@ def test_an_error_is_explained_without_its_address(kind, number, words):
         av.error.err_check(-number, "rtsp://admin:secret@camera/main")
     assert words in explain(kind, caught.value)
     assert "secret" not in explain(kind, caught.value)
+
+
+def test_a_file_whose_metadata_is_not_utf_8_is_read(tmp_path):
+    clip = counting_clip(tmp_path / "clip.mp4")
+    assert b"VideoHandler" in clip.read_bytes()
+    clip.write_bytes(clip.read_bytes().replace(b"VideoHandler", "Förderband 1".encode("latin-1")))
+    assert len(list(video_rows(str(clip), image_signature(), None))) == 20
