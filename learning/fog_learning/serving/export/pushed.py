@@ -39,6 +39,7 @@ from fog_learning.serving.export.detector_signature import NotADetector, describ
 from fog_learning.serving.export.files import ExportFiles, check_onnx_file
 from fog_learning.serving.export.graph import OPSET, all_nodes, parse_model, required_inputs
 from fog_learning.serving.export.literals import parse_literal
+from fog_learning.serving.export.node_order import with_sorted_nodes
 from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, has_independent_rows, random_inputs
 from fog_learning.serving.export.screening import screen_model
 from fog_learning.serving.export.suppression import has_suppression
@@ -156,10 +157,12 @@ _ONE_BY_ONE_NOTE: Final = "the rows of one request affect each other's answers, 
 def check_pushed_file(content: bytes) -> ExportFiles:
     """Validate a pushed file, and return it as an export.
 
-    The file is rewritten only if it outputs maps, drops the batch axis for a single row, has a batch of 1 built in
-    although it declares any, or declares sizes for free axes. A detector that the user has not declared as one is
-    described as such only on top of that, so it takes and gives the same tensors as any other file would.
+    The file is rewritten only if its nodes are out of order, or if it outputs maps, drops the batch axis for a single
+    row, has a batch of 1 built in although it declares any, or declares sizes for free axes. A detector that the user
+    has not declared as one is described as such only on top of that, so it takes and gives the same tensors as any
+    other file would.
     """
+    content = with_sorted_nodes(content)
     try:
         return _check_file(content)
     except ConfigError as error:

@@ -12,7 +12,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from fog_agent.worker.events.discovery import discovery_messages
 from fog_agent.worker.events.messages import MAX_MESSAGE_BYTES, Topics, event_payload
 from fog_agent.worker.events.status import LOST, Condition, status_payload
-from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.deployment import Signature, TensorSpec
 from support.events import CLASSIFIER, DETECTOR, REGRESSOR, STATUS, answer
 
 TOPICS = Topics(
