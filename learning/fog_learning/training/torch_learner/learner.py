@@ -172,6 +172,9 @@ class TorchLearner(Learner):
     def count_examples(self, loader: Any) -> int:
         """Return the number of examples in one pass over `loader`.
 
+        A DataLoader with `batch_size=None` is read once for this, and the first axis of its tensors is taken as the
+        batch axis. Override this method if that is too slow, or if the axis is another one, such as time.
+
         Raises:
             TypeError: Neither its samplers nor its data set have a length.
         """

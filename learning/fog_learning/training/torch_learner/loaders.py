@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from time import perf_counter
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import torch
 from torch.utils.data import BatchSampler, DataLoader
@@ -24,17 +25,19 @@ from fog_learning.training.job_warnings import warn
 DRY_RUN_BATCHES: Final = 2
 MAX_COUNTED_BATCHES: Final = 1_000_000
 """A batch sampler without a length that yields this many batches is assumed to be endless."""
+_counted: Final[WeakKeyDictionary[Any, tuple[int, int]]] = WeakKeyDictionary()
+"""The batches and examples of each loader that had to be read to count them."""
 
 
 def count_examples(loader: Any) -> int | None:
-    """Return the number of examples in one pass, or None if it cannot be told without loading them."""
+    """Return the number of examples in one pass, or None if the pass has no known length."""
     if isinstance(loader, list | tuple):
         return sum(map(_count_rows, loader))
     sampler = getattr(loader, "sampler", None)
     if isinstance(sampler, BatchSampler):  # its length counts batches
         return _count_indices(sampler)
-    if isinstance(loader, DataLoader) and loader.batch_size is None and loader.batch_sampler is not None:
-        return _count_indices(loader.batch_sampler)
+    if isinstance(loader, DataLoader) and loader.batch_size is None:
+        return _count_ready_batches(loader) if loader.batch_sampler is None else _count_indices(loader.batch_sampler)
     counts = (length_or_none(part) for part in (sampler, getattr(loader, "dataset", None)))
     return next((count for count in counts if count is not None), None)
 
@@ -50,6 +53,45 @@ def _count_indices(batches: Any) -> int | None:
         return None
     sizes = [len(batch) for batch in islice(batches, length_or_none(batches) or MAX_COUNTED_BATCHES)]
     return sum(sizes) if len(sizes) < MAX_COUNTED_BATCHES else None
+
+
+def _count_ready_batches(loader: Any) -> int | None:
+    """Count the examples of a DataLoader that does no batching. Its items may differ in size, so it is read once."""
+    length = length_or_none(loader)
+    if length is None:
+        return None
+    if loader not in _counted or _counted[loader][0] != length:
+        with torch.random.fork_rng(devices=[]):  # each pass draws a seed
+            _counted[loader] = length, _sum_batch_sizes(loader, length)
+    return _counted[loader][1]
+
+
+def _sum_batch_sizes(loader: Any, length: int) -> int:
+    examples = 0
+    for item in islice(loader, length):
+        sizes = {len(_batch_parts(item)[-1])} if _has_detector_targets(item) else set(_first_axes(item))
+        if len(sizes) != 1 or (size := sizes.pop()) is None or getattr(item, "ndim", None) == 1:
+            warn(
+                public(
+                    "each item of a DataLoader with batch_size=None is counted as one example, since its tensors have no "
+                    "common batch axis; if they are batches, write the method count_examples in a subclass of TorchLearner"
+                )
+            )
+            return length
+        examples += size
+    return examples
+
+
+def _first_axes(item: Any) -> Iterator[int | None]:
+    """Yield the length of each tensor or list of plain values in an item, and None for anything else but text."""
+    for part in _batch_parts(item):
+        is_plain_list = isinstance(part, list | tuple) and all(isinstance(value, str | int | float) for value in part)
+        if is_plain_list or getattr(part, "ndim", 0):
+            yield len(part)
+        elif isinstance(part, Mapping | list | tuple):
+            yield from _first_axes(part)
+        elif not isinstance(part, str | None):
+            yield None
 
 
 def refuse_dropped_examples(loader: Any, examples: int) -> None:
@@ -72,7 +114,7 @@ def check_count(loader: Any, examples: int, first_batch: Any) -> None:
     if isinstance(loader, DataLoader) and loader.batch_size:  # its collate function may return anything
         sizes = {loader.batch_size}
     elif (
-        isinstance(loader, list | tuple)
+        isinstance(loader, list | tuple | DataLoader)
         or getattr(loader, "batch_sampler", None) is not None
         or len(_batch_parts(first_batch)) < 2
     ):
@@ -99,11 +141,15 @@ def _batch_parts(batch: Any) -> list[Any]:
     return [batch]
 
 
-def _count_rows(batch: Any) -> int:
+def _has_detector_targets(batch: Any) -> bool:
+    """An object detector's targets have one dict for each image."""
     targets = _batch_parts(batch)[-1]
-    # An object detector's targets have one dict for each image.
-    if isinstance(targets, list | tuple) and targets and isinstance(targets[0], Mapping):
-        return len(targets)
+    return isinstance(targets, list | tuple) and bool(targets) and isinstance(targets[0], Mapping)
+
+
+def _count_rows(batch: Any) -> int:
+    if _has_detector_targets(batch):
+        return len(_batch_parts(batch)[-1])
     while isinstance(batch, Mapping | list | tuple):
         batch = _batch_parts(batch)[0]
     return len(batch)

@@ -155,7 +155,7 @@ class Part:
     ("loader", "message"),
     [
         (Part(), "100 examples are counted"),
-        (DataLoader([ROWS[at : at + 10] for at in range(0, 100, 10)], batch_size=None), "10 examples are counted"),
+        (DataLoader([ROWS[at : at + 10] for at in range(0, 100, 10)], batch_size=None), None),
         (DataLoader(ROWS, 33), None),
         ([ROWS[:1], ROWS[1:2], ROWS[2:]], None),
     ],
@@ -273,3 +273,19 @@ def test_a_loop_that_resamples_a_declared_sound_needs_an_example(example, warned
 
     trained(learner(nn.Linear(2, 2), train=train, sound={"rate": 8000}, example_input=example), Round(trial=True))
     assert ["shape (4,), but your loop gives the model (2,)" in text for text in take_warnings()] == [True] * warned
+
+
+def test_ready_batches_are_read_once_and_without_using_random_numbers():
+    read = []
+    loader = DataLoader([ROWS[:1], ROWS[1:]], batch_size=None, collate_fn=lambda batch: read.append(batch) or batch)
+    subject, state = learner(loader=loader), torch.get_rng_state()
+    assert (subject.num_examples(), subject.num_examples(), len(read)) == (100, 100, 2)
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+@pytest.mark.parametrize(
+    "items", [[(torch.zeros(4), 1)] * 7, [(torch.zeros(4), torch.zeros(2))] * 7, torch.zeros(7, 4)]
+)
+def test_items_without_a_batch_axis_count_as_one_example_each_with_a_warning(items):
+    assert learner(loader=DataLoader(items, batch_size=None)).num_examples() == 7
+    assert ["is counted as one example" in text for text in take_warnings()] == [True]

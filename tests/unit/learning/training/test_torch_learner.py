@@ -235,6 +235,9 @@ def test_misuse_of_torch_learner_raises_an_error_that_names_the_mistake() -> Non
         DataLoader(ROWS, sampler=torch.utils.data.BatchSampler(range(40), 16, drop_last=False), batch_size=None),
         [ROWS[:16], ROWS[16:]],
         [{"x": ROWS[:][0]}],
+        DataLoader([ROWS[:1], ROWS[1:30], ROWS[30:]], batch_size=None, shuffle=True),
+        DataLoader([{"x": ROWS[:20][0], "texts": ["a"] * 20, "file": "a.pt"}] * 2, batch_size=None),
+        DataLoader(ROWS, sampler=[list(range(30)), list(range(30, 40))], batch_size=None),
     ],
 )
 def test_num_examples_counts_rows_and_not_batches(loader: Any):
