@@ -30,7 +30,9 @@ import psutil
 
 HERE = Path(__file__).resolve().parent
 FLEETS = HERE / "fleets"
-EXTRAS = {3: ("bench", "examples", "tests")}
+V3_OF_0_3_0 = "3-0.3.0"
+"""Version 3 with the fields that release 0.3.0 added to it, recorded from 11be9a0f7."""
+EXTRAS = dict.fromkeys((3, V3_OF_0_3_0), ("bench", "examples", "tests"))
 """Format version -> the further folders of its commit that the recorder uses."""
 NODES = ("cloud-1", "agent-1", "agent-2", "agent-3")
 PATIENCE_S = 300.0
@@ -159,7 +161,18 @@ THIRD = {
     "backup": LINEAR,
     "postgresql": LINEAR,
 }
-JOBS = {1: FIRST, 2: SECOND, 3: THIRD}
+WITH_FIELDS_OF_0_3_0 = {
+    **{name: SECOND[name] for name in ("compressed", "async-buffered", "network-aware")},
+    **{name: THIRD[name] for name in ("fog-compressed", "secure", "dp", "loop")},
+    "kmeans": {
+        "method": {"name": "fedavg"},
+        "model": {"name": "kmeans"},
+        "data": {"name": "table", "ignore": ["label"]},
+        "train": {"rounds": 6},
+        **FEDERATED,
+    },
+}
+JOBS = {1: FIRST, 2: SECOND, 3: THIRD, V3_OF_0_3_0: WITH_FIELDS_OF_0_3_0}
 """Format version -> name -> the sections of the job that differ from COMMON. Projects are relative to the folder
 `common` of the commit.
 
@@ -262,8 +275,8 @@ def kill_midway(folder: Path, job: str, rounds: int, needed: str = "*") -> bool:
     raise TimeoutError(f"{job} does not reach round {rounds // 2}")
 
 
-def submit(version: int, client, spec: dict[str, Any]) -> None:
-    if version < 3:
+def submit(version: int | str, client, spec: dict[str, Any]) -> None:
+    if version in (1, 2):
         client.request("job.submit", spec=spec)
         return
     from foglearn import jobfile, submission
@@ -352,7 +365,7 @@ def prepare(name: str, folder: Path) -> None:
             LedgerFolder(folder / node).create("table")
 
 
-def run_twice(version: int, name: str, folder: Path, **options: Any) -> bool:
+def run_twice(version: int | str, name: str, folder: Path, **options: Any) -> bool:
     """Run the job to its end, and then kill a second run. Returns as `kill_midway`. options: of the fleet."""
     spec = {key: value for key, value in {**COMMON, **JOBS[version][name]}.items() if value is not None}
     with local_fleet(version, folder, 3, **options) as fleet, fleet.client(60.0) as client:
@@ -391,13 +404,13 @@ def run_twice(version: int, name: str, folder: Path, **options: Any) -> bool:
         )
 
 
-def local_fleet(version: int, folder: Path, agents: int, **options: Any):
+def local_fleet(version: int | str, folder: Path, agents: int, **options: Any):
     """Return a fleet of the recorded commit that starts no agent itself."""
     module = {1: "fogctl.local_fleet", 2: "fogctl.fleet.local_fleet"}.get(version, "foglearn.fleet.local_fleet")
     return importlib.import_module(module).LocalFleet(folder, agents, broker="mosquitto", start_agents=False, **options)
 
 
-def write_status(version: int, folder: Path, **options: Any) -> None:
+def write_status(version: int | str, folder: Path, **options: Any) -> None:
     """Let the same coordinator once more, alone and on a copy, say what the recorded journal holds."""
     subprocess.run(["cp", "-a", folder, folder.with_name("copy")], check=True)
     with (
@@ -414,7 +427,7 @@ def replace_with_backup(folder: Path) -> None:
     shutil.rmtree(folder / "coordinator")
 
 
-def record_on_postgresql(version: int, name: str, folder: Path) -> bool:
+def record_on_postgresql(version: int | str, name: str, folder: Path) -> bool:
     """The database is killed with the fleet, and dumped once it has recovered."""
     from bench.cluster import engines
 
@@ -436,7 +449,7 @@ def record_on_postgresql(version: int, name: str, folder: Path) -> bool:
     return midway
 
 
-def record(version: int, name: str, folder: Path) -> bool:
+def record(version: int | str, name: str, folder: Path) -> bool:
     """Returns False, and writes no recording, if the job was too quick to be killed."""
     prepare(name, folder)
     options = {"sealed": True} if name == "sealed" else {}
@@ -476,6 +489,7 @@ def pack(folder: Path, archive: Path) -> None:
 
 
 def main(version: str, commit: str, *names: str) -> None:
+    key = int(version) if version.isdigit() else version
     if os.environ.get("RECORDED_COMMIT") != commit:
         with tempfile.TemporaryDirectory() as tree:
             project = tomllib.loads(
@@ -483,7 +497,7 @@ def main(version: str, commit: str, *names: str) -> None:
             )
             sources = project["tool"]["hatch"]["build"]["dev-mode-dirs"]
             archive = subprocess.check_output(
-                ["git", "-C", HERE.parents[1], "archive", commit, *sources, *EXTRAS.get(int(version), ())]
+                ["git", "-C", HERE.parents[1], "archive", commit, *sources, *EXTRAS.get(key, ())]
             )
             subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
             env = {
@@ -497,10 +511,10 @@ def main(version: str, commit: str, *names: str) -> None:
                     [sys.executable, __file__, version, commit, *names], env=env, cwd=tree + "/common", check=False
                 ).returncode
             )
-    for name in names or JOBS[int(version)]:
+    for name in names or JOBS[key]:
         for _ in range(5):
             with tempfile.TemporaryDirectory() as folder:
-                if record(int(version), name, Path(folder) / "fleet"):
+                if record(key, name, Path(folder) / "fleet"):
                     break
         else:
             sys.exit(f"{name} ends before it can be killed; give it more rounds")

@@ -2,18 +2,15 @@
 
     PYTHONPATH=tests python -m compat.record_stores
 
-The release's own code writes them to stores/0.3.0.tar.xz. The archive stands for users' disks, so never make it again
-to get a test to pass.
+The release's own code writes the archives that are missing in stores/. They stand for users' disks, so never make one
+again to get a test to pass.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 import tarfile
-import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -34,10 +31,11 @@ from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_common.wire.serving.monitoring import DriftAcceptance
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.arrays import array_tensor
-from support.releases import release
+from support.releases import AFTER_0_3_0, release
 
 RELEASE = release("0.3.0")
 ARCHIVE = Path(__file__).resolve().parent / "stores" / f"{RELEASE.version}.tar.xz"
+DETECTOR_ARCHIVE = ARCHIVE.with_name(f"detector-{AFTER_0_3_0.commit}.tar.xz")
 EVENTS = [json.dumps({"number": number, "class": "geprüft"}, ensure_ascii=False).encode() for number in range(20)]
 ACKNOWLEDGED_EVENTS = 3
 READINGS = 300
@@ -134,14 +132,27 @@ def record():
             archive.add(stored / name, name)
 
 
-def main():
-    with tempfile.TemporaryDirectory() as folder:
-        env, python_path = RELEASE.unpack(Path(folder))
-        program = "from compat.record_stores import record; record()"
-        subprocess.run(
-            [env, f"{python_path}:{ARCHIVE.parents[2]}", sys.executable, "-c", program], cwd=folder, check=True
-        )
+def record_detector():
+    """Train a detector, and keep some photos with the boxes that it finds in them."""
+    from support.box_photos import draw_photos, write_box_photos
+    from support.pretrained import checkpoint
+
+    os.environ["XDG_CACHE_HOME"] = str(Path("cache").resolve())
+    checkpoint(Path("tiny"), "resnet")
+    write_box_photos(Path("shapes"), "coco", draw_photos(120))
+    folder = Path("detector")
+    foglearn.train("./shapes", changes={"model.source": "tiny", "data.image.size": [64, 96]}).result().save(folder)
+    model, boxes = foglearn.load(folder / "shapes.safetensors"), {}
+    for number, photo in enumerate(draw_photos(4, 1, objects=(1, 1))):
+        photo.image.save(file := folder / f"{number}.png")
+        (boxes[file.name],) = model([file])
+    (folder / "boxes.json").write_text(json.dumps(boxes))
+    with tarfile.open(DETECTOR_ARCHIVE, "w:xz") as archive:
+        archive.add(folder)
 
 
 if __name__ == "__main__":
-    main()
+    if not ARCHIVE.exists():
+        RELEASE.run("from compat.record_stores import record; record()")
+    if not DETECTOR_ARCHIVE.exists():
+        AFTER_0_3_0.run("from compat.record_stores import record_detector; record_detector()")

@@ -1,4 +1,4 @@
-"""Resume recordings with the code of release 0.2.0. `reference.py` starts this script, and its imports come from that
+"""Resume recordings with the code of a past release. `reference.py` starts this script, and its imports come from that
 release, not this checkout.
 
 It reads pickled requests `(path of a recording, case)` from standard input, and answers each with the pickled end of
@@ -31,14 +31,12 @@ def resume_fleet(path: Path, job: str) -> object:
     recordings.FLEETS = path.parents[1]
     with tempfile.TemporaryDirectory() as folder:
         os.environ["FOGLEARN_DATA"] = f"{folder}/data"
-        world = recordings.Recording(
-            int(path.parent.name[1:]), path.name.removesuffix(".tar.xz"), Path(folder)
-        ).simulation()
+        world = recordings.Recording(path.parent.name[1:], path.name.removesuffix(".tar.xz"), Path(folder)).simulation()
         status = world.run(job, 600.0)
         assert status["state"] == "finished", status["line"]
-        models = recordings.models_of(
-            world.coordinator.core.book[job].job, world.coordinator.results.get(job), world.coordinator.files
-        )
+        core = world.coordinator.core
+        jobs = core.job_table if hasattr(core, "job_table") else core.book
+        models = recordings.models_of(jobs[job].job, world.coordinator.results.get(job), world.coordinator.files)
         return {slot: bytes(model) for slot, model in models.items()}
 
 

@@ -19,7 +19,7 @@ from bench.cluster.engines import wait_until
 from msgspec.msgpack import decode, encode
 
 import fog_learning
-from compat.record_fleets import JOBS, NODES, SERVED, agent_options
+from compat.record_fleets import JOBS, NODES, SERVED, V3_OF_0_3_0, agent_options
 from e2e.conftest import PATIENCE_S, Fleet
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared import hardware_probes
@@ -57,7 +57,7 @@ from support.recordings import (
 __all__ = ["postgresql_url"]
 
 ALL = [(version, name) for version, jobs in JOBS.items() for name in jobs]
-ONLY_LIVE = [(2, "sealed"), (3, "loop")]
+ONLY_LIVE = [(2, "sealed"), (3, "loop"), (V3_OF_0_3_0, "loop")]
 """The simulator has neither real certificates nor captured rows."""
 LIVE = [(1, "fedavg"), *ONLY_LIVE]
 UNREPEATABLE = {"async-buffered", "network-aware", "dp"}
@@ -170,7 +170,7 @@ def test_recorded_state_files_of_agents_lose_no_field(recording):
     for node in recording.nodes():
         folder = recording.folder / node
         stored = {path.name: json.loads(path.read_text()) for path in folder.glob("*.json")}
-        if recording.version >= 3:
+        if recording.version not in (1, 2):
             stored = {name: file["content"] for name, file in stored.items()}
         with closing(StateDir(folder)) as state:
             opened = {
@@ -188,8 +188,12 @@ def test_recorded_state_files_of_agents_lose_no_field(recording):
 def assert_resumed(recording, reference, job, status, models):
     assert (status["state"], status["why"]) == ("finished", ""), (status["line"], status["problems"], status["waits"])
     assert [row["round"] for row in status["history"]] == list(range(1, job.rounds + 1))
-    metrics = recording.ended_status["history"][-1].keys() & {"loss", "accuracy"}
-    assert metrics and all(metrics <= row.keys() for row in status["history"][1:])
+    last_row = recording.ended_status["history"][-1]
+    if recording.name == "kmeans":  # only its last round is evaluated
+        assert status["history"][-1]["threshold"] == pytest.approx(last_row["threshold"], rel=0.01)
+    else:
+        metrics = last_row.keys() & {"loss", "accuracy"}
+        assert metrics and all(metrics <= row.keys() for row in status["history"][1:])
     root = max(
         (record for record in recording.checkpoints.values() if record.task == job.root),
         key=lambda record: record.label,

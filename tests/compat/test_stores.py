@@ -1,8 +1,9 @@
 """The kinds of stored data that release 0.3.0 introduces are read without loss: queued events, recordings of sources,
-the normal ranges of drift, and the results of `ridge` and `kmeans`, also on a frozen base.
+the normal ranges of drift, and the results of `ridge`, `kmeans` and `detector`, also on a frozen base.
 """
 
 import json
+import lzma
 import tarfile
 
 import msgspec
@@ -12,9 +13,11 @@ import torch
 from msgspec.structs import replace
 
 import foglearn
+from compat.record_fields import STORES, stored_fields
 from compat.record_stores import (
     ACKNOWLEDGED_EVENTS,
     ARCHIVE,
+    DETECTOR_ARCHIVE,
     DRIFT_WINDOWS,
     EVENTS,
     MODELS,
@@ -37,9 +40,10 @@ from support.recordings import lost_fields
 @pytest.fixture
 def stored(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no filters
-        archive.extractall(tmp_path)
+    for file in (ARCHIVE, DETECTOR_ARCHIVE):
+        with tarfile.open(file) as archive:
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no filters
+            archive.extractall(tmp_path)
     return tmp_path
 
 
@@ -96,3 +100,21 @@ def test_a_recorded_result_answers_as_its_release_did_whether_loaded_or_served(s
     assert foglearn.load(file)(torch.tensor(inputs)).detach().numpy() == expected
     served = LocalModel(name, export_source(file.read_bytes()))
     assert predict(served, input_arrays(inputs, served.signature), "", 0.0).output == expected
+
+
+def test_a_recorded_detector_finds_the_boxes_that_its_release_found(stored):
+    """Only each photo's best box is compared, because rounding may decide about the weak ones."""
+    folder = stored / "detector"
+    recorded = json.loads((folder / "boxes.json").read_text())
+    found = foglearn.load(folder / "shapes.safetensors")([folder / name for name in recorded])
+    assert len(found) == 4
+    for boxes, expected in zip(found, recorded.values(), strict=True):
+        assert list(boxes[0]) == pytest.approx(expected[0], rel=0.01, abs=0.05)
+
+
+def test_journals_and_checkpoints_have_every_field_that_a_release_could_store():
+    """A field may go only with a new format and a conversion. Name it here then."""
+    files = STORES.glob("fields-*.txt.xz")
+    recorded = {line for file in files for line in lzma.decompress(file.read_bytes()).decode().splitlines()}
+    assert "journal/jobs.new_data_rules BoolType" in recorded
+    assert sorted(recorded - stored_fields()) == []

@@ -58,7 +58,7 @@ class Recording:
     restored, and a PostgreSQL dump is loaded into SQLite, so every recording has a coordinator's folder with a journal.
     """
 
-    def __init__(self, version: int, name: str, folder: Path) -> None:
+    def __init__(self, version: int | str, name: str, folder: Path) -> None:
         self.version = version
         self.name = name
         self.folder = folder
@@ -159,6 +159,8 @@ class Recording:
                 if (section := getattr(job, name))
             }
             return torch_backend(replace(job, **sections), slots, roster_size)
+        if job.fits_from_sums:
+            return torch_backend(job, slots, roster_size)
         bases = {reference: str(files.path(file.digest)) for reference, file in pinned_base_files(job.model).items()}
         backend = TorchBackend(job, slots, roster_size, weights=bases, device="cpu", threads=1, evaluates=True)
         return backend, model_costs(job, backend.models.spec, 0, roster_size)

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
+import tempfile
 import tomllib
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -57,6 +59,18 @@ class PastRelease(NamedTuple):
         metadata.write_text(f"Metadata-Version: 2.1\nName: foglearn\nVersion: {self.version}\n")
         subprocess.run(["tar", "-x", "-C", folder], input=_git("archive", self.commit, *sources), check=True)
         return ["env", "PYTHONPATH=" + ":".join(str(folder / name) for name in (".", *sources))]
+
+    def run(self, program: str) -> None:
+        """Run Python code with this version and today's tests, in a temporary folder."""
+        with tempfile.TemporaryDirectory() as folder:
+            env, python_path = self.unpack(Path(folder))
+            subprocess.run(
+                [env, f"{python_path}:{ROOT / 'tests'}", sys.executable, "-c", program], cwd=folder, check=True
+            )
+
+
+AFTER_0_3_0: Final = PastRelease("0.4.0.dev0", "11be9a0f7")
+"""It counts as released too. It is 0.3.0 with one fix of the web page, and with the next version's number."""
 
 
 def last_release() -> PastRelease:
