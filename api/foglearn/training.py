@@ -44,6 +44,10 @@ __all__ = [
 MIN_MASKING_NODES: Final = 3
 MAX_LISTED_ANSWERS: Final = 6
 EXPORT_PACKAGES: Final = ("huggingface_hub", "torch", "transformers", "onnx", "onnxscript", "onnxruntime")
+_SUMS_DISCLOSURE: Final = (
+    "Sums over the examples go to the node that combines the results, usually the cloud node. "
+    "Single examples can be computed from them; see `fogctl docs sums`."
+)
 
 
 def choose_job(
@@ -153,6 +157,8 @@ def _choose(
         _hide_class_counts(survey, draft)
     job = _with_changes(_job_of(survey, draft, name, select), changes)
     reasons = [draft.finding, draft.model_reason, *draft.details, _evaluation_reason(survey, draft)]
+    if survey.nodes and traits_of(draft.model["name"]).is_from_sums:
+        reasons.append(_SUMS_DISCLOSURE)
     if changes:
         reasons.append(f"Your own values replace the chosen ones for {printable(', '.join(changes), 200)}.")
     reasons = [reason for reason in reasons if reason]

@@ -77,6 +77,7 @@ def test_nodes_with_one_class_each_train_a_classifier_and_no_photo_is_read(tmp_p
     assert (chosen.task, job["model"]) == ("classes", {"name": "ridge", "source": DINO})
     assert job["nodes"]["select"]["names"] == ["007", "pi-2"] and job["evaluation"] == {"where": "federated"}
     assert "20 photos in 2 classes (good, bent)" in chosen.reasons[0]
+    assert "Single examples can be computed" in chosen.reasons[-1]
     assert not any(isinstance(request, ReadDataStats) for request in fleet.requests)
 
 
