@@ -38,6 +38,7 @@ ROLES: Final[dict[str, tuple[str, ...]]] = {
     "video": ("video",),
     "export": ("export",),
     "coordinator-export": ("coordinator", "export"),
+    "sensor-demo": ("sensor-demo",),
     "planner": ("planner",),
     "rl": ("rl",),
     "ui": ("ui",),

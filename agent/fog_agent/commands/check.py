@@ -178,8 +178,8 @@ def _check_workers(config: AgentConfig) -> str:
         )
     if not hardware_probes.can_train(config):
         return (
-            "torch is not installed, so this node cannot train or evaluate (it can aggregate with numpy, "
-            "and serve with onnxruntime); install the package foglearn-agent-torch, "
+            "torch is not installed, and sensors, serving and the models ridge, kmeans and detector need none; "
+            "to train other models here, install the package foglearn-agent-torch, "
             "or torch from PyTorch's CPU index (see `fogctl docs install`)"
         )
     spawner_note = ", forked from a warm spawner" if config.warm_spawner else ""

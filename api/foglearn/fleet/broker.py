@@ -57,7 +57,8 @@ def find_broker() -> BrokerKind:
     if find_spec("amqtt"):
         return "embedded"
     raise Unreachable(
-        "no broker can be started here: install mosquitto, or the extra `demo` (pip install 'foglearn[demo]')"
+        "no broker can be started here: install mosquitto, "
+        "or the extra `sensor-demo` (pip install 'foglearn[sensor-demo]')"
     )
 
 
@@ -129,7 +130,8 @@ class Broker:
         except Unreachable as error:
             if not find_spec("amqtt"):
                 raise Unreachable(
-                    f"{error}; the extra `demo` has a broker that needs no mosquitto (pip install 'foglearn[demo]')"
+                    f"{error}; the extra `sensor-demo` has a broker that needs no mosquitto "
+                    "(pip install 'foglearn[sensor-demo]')"
                 ) from None
             broker = cls.start("embedded", port, log=log)
             broker.fallback_notice = f"using the embedded broker, because {error}"

@@ -11,7 +11,7 @@ from typing import Final
 from fog_common.errors import ConfigError
 
 EXTRA_BY_LIBRARY: Final = {
-    "amqtt": "demo",
+    "amqtt": "sensor-demo",
     "av": "video",
     "gymnasium": "rl",
     "httptools": "serve",

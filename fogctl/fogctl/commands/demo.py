@@ -13,6 +13,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -96,7 +97,9 @@ def demo(
     sensor: Annotated[
         bool,
         typer.Option(
-            "--sensor", help="Show the way from a sensor to an alarm: record made-up pumps, train, serve, and clog one."
+            "--sensor",
+            help="Show the way from a sensor to an alarm, without torch: record made-up pumps, train, serve, and clog "
+            "one. With --state, only start a fleet for a sensor of your own.",
         ),
     ] = False,
     unequal: Annotated[
@@ -145,9 +148,10 @@ def demo(
     job_options = {"--job": job, "--name": name, "--set": sets, "--out": out, "--details": details}
     network_options = {"--sites": sites, "--unequal": unequal}
     if sensor:
-        fleet_options = {"--nodes": nodes, "--data": data_paths, "--state": state}
+        fleet_options = {"--nodes": nodes, "--data": data_paths}
         other_options = job_options | fleet_options | network_options | {"--allow-model": allow_model}
         _refuse_options("--sensor has its own fleet and job", other_options)
+        require_extra("sensor-demo", "sqlalchemy", "pyarrow", "onnx", "onnxruntime", purpose="the demo")
     if state is not None:
         _refuse_options("--state keeps a fleet with one plain broker", network_options)
     if ui:
@@ -165,19 +169,21 @@ def demo(
         else:
             folder = require_utf8_path(state.expanduser().absolute(), "--state")
             earlier = stack.enter_context(open_state_folder(folder))
-        if sensor:
+        if sensor and state is None:
             _run_sensor_demo(session, folder, broker, seed or 0, keep=keep, stay=stays, ui=ui, write=write)
             return
 
         spec = None
-        if job is not None or not (own_paths or earlier.datasets):
+        # A fleet that stays is of use without the digits, which need torch.
+        skips_digits = sensor or (stays and find_spec("torch") is None and not any(job_options.values()))
+        if job is not None or not (own_paths or earlier.datasets or skips_digits):
             default_job = DEFAULT_SITES_JOB_FILE if sites else DEFAULT_JOB_FILE
             spec = _read_job(session, job or default_job, name, sets, seed)
         else:
             _refuse_options("with --data or an earlier --state, the demo trains only a --job", job_options)
-            require_extra("demo", "sqlalchemy", "numpy", purpose="the demo")
+            require_extra("sensor-demo", "sqlalchemy", "numpy", purpose="the demo")
         wanted_count = nodes or (spec and spec["nodes"]["count"]) or node_count_of(list(own_paths.values()))
-        node_count = max(wanted_count or 0, len(earlier.datasets)) or DEFAULT_NODE_COUNT
+        node_count = max(wanted_count or 0, len(earlier.datasets)) or (1 if sensor else DEFAULT_NODE_COUNT)
         fleet = _describe_fleet(
             session, folder, node_count, broker, sites, unequal, allow_model or (), earlier.port, stays
         )
@@ -241,7 +247,7 @@ def _read_job(
     spec = without_labels(spec)  # the demo's nodes have no labels by which a job could select them
     refuse_registry_models(spec)
     needs_torch = not (spec.get("learner") or is_numpy_model(spec["model"]))
-    require_extra("demo", "sqlalchemy", "torch" if needs_torch else "numpy", purpose="the demo")
+    require_extra("demo", "sqlalchemy", "torch" if needs_torch else "numpy", purpose="the demo without --sensor")
     return spec
 
 
@@ -249,7 +255,6 @@ def _run_sensor_demo(
     session: Session, folder: Path, broker: str, seed: int, *, keep: bool, stay: bool, ui: bool, write: bool
 ) -> None:
     """Tell the story of --sensor and print its summary. With `stay`, go on showing events until a signal arrives."""
-    require_extra("demo", "sqlalchemy", "pyarrow", "onnx", "onnxruntime", purpose="the demo")
     from fogctl.sensor_demo import start_sensor_demo
     from fogctl.staying_demo import outlive_agents
 

@@ -125,10 +125,8 @@ def check_machine() -> Iterator[Check]:
     if find_spec("torch") is None:
         yield Check(
             "torch",
-            "warning",
-            "not installed: no training on this machine",
-            "only agents need it; install the package foglearn-agent-torch, "
-            "or torch from PyTorch's CPU index (see `fogctl docs install`)",
+            "ok",
+            "not installed; sensors and serving need none, and `fogctl docs install` says what does",
         )
     else:
         yield Check("torch", "ok", version("torch"))

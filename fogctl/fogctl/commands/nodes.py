@@ -382,7 +382,7 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
         f"onnxruntime {'yes' if reply.onnx else 'no'}, foglearn {reply.version or 'unknown'}",
     ]
     if reply.onnx and not reply.torch:
-        lines.append("  serves models like any other node; training needs torch")
+        lines.append("  serves any model, and trains those that need no torch, such as a sensor's")
     if reply.rights is not None:
         lines.append(f"  {_rights_text(reply.rights)}")
     if reply.labels:

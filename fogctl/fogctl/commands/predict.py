@@ -20,6 +20,7 @@ import typer
 
 from fog_common.cli.extras import require_extra
 from fog_common.errors import ConfigError
+from fog_common.ids import is_id
 from fog_common.wire.api.jobs import ModelCard
 from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, parse_v1_options
 from fogctl.prediction.box_options import BoxOptions, CsvOption, DrawOption, MinScoreOption
@@ -179,10 +180,17 @@ def predict(
             return
         predictions = _predict_as_served(path, local_model, files, format or (), box_options)
     else:
-        if path.exists():  # otherwise that is the error
+        if path.exists():
             box_options.check_model(None)
+        elif not path.with_suffix(".nodes").is_dir():  # a job may leave only its personalised models
+            hint = (
+                f"; to get the file of a trained model, run `fogctl job result {path} --out .`"
+                if is_id(str(path))
+                else ""
+            )
+            raise ConfigError(f"{path} cannot be read: No such file or directory{hint}")
         if find_spec("torch") is None:
-            raise ConfigError("running a model needs torch: pip install 'foglearn[torch]'")
+            raise ConfigError("running this model needs torch: pip install 'foglearn[torch]'")
         from fogctl.prediction.answers import predict_from_result
         from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
 

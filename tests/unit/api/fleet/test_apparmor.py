@@ -85,7 +85,7 @@ def test_starting_a_confined_mosquitto_fails_with_a_remedy(root: Path, monkeypat
     with pytest.raises(Unreachable, match=remedy):
         start_process(["mosquitto", "-c", "mosquitto.conf"], broker.free_port(), name="mosquitto")
     monkeypatch.setattr(broker, "find_spec", lambda name: None)
-    with pytest.raises(Unreachable, match=rf"{remedy}.*foglearn\[demo\]"):
+    with pytest.raises(Unreachable, match=rf"{remedy}.*foglearn\[sensor-demo\]"):
         Broker.start()
 
 
