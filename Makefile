@@ -18,8 +18,11 @@ PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
 PIP_ARGS ?=
 # for `make test-python310`; without one, micromamba fetches it
 PYTHON310 ?= $(shell python3.10 -c 'import ensurepip' >/dev/null 2>&1 && echo python3.10)
+# for `make test-python313` and `make test-newest`; likewise
+PYTHON313 ?= $(shell python3.13 -c 'import ensurepip' >/dev/null 2>&1 && echo python3.13)
 LIVE := tests/contract tests/broker tests/e2e
-TESTS ?= tests/unit tests/integration tests/compat $(LIVE)
+# `make test TESTS=PATH` runs the tests there, also the costly ones
+TESTS ?= --part quick
 CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # processes of `make test`: three for two cores, as tests with brokers and fleets often wait
 WORKERS ?= $(or $(FLEETS),$(shell echo $$(((3 * $(CORES) + 1) / 2))))
@@ -43,19 +46,20 @@ NO_SKIPS := $(if $(CI),-p support.no_skips)
 # the steps of `make chaos`
 CHAOS := chaos-simulated chaos-split chaos-live chaos-team chaos-serving chaos-restart test-slow test-slow-live
 # what `make release-check` runs, the short ones first
-TIERS ?= demo test test-claims test-ui test-tutorials test-sources test-flower test-python310 test-openvino test-models test-floors test-newest \
+TIERS ?= demo site test test-rest test-flower test-python310 test-python313 test-openvino test-models test-floors test-newest \
 	test-python310-torch test-cluster test-packages arm attacks $(CHAOS)
 
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-claims test-ui test-cluster bench-cluster test-sources bench-sources test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources bench-sources test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
 	@echo "make demo    train a classifier on four agents over a real broker (ARGS=... for fogctl demo)"
 	@echo "make check   format, lint, types, import rules, the docs, and the unit tests with a few seeds of each campaign; no broker"
-	@echo "make test    the same with more seeds, and the integration, compatibility, contract, broker and end-to-end tests"
+	@echo "make test    lint, types, all cheap tests, and three live stories: training with a crash, a cut model and a sensor"
+	@echo "make test-rest  what CI runs after that: tests/e2e, tests/costly.txt and tests/claims.txt (.ci/run installs their servers)"
 	@echo "make docs    regenerate the reference and the plots in docs, and build the site into build/site"
 	@echo "make test-claims  the slow tests that guard claims of the README, such as an upgrade and a takeover (apt install postgresql)"
 	@echo "make test-ui  all tests of the web page in Chromium (apt install chromium), and of its HTTP API"
@@ -64,11 +68,12 @@ help:
 	@echo "make test-sources  install mediamtx (micromamba) and Node-RED (npm) into build, and test RTSP cameras and the example flow with them"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
 	@echo "make test-python310  run Learners and Strategies on Python 3.10 with numpy 1.26, in build/python310 (PYTHON310=PATH, or micromamba)"
+	@echo "make test-python313  install the last commit unpinned and without torch on Python 3.13, and run the sensor demo and cameras (PYTHON313=PATH, or micromamba)"
 	@echo "make test-python310-torch  the same with torch 2.8 for the CPU: TorchLearner, DP-SGD, export and Flower (micromamba, 400 MB)"
 	@echo "make test-openvino  install ONNX Runtime's OpenVINO build into build/openvino, and serve through it"
 	@echo "make test-models  the tests that download pretrained models (DINOv2, ResNet-50 and DistilBERT, 460 MB)"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
-	@echo "make test-newest  install each role's extras alone, in their newest versions, into build/newest; do each role's job with them"
+	@echo "make test-newest  install each role's extras alone, in their newest versions and on Python 3.13, into build/newest; do each role's job with them"
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
@@ -89,14 +94,17 @@ help:
 	@echo "make clean   remove caches and build outputs (rm -rf .venv to begin anew)"
 
 setup: $(READY)
+	@$(BIN)/python -m compileall -qq -j0 $(VENV)/lib || true # some libraries ship files for other Pythons
 
 $(READY): EXTRA := dev
+# compiling takes pip minutes, and the tests import only a fraction of the modules
+$(READY): PIP_FLAGS := --no-compile
 $(VENV)/.demo-ready: EXTRA := demo
 $(READY) $(VENV)/.demo-ready: pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" || { echo "foglearn needs Python 3.11 or newer and found none; install it or say: make setup PYTHON=/path/to/python3" >&2; exit 2; }
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.maxsize < 2**32)' || { echo "foglearn needs a 64-bit Python; $(PYTHON) is 32-bit" >&2; exit 2; }
 	@test -x $(BIN)/python || "$(PYTHON)" -m venv $(VENV) || { rm -rf $(VENV); echo "could not create $(VENV); on Debian: apt install python3-venv" >&2; exit 2; }
-	$(BIN)/python -m pip install --quiet -c constraints.txt $(PIP_ARGS) -e '.[$(EXTRA)]'
+	$(BIN)/python -m pip install --quiet $(PIP_FLAGS) -c constraints.txt $(PIP_ARGS) -e '.[$(EXTRA)]'
 	@touch $@
 
 demo: $(DEMO_READY)
@@ -118,17 +126,27 @@ site: $(READY)
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 # lint and the site take one core, so they run beside the tests
-check test: %: $(READY)
-	@$(MAKE) --no-print-directory -j2 pytest-$* lint site
+check: $(READY)
+	@$(MAKE) --no-print-directory -j2 pytest-check lint site
+
+test: $(READY)
+	@$(MAKE) --no-print-directory -j2 pytest-test lint
 
 pytest-check: $(READY)
 	$(PYTEST) -n auto --tier check tests/unit $(ARGS)
 
 pytest-test: $(READY)
-	$(PYTEST) -n $(WORKERS) --tier test $(TESTS) $(ARGS)
+	$(PYTEST) -n $(WORKERS) --durations 10 $(TESTS) $(ARGS)
 
-test-claims: $(READY)
-	$(PYTEST) -n 2 --tier chaos $(NO_SKIPS) $$(grep -v '^#' tests/claims.txt) $(ARGS)
+SOURCE_SERVERS := build/mediamtx/.ready build/node-red/.ready
+WITH_MEDIAMTX := FOGLEARN_MEDIAMTX=$(CURDIR)/build/mediamtx/bin/mediamtx
+WITH_SOURCE_SERVERS := $(WITH_MEDIAMTX) FOGLEARN_NODE_RED=$(CURDIR)/build/node-red/node_modules/.bin/node-red
+
+test-rest: $(READY) $(SOURCE_SERVERS)
+	$(WITH_SOURCE_SERVERS) $(PYTEST) -n $(WORKERS) --durations 10 --part rest $(NO_SKIPS) $(ARGS)
+
+test-claims: $(READY) $(SOURCE_SERVERS)
+	$(WITH_SOURCE_SERVERS) $(PYTEST) -n $(WORKERS) --tier chaos $(NO_SKIPS) $$(grep -v '^#' tests/claims.txt) $(ARGS)
 
 test-ui: $(READY)
 	@command -v chromium >/dev/null || { echo "make test-ui needs Chromium: apt install chromium" >&2; exit 2; }
@@ -140,7 +158,7 @@ $(CLUSTER_ENGINES)/.ready: tests/cluster/engines.txt
 	@touch $@
 
 test-cluster: $(READY) $(CLUSTER_ENGINES)/.ready
-	$(BIN)/python -m pytest --tier chaos tests/cluster $(ARGS)
+	$(BIN)/python -m pytest --tier chaos --cold tests/cluster $(ARGS)
 
 bench-cluster: $(READY) $(CLUSTER_ENGINES)/.ready
 	$(BIN)/python -m bench.cluster $(ARGS)
@@ -160,11 +178,8 @@ build/node-red/.ready: tests/sources/npm.txt
 	npm install --prefix $(@D) --loglevel error --ignore-scripts --no-audit --no-fund --no-update-notifier $$(cat $<)
 	@touch $@
 
-WITH_MEDIAMTX := FOGLEARN_MEDIAMTX=$(CURDIR)/build/mediamtx/bin/mediamtx
-
-test-sources: $(READY) build/mediamtx/.ready build/node-red/.ready
-	$(WITH_MEDIAMTX) FOGLEARN_NODE_RED=$(CURDIR)/build/node-red/node_modules/.bin/node-red \
-		$(BIN)/python -m pytest --tier chaos tests/sources $(ARGS)
+test-sources: $(READY) $(SOURCE_SERVERS)
+	$(WITH_SOURCE_SERVERS) $(BIN)/python -m pytest --tier chaos tests/sources $(ARGS)
 
 # ARGS go to the camera's benchmark, which then runs alone
 bench-sources: $(READY) build/mediamtx/.ready
@@ -175,7 +190,7 @@ bench-sources: $(READY) build/mediamtx/.ready
 # Flower's pins conflict with the tested versions, so it gets an environment of its own
 build/flower/.ready: tests/flower/requirements.txt
 	"$(or $(PYTHON),python3)" -m venv build/flower
-	build/flower/bin/python -m pip install --quiet $(PIP_ARGS) -r $<
+	build/flower/bin/python -m pip install --quiet --no-compile $(PIP_ARGS) -r $<
 	@touch $@
 
 test-flower: $(READY) build/flower/.ready
@@ -189,7 +204,7 @@ build/python310/.ready: tests/python310/requirements.txt
 	@test -n "$(PYTHON310)" || command -v micromamba >/dev/null || { echo "this target needs Python 3.10: say PYTHON310=/path/to/python3.10, or put micromamba on the PATH" >&2; exit 2; }
 	rm -rf $(@D)
 	$(if $(PYTHON310),"$(PYTHON310)" -m venv $(@D),$(CONDA_CREATE) $(CURDIR)/$(@D) python=3.10 pip)
-	$(@D)/bin/python -m pip install --quiet $(PIP_ARGS) -r $<
+	$(@D)/bin/python -m pip install --quiet --no-compile $(PIP_ARGS) -r $<
 	@touch $@
 
 test-python310: $(READY) build/python310/.ready
@@ -203,8 +218,23 @@ build/python310-torch/.ready: $(wildcard tests/python310/*.txt)
 	@touch $@
 
 test-python310-torch: $(READY) build/python310-torch/.ready
-	FOGLEARN_PYTHON=$(CURDIR)/build/python310-torch/bin/python $(BIN)/python -m pytest --tier chaos tests/python310 \
+	FOGLEARN_PYTHON=$(CURDIR)/build/python310-torch/bin/python $(BIN)/python -m pytest --tier chaos --cold tests/python310 \
 		$(addprefix tests/integration/learning/,training/backends/test_private_code.py serving/export/test_learners.py) $(ARGS)
+
+# Raspberry Pi OS 13 has Python 3.13, for which pip finds newer libraries than for 3.11
+build/python313/.ready:
+	@test -n "$(PYTHON313)" || command -v micromamba >/dev/null || { echo "this target needs Python 3.13: say PYTHON313=/path/to/python3.13, or put micromamba on the PATH" >&2; exit 2; }
+	rm -rf $(@D)
+	$(if $(PYTHON313),"$(PYTHON313)" -m venv $(@D),$(CONDA_CREATE) $(CURDIR)/$(@D) python=3.13 pip)
+	@touch $@
+
+test-python313: build/python313/.ready
+	@test "$$(git rev-parse --is-shallow-repository)" = false || { echo "pip can make git fork without end in a shallow clone: git fetch --unshallow" >&2; exit 2; }
+	build/python313/bin/python -m venv --clear build/node313
+	build/node313/bin/python -m pip install --quiet --no-compile $(PIP_ARGS) $$(grep -E '^(pytest|hypothesis)==' constraints.txt) \
+		"foglearn[sensor-demo,video] @ git+file://localhost$(CURDIR)@$$(git rev-parse HEAD)"
+	build/node313/bin/python -m pytest --tier chaos $(NO_SKIPS) tests/e2e/test_sensor_demo.py::test_the_sensor_demo_leads_from_a_recording_to_an_alarm \
+		tests/unit/agent/sources/test_video_frames.py tests/integration/agent/sources/test_camera.py $(ARGS)
 
 # this build replaces the module onnxruntime, so it gets a folder of its own, which comes first on the path
 build/openvino/.ready: tests/openvino/requirements.txt | $(READY)
@@ -212,16 +242,16 @@ build/openvino/.ready: tests/openvino/requirements.txt | $(READY)
 	@touch $@
 
 test-openvino: $(READY) build/openvino/.ready
-	ORT_DISABLE_TELEMETRY=1 PYTHONPATH=$(CURDIR)/build/openvino $(BIN)/python -m pytest --tier chaos tests/openvino $(ARGS)
+	ORT_DISABLE_TELEMETRY=1 PYTHONPATH=$(CURDIR)/build/openvino $(BIN)/python -m pytest --tier chaos --cold tests/openvino $(ARGS)
 
 test-models: $(READY)
-	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -m pytest --tier chaos tests/models $(ARGS)
+	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -m pytest --tier chaos --cold tests/models $(ARGS)
 
 test-floors:
 	"$(or $(PYTHON),python3)" tests/floors/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
 
-test-newest:
-	"$(or $(PYTHON),python3)" tests/newest/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
+test-newest: build/python313/.ready
+	build/python313/bin/python tests/newest/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
 
 digests: $(READY)
 	$(BIN)/python -m bench.digests $(if $(BASE),--base "$(BASE)") $(ARGS)
@@ -266,10 +296,10 @@ chaos-restart: $(READY)
 	$(BIN)/python -m bench.chaos.serving.restart
 
 test-slow: $(READY)
-	$(PYTEST) -n auto --tier chaos tests/unit tests/integration tests/compat
+	$(PYTEST) -n auto --tier chaos --cold tests/unit tests/integration tests/compat
 
 test-slow-live: $(READY)
-	$(PYTEST) -n auto --tier chaos $(LIVE)
+	$(PYTEST) -n auto --tier chaos --cold $(LIVE)
 
 soak: $(READY)
 	$(BIN)/python -m bench.soak $(ARGS)

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from support import few, real_data
+from support import few, parts, real_data
 from support.broker import broker
-from support.paths import TESTS
+from support.paths import ROOT, TESTS
 from support.warm_start import warm_starts
 
 __all__ = ["broker", "real_data"]
@@ -34,8 +34,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--tier",
         choices=list(few.EXCLUDED_MARKS),
         default="test",
-        help="run the cases of make check, make test (default) or make chaos",
+        help="run the cases of make check, of CI (default) or of make chaos",
     )
+    parser.addoption("--part", choices=["quick", "rest"], help="run only the tests of make test, or of make test-rest")
+    parser.addoption("--cold", action="store_true", help="start every program of a fleet anew, instead of forking it")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -57,6 +59,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection() -> None:
     gc.disable()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    part = config.getoption("--part")
+    if part and collection_path.match("test_*.py"):
+        return None if parts.may_hold_tests_of(part, str(collection_path.resolve().relative_to(ROOT))) else True
+    return None
 
 
 @contextlib.contextmanager
@@ -82,31 +91,24 @@ def pytest_collection_modifyitems_in_turn() -> Generator[None, object, object]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the tests of later tiers, and order the rest for a parallel run."""
-    later = {item for item in items if any(mark.name in few.EXCLUDED_MARKS[few.tier] for mark in item.iter_markers())}
-    config.hook.pytest_deselected(items=list(later))
-    items[:] = [item for item in items if item not in later]
+    """Deselect the tests of other tiers and parts. A parallel run begins with the longest files."""
+    part = config.getoption("--part")
+
+    def is_selected(item: pytest.Item) -> bool:
+        is_later = any(mark.name in few.EXCLUDED_MARKS[few.tier] for mark in item.iter_markers())
+        return parts.part_of(item.nodeid, is_later) == part if part else not is_later
+
+    others = {item for item in items if not is_selected(item)}
+    config.hook.pytest_deselected(items=list(others))
+    items[:] = [item for item in items if item not in others]
     if hasattr(config, "workerinput"):
-        interleave(items)
-
-
-def interleave(items: list[pytest.Item]) -> None:
-    """Mix the files of all suites evenly, so that tests that compute run beside tests that wait. The short unit tests come last and fill the gaps."""
-    suites: dict[str, list[Path]] = {}
-    for file in dict.fromkeys(item.path for item in items):
-        suites.setdefault(file.resolve().relative_to(TESTS).parts[0], []).append(file)
-    places = {
-        file: (suite == "unit", at / len(files), suite)
-        for suite, files in suites.items()
-        for at, file in enumerate(files)
-    }
-    items.sort(key=lambda item: places[item.path])
+        items.sort(key=lambda item: -parts.seconds_by_file()[item.nodeid.partition("::")[0]])
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Let fleets start warm, and undo the logging that a program set up inside a test: its handler would write to a closed stream in later ones."""
-    cold = few.tier == "chaos" or item.get_closest_marker("cold_start") is not None
+    cold = item.config.getoption("--cold") or item.get_closest_marker("cold_start") is not None
     imports = [module for mark in item.iter_markers("worker_imports") for module in mark.args]
     root = logging.getLogger()
     handlers, level = list(root.handlers), root.level

@@ -149,6 +149,7 @@ def record_detector():
     (folder / "boxes.json").write_text(json.dumps(boxes))
     with tarfile.open(DETECTOR_ARCHIVE, "w:xz") as archive:
         archive.add(folder)
+        archive.add("cache/foglearn/bases")
 
 
 if __name__ == "__main__":

@@ -21,8 +21,10 @@ from msgspec.msgpack import decode, encode
 import fog_learning
 from compat.record_fleets import JOBS, NODES, SERVED, V3_OF_0_3_0, agent_options
 from e2e.conftest import PATIENCE_S, Fleet
+from fog_agent.daemon.node import traffic_file
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared import hardware_probes
+from fog_agent.shared.state_files import read_state
 from fog_agent.worker.hosting import migrate_checkpoint, program_of
 from fog_common.files.folder import FolderFileStore
 from fog_common.privacy.ledger import FolderLedgerStore, epsilon_spent
@@ -177,6 +179,7 @@ def test_recorded_state_files_of_agents_lose_no_field(recording):
                 "incarnations.json": state.read_incarnations(),
                 "submitted.json": state.submission_times,
                 "speed.json": hardware_probes.saved_speed(folder),
+                "traffic.json": read_state(folder / traffic_file.FILE_NAME, traffic_file._StoredTraffic),
             }
             opened["ports.json"] = {
                 job: {"port": state.port_for(job, 0, ()), "configured": 0} for job in stored.get("ports.json", ())

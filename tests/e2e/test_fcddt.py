@@ -84,7 +84,6 @@ def example() -> dict[str, Any]:
     return job_spec(load_job(EXAMPLE))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "cut", "shaped", "optimizer", "dtype"),
     tiered_cases(

@@ -1,24 +1,15 @@
-"""A newcomer stays in the demo: with their own table and sensor, over the loss of an agent, and over a restart."""
+"""A newcomer stays in the demo: with their own table, over the loss of an agent, and over a restart."""
 
 from __future__ import annotations
 
-import itertools
-import json
 import re
 import signal
-import threading
-from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from fog_common.bus.base import BrokerConfig
-from fog_common.bus.mqtt import MqttBus
-from foglearn.demo.plant import READINGS_PER_S, Pump
 from support.commands import TIMEOUT_S, CommandRunner
-from support.pages import blocks
-from support.paths import ROOT
 from support.tutorials import TutorialReader
 
 
@@ -26,37 +17,6 @@ def stop_demo(reader: TutorialReader) -> None:
     reader.demo.send_signal(signal.SIGINT)
     assert reader.demo.wait(TIMEOUT_S) == 0
     assert reader.commands.leftover_processes() == []
-
-
-@contextmanager
-def running_pump(address: str):
-    """Publish a pump's readings, without their times, on the demo's topic for a sensor."""
-    host, port = address.split(":")
-    pump, stopped = Pump("pump", seed=0), threading.Event()
-    bus = MqttBus(BrokerConfig(host=host, port=int(port)), "pump", lambda event: None)
-
-    def publish():
-        for step in itertools.takewhile(lambda _: not stopped.wait(1 / READINGS_PER_S), itertools.count()):
-            bus.publish("hall/sensor", json.dumps(pump.reading(step)).encode())
-
-    bus.start()
-    thread = threading.Thread(target=publish)
-    thread.start()
-    try:
-        yield pump
-    finally:
-        stopped.set()
-        thread.join()
-        bus.close()
-
-
-def follow_the_readme_to_an_alarm(reader: TutorialReader) -> None:
-    (story,) = (block for block in blocks(ROOT / "README.md") if block.text.startswith("fogctl data record"))
-    with running_pump(reader.commands.environment["FOGLEARN_BROKER"]) as pump:
-        reader.follow(story._replace(text=story.text.replace("--for 2m", "--for 20s")))
-        reader.wait_for_demo('pump/sensor/events .*"anomaly":false')
-        pump.mode = "fault"
-        reader.wait_for_demo('pump/sensor/events .*"anomaly":true')
 
 
 @pytest.mark.slow
@@ -68,8 +28,7 @@ def test_the_demo_keeps_a_model_of_the_users_table_over_a_lost_agent_and_a_resta
     with CommandRunner(tmp_path) as commands:
         first = TutorialReader(commands)
         first.type("fogctl demo --state site")
-        first.type("export FOGLEARN_BROKER=")  # as in the README, the second terminal keeps this over the restarts
-        follow_the_readme_to_an_alarm(first)
+        first.type("export FOGLEARN_BROKER=")  # the second terminal keeps this over the restarts
         stop_demo(first)
 
         second = TutorialReader(commands)

@@ -12,6 +12,7 @@ import pytest
 
 from support.pages import DOCS, blocks
 from support.paths import ROOT
+from support.prometheus import run_shipped_config
 from support.tutorials import DEMO_SILENCE_S, TutorialReader, follow_to_a_sensors_alarm, reader
 from support.washer_labels import WasherLabeller
 
@@ -23,10 +24,28 @@ def assert_a_seven(answer: str) -> None:
     assert body["model_version"] == "1" and body["outputs"][-1]["data"] == ["7"], body
 
 
+def table_commands() -> list[str]:
+    rows = [line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith("| [")]
+    return re.findall(r"`(.+?)`", "\n".join(rows))
+
+
+def follow_the_readmes_table(reader: TutorialReader) -> None:
+    for line in table_commands():
+        if line.startswith("fogctl"):
+            reader.type(line)
+        elif line.startswith("prometheus"):
+            assert line.endswith(" deploy/prometheus/prometheus.yml")
+            port = int(re.search(r":(\d+)/metrics", reader.demo_output)[1])
+            with run_shipped_config(reader.commands.home, port) as prometheus:
+                prometheus.wait_for('{__name__=~"fog.*", job="gossip"}')
+    assert all("finished after" in printed for line, printed in reader.printed.items() if " submit " in line)
+
+
 def test_the_demos_model_answers_on_every_edge_node(reader: TutorialReader):
-    for line in ("fogctl demo --stay", "export FOGLEARN_BROKER=", "fogctl serve digits --on tier=edge"):
+    for line in ("fogctl demo --stay", "export FOGLEARN_BROKER="):
         reader.type(line)
-    assert len(reader.urls) == 4
+    follow_the_readmes_table(reader)
+    assert len(reader.urls) == 3, "one of the four is drained"
     for url in reader.urls:
         assert_a_seven(reader.run(f"curl {url}/v2/models/digits/infer -d @examples/seven.json"))
     suggested = next(line for line in reader.output("fogctl serve").splitlines() if line.lstrip().startswith("curl"))
@@ -82,9 +101,9 @@ def test_the_tutorial_on_photos_leads_to_events_and_on_to_a_promoted_version(rea
     assert "washers:2 answers on 1 node" in reader.output("fogctl rollout")
 
 
-def test_the_readme_has_the_commands_of_the_tutorial_on_photos():
-    def commands(page):
-        lines = (line for block in blocks(page) if block.language == "sh" for line in block.text.splitlines())
-        return [line.partition("#")[0].strip() for line in lines if line.startswith("fogctl") and "washers" in line]
-
-    assert commands(ROOT / "README.md") == commands(DOCS / "tutorials/photos.md") != []
+def test_the_readme_has_a_command_for_each_part_of_the_product():
+    assert [line.split()[:2] for line in table_commands()] == [
+        *[["fogctl", verb] for verb in ("submit", "submit", "submit", "submit", "plan", "node", "serve")],
+        ["prometheus", "--config.file"],
+        ["sudo", "fog-agent"],  # tests/packages runs it
+    ]

@@ -1,4 +1,4 @@
-"""The web page in Chromium, on a sealed fleet that really trains. `make test` runs the first test, and `make test-ui`
+"""The web page in Chromium, on a sealed fleet that really trains. Plain pytest runs the first test, and `make test-ui`
 all.
 """
 

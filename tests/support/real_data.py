@@ -1,4 +1,4 @@
-"""Finds public data sets in $FOGLEARN_DATA, for tests that run only if someone has downloaded them.
+"""Finds public data sets in $FOGLEARN_DATA, or else in shared/data beside the checkout. Their tests skip without them.
 
 conftest.py imports this module before it clears that variable.
 """
@@ -11,13 +11,15 @@ from typing import Final
 
 import pytest
 
+from support.paths import ROOT
+
 # The workers of a parallel run start after FOGLEARN_DATA has been cleared, so they get the folder under another name.
-FOLDER: Final = os.environ.get("FOGLEARN_DATA") or os.environ.get("TESTS_REAL_DATA", "")
+FOLDER: Final = os.environ.get("FOGLEARN_DATA") or os.environ.get("TESTS_REAL_DATA") or str(ROOT.parent / "shared/data")
 os.environ["TESTS_REAL_DATA"] = FOLDER
 
 
 def real_data(name: str) -> Path:
     """Return the folder of a data set, or skip the test if it is missing."""
-    if not (FOLDER and Path(FOLDER, name).is_dir()):
+    if not Path(FOLDER, name).is_dir():
         pytest.skip(f"needs $FOGLEARN_DATA/{name}")
     return Path(FOLDER, name).resolve()

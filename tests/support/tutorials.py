@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import queue
 import re
 import shlex
@@ -168,7 +169,8 @@ def reader(tmp_path: Path) -> Iterator[TutorialReader]:
 @contextmanager
 def reading_in(folder: Path, **environment: str) -> Iterator[TutorialReader]:
     """Yield a reader. Afterwards, stop the demo and check that it leaves nothing behind."""
-    with CommandRunner(folder, {"no_proxy": "127.0.0.1", **environment}) as commands:
+    cache = os.environ["XDG_CACHE_HOME"]  # so that the stories download and export a base only once
+    with CommandRunner(folder, {"no_proxy": "127.0.0.1", "XDG_CACHE_HOME": cache, **environment}) as commands:
         reader = TutorialReader(commands)
         yield reader
         if reader.page is not None and reader.page.poll() is None:

@@ -5,7 +5,7 @@ modules. A fork of it runs `main` with the arguments, environment and folder of 
 workers from the fleet's spawner, which is the product's own fork server.
 
 A test needs the mark `cold_start` if it reads the command line or the initial environment of a process, or if it is
-about an agent's own children. `--tier chaos` starts everything cold. The mark `worker_imports(MODULE, ...)` names heavy
+about an agent's own children. `--cold` starts everything cold. The mark `worker_imports(MODULE, ...)` names heavy
 libraries that several workers of a test need.
 """
 

@@ -86,7 +86,7 @@ def _first_axes(item: Any) -> Iterator[int | None]:
     """Yield the length of each tensor or list of plain values in an item, and None for anything else but text."""
     for part in _batch_parts(item):
         is_plain_list = isinstance(part, list | tuple) and all(isinstance(value, str | int | float) for value in part)
-        if is_plain_list or getattr(part, "ndim", 0):
+        if is_plain_list or getattr(part, "ndim", 0) > 0:
             yield len(part)
         elif isinstance(part, Mapping | list | tuple):
             yield from _first_axes(part)

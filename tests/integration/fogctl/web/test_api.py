@@ -16,7 +16,6 @@ from fogctl.web.app import POLL_PERIOD_S, ResponseCache
 from fogctl.web.openapi import openapi_document
 from fogctl.web.operations import API_PREFIX, MAX_JSON_BYTES, OPERATIONS
 from fogctl.web.workflows import HUB_MODELS
-from support import few
 from support.cli import JOB, run
 from support.operated import spec
 from support.terminal import SimClient
@@ -245,7 +244,7 @@ def generated(rng, schema, key=""):
     )
 
 
-@pytest.mark.parametrize("seed", range(12 if few.tier == "chaos" else 1))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
 def test_generated_requests_get_a_documented_answer_or_a_4xx(seed, monkeypatch):
     rng, statuses = random.Random(seed), Counter()
     routes = [
