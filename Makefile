@@ -13,7 +13,9 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 # a full installation serves the demo too
 DEMO_READY := $(or $(wildcard $(READY)),$(VENV)/.demo-ready)
-PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3; do \
+# the system's own Python comes first, because one that was built without optimisation, as by pyenv, is much slower
+SYSTEM_PYTHON := $(shell /usr/bin/python3.11 -c 'import ensurepip' >/dev/null 2>&1 && echo /usr/bin/python3.11)
+PYTHON ?= $(shell for p in $(SYSTEM_PYTHON) python3.11 python3.12 python3.13 python3; do \
 	"$$p" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo "$$p"; break; }; done)
 PIP_ARGS ?=
 # for `make test-python310`; without one, micromamba fetches it
