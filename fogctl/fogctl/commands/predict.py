@@ -183,12 +183,11 @@ def predict(
         if path.exists():
             box_options.check_model(None)
         elif not path.with_suffix(".nodes").is_dir():  # a job may leave only its personalised models
-            hint = (
-                f"; to get the file of a trained model, run `fogctl job result {path} --out .`"
-                if is_id(str(path))
-                else ""
-            )
-            raise ConfigError(f"{path} cannot be read: No such file or directory{hint}")
+            missing = f"{path} cannot be read: No such file or directory"
+            if is_id(str(path)):
+                raise ConfigError(f"{missing}; to get a trained model's file, run `fogctl job result {path} --out .`")
+            if find_spec("torch") is None:  # otherwise the loader says so
+                raise ConfigError(missing)
         if find_spec("torch") is None:
             raise ConfigError("running this model needs torch: pip install 'foglearn[torch]'")
         from fogctl.prediction.answers import predict_from_result
