@@ -109,7 +109,8 @@ def test_a_recorded_detector_finds_the_boxes_that_its_release_found(stored):
     found = foglearn.load(folder / "shapes.safetensors")([folder / name for name in recorded])
     assert len(found) == 4
     for boxes, expected in zip(found, recorded.values(), strict=True):
-        assert list(boxes[0]) == pytest.approx(expected[0], rel=0.01, abs=0.05)
+        name, *values = expected[0]
+        assert (boxes[0].name, list(boxes[0][1:])) == (name, pytest.approx(values, rel=0.01, abs=0.05))
 
 
 def test_journals_and_checkpoints_have_every_field_that_a_release_could_store():
