@@ -41,9 +41,8 @@ class MixedFleet(SecureFleet):
     """The last release writes the broker's files, and runs every process whose name is not in `upgraded`."""
 
     def __init__(self, folder: Path, agents: int) -> None:
-        super().__init__(
-            folder, agents, agent_options={"spawner": ""}
-        )  # a shared spawner would fork workers of its own version
+        # A shared spawner would fork workers of its own version. The duty keeps the endless jobs from taking all cores.
+        super().__init__(folder, agents, agent_options={"spawner": "", "duty": 0.1})
         self.upgraded = set[str]()
         self.prefixes = {OLD: LAST.unpack(folder / "last"), NEW: []}
         self._commands: dict[str, list[str]] = {}

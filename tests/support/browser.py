@@ -6,7 +6,8 @@ from urllib.parse import unquote
 
 from playwright.sync_api import expect, sync_playwright
 
-CHROMIUM = shutil.which("chromium")
+CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+"""The shell costs less, because it builds no browser window for each test."""
 TIMEOUT_MS = 120_000
 
 

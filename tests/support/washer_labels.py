@@ -4,10 +4,14 @@ import base64
 import io
 import json
 import re
+import time
 import urllib.request
 
 import numpy as np
 from PIL import Image
+
+POLL_S = 1.0
+"""The pause after an empty page. Without it, the requests take CPU time from the retraining."""
 
 
 def class_of(jpeg: bytes) -> str:
@@ -35,6 +39,8 @@ class WasherLabeller:
             self.wrong_guesses += labels[-1]["label"] != example["guess"]
         if labels:
             assert self._post("examples.label", model="washers", node="agent-1", labels=labels) == {"problems": {}}
+        else:
+            time.sleep(POLL_S)
         self.labelled += len(labels)
         return listed["loop"]
 

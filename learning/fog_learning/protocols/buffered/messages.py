@@ -115,7 +115,7 @@ class EvaluationCall(Struct, frozen=True, tag="EvaluationCall"):
 class EvaluationAnswer(Struct, frozen=True, tag="EvaluationAnswer", omit_defaults=True):
     """A trainer's answer to the EvaluationCall with this `base` and `digest`.
 
-    `metrics` is a partial result that the server pools with the others (`core.evaluation.evaluation_sums`). If it is empty,
+    `metrics` is a partial result that the server pools with the others (`evaluation_sums`). If it is empty,
     `reason` tells the user why.
     """
 

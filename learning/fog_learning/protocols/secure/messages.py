@@ -152,7 +152,7 @@ class SummedMetrics(Struct, frozen=True):
 
     training: Metrics = {}
     evaluation: Metrics = {}
-    """Evaluation metrics, in a form that can be pooled over nodes (see `core.evaluation.evaluation_sums`)."""
+    """Evaluation metrics, in a form that can be pooled over nodes (see `evaluation_sums`)."""
 
 
 class LocalUpdate(Struct, frozen=True):

@@ -72,7 +72,7 @@ class Update(ExpiringMessage, frozen=True, tag="Update"):
     """A trainer's answer to a RoundCall.
 
     `slots` names the data that it trained on. `metrics` are the training metrics (see `rounds.train_metrics`). If the
-    call asked for an evaluation, `evaluation` holds the node's result (see `core.evaluation.evaluation_sums`).
+    call asked for an evaluation, `evaluation` holds the node's result (see `evaluation_sums`).
     """
 
     round: Round

@@ -240,7 +240,7 @@ class HeldOutOutputs(Struct, frozen=True, tag="HeldOutputs"):
 
 
 class FrontEvaluationResult(Struct, frozen=True, tag="Evaluated"):
-    """Front -> trunk: its metrics, in the form of `core.evaluation.evaluation_sums`, or the reason why the evaluation failed."""
+    """Front -> trunk: its metrics, in the form of `evaluation_sums`, or the reason why the evaluation failed."""
 
     trunk_instance: ShortStr = field(name="life")
     attempt: NonNegativeInt

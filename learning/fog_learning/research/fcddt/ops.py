@@ -345,7 +345,7 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
     It adds the trunk's `features` for the previous batch to `outputs`, in place, and returns the activations (B, Z) of
     batch number `batch` as `rows`. After the last batch it instead reports the metrics of all held-out rows, in the
-    form of `core.evaluation.evaluation_sums`.
+    form of `evaluation_sums`.
     """
     held_out = backend.rows.held_out(backend.slot_of(task, params))
     batch_size = evaluation_batch_size(backend)

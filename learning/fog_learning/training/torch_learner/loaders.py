@@ -73,8 +73,9 @@ def _sum_batch_sizes(loader: Any, length: int) -> int:
         if len(sizes) != 1 or (size := sizes.pop()) is None or getattr(item, "ndim", None) == 1:
             warn(
                 public(
-                    "each item of a DataLoader with batch_size=None is counted as one example, since its tensors have no "
-                    "common batch axis; if they are batches, write the method count_examples in a subclass of TorchLearner"
+                    "each item of a DataLoader with batch_size=None is counted as one example, "
+                    "since its tensors have no common batch axis; "
+                    "if they are batches, write the method count_examples in a subclass of TorchLearner"
                 )
             )
             return length

@@ -145,7 +145,7 @@ def _batches_from_sources(backend: TensorBackend, inputs: dict[str, Any], slots:
 def _evaluate_batches(
     backend: TensorBackend, batches: _EvaluationBatches, segments: list[tuple[nn.Module, Weights]]
 ) -> Metrics:
-    """Run the segments on the features, and return the metrics in the form of `core.evaluation.evaluation_sums`."""
+    """Run the segments on the features, and return the metrics in the form of `evaluation_sums`."""
     loss = 0.0
     outputs = []
     for features, targets in zip(batches.features, batches.targets, strict=True):
