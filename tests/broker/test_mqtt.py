@@ -17,7 +17,7 @@ import paho.mqtt.client as paho
 import pytest
 from paho.mqtt.enums import CallbackAPIVersion
 
-from fog_common.bus import connection
+from fog_common.bus import connection, subscriptions
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BrokerConfig, Connected, Disconnected, Received, SubscriptionDenied, Will
 from fog_common.bus.mqtt import MqttBus
@@ -378,6 +378,23 @@ def test_a_subscription_that_is_refused_for_a_while_is_tried_again(connect: Any)
     assert refusing.late == 3
     ada.close()
     refusing.close()
+
+
+def test_a_filter_that_was_reported_as_refused_is_still_tried(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subscriptions, "RETRY_DELAYS_S", ())
+    monkeypatch.setattr(subscriptions, "RETRY_REFUSED_S", 0.0)
+    refusing = RefusingBroker()
+    ada, inbox = connect(refusing.port, "ada", "open/a", "late/a")
+    assert [inbox.next(Connected).refused for _ in range(2)] == [("late/a",), ()]
+    ada.close()
+    refusing.close()
+
+
+def test_a_suback_is_overdue_only_on_a_quiet_link() -> None:
+    waiting = subscriptions.Subscriptions()
+    waiting.record_sent(1, [("a", 0)])
+    checks = [(0, False), (29, False), (40, True), (41, False), (72, False)]
+    assert [waiting.is_overdue(*check) for check in checks] == [False] * 4 + [True]
 
 
 def test_a_listener_that_is_not_a_broker_is_reported_as_such(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:

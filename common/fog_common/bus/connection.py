@@ -73,6 +73,11 @@ CLOSE_TIMEOUT_S: Final = 2.0
 """How long `close` waits for the send queue to drain."""
 
 V5, V311 = MQTTProtocolVersion.MQTTv5, MQTTProtocolVersion.MQTTv311
+_NEEDED_FEATURES: Final = {
+    "Retain not supported": "retained messages; in mosquitto, set `retain_available true`",
+    "QoS not supported": "QoS 1; in mosquitto, set `max_qos 1` or higher",
+}
+"""By the reason with which a broker refuses the last will."""
 
 
 class ConnectionEnd(NamedTuple):
@@ -179,6 +184,7 @@ class MqttConnection:
         """How many QoS 1 messages may be unacknowledged on this connection."""
         self._subscriptions = Subscriptions()
         self._all_refused = False
+        self._has_new_messages = False
         self._unacknowledged: deque[tuple[paho.MQTTMessageInfo, QueuedMessage]] = deque()
         self._close_deadline = 0.0
         self._address = self._config.address_text
@@ -309,14 +315,15 @@ class MqttConnection:
             now = time.monotonic()
             if self._close_request.requested.is_set() and self._try_close(now):
                 return None
-            if self.connack_received and self._end is None:
-                self._sync_subscriptions()
             if self._all_refused and now >= self.connected_at + ALL_REFUSED_RETRY_S:
                 self._record_end(
                     ConnectionEnd("lost", f"{self._address} refuses {self._config.login_text} every subscription")
                 )
+            if self.connack_received and self._end is None:
+                self._sync_subscriptions()
             if now >= next_check_at:
                 self._check_link(now)
+                self._check_subscriptions(now)
                 next_check_at = now + CHECK_INTERVAL_S
             if client.want_write():
                 client.loop_write()
@@ -367,6 +374,18 @@ class MqttConnection:
                     has_work = client.want_write() or client.has_partial_packet or self._state.queued_bytes
                     if not has_work:
                         waker.wait(self._options.batch_delay_s)
+
+    def _check_subscriptions(self, now: float) -> None:
+        """Connect anew if a SUBACK is overdue, or so that `Connected` says that a filter is no longer refused."""
+        is_busy = self._has_new_messages or self._client.has_partial_packet or not self._is_drained()
+        self._has_new_messages = False
+        if self._subscriptions.is_overdue(now, is_busy and self.connected_at > 0):
+            self._record_end(ConnectionEnd("lost", f"{self._address} does not answer a subscription"))
+        elif self._subscriptions.has_recovered and self._is_drained():
+            self._record_end(
+                ConnectionEnd("lost", "connecting anew, since a subscription is granted now", planned=True)
+            )
+            self._disconnect()
 
     def _check_link(self, now: float) -> None:
         """Measure the link, fit the buffers to its rate, and ping or give up if that is due."""
@@ -577,6 +596,8 @@ class MqttConnection:
                 self._record_end(
                     ConnectionEnd("refused", f"{self._address} refuses {version_name}", version_refused=True)
                 )
+            elif feature := _NEEDED_FEATURES.get(str(reason)):
+                self._record_end(ConnectionEnd("refused", f"{self._address} must allow {feature}"))
             else:
                 denied = str(reason) in ("Not authorized", "Bad user name or password")
                 hint = "; check broker.username and broker.password" if denied and not self._config.tls_cert else ""
@@ -627,6 +648,7 @@ class MqttConnection:
         self._on_received(Received(topic, bytes(message.payload), message.retain))
 
     def _on_received(self, message: Received) -> None:
+        self._has_new_messages = True
         if (claim := self._options.claim) is not None and message.topic == claim.topic:
             if claim.is_superseded_by(message.payload):
                 explanation = (
