@@ -113,10 +113,12 @@ def _check_file_is_whole(file: str, last_frame_s: float, skipped_s: float) -> No
     """
     import av
 
+    from fog_agent.sources.video_input import open_video
+
     if not Path(file).is_file():  # a pipe cannot be read again
         return
     size_bytes = Path(file).stat().st_size
-    with av.open(f"file:{file}", metadata_errors="ignore") as container:
+    with open_video("video", file) as container:
         is_truncated = any(entry.pos + entry.size > size_bytes for entry in container.streams.video[0].index_entries)
         declared_s = (container.duration or 0) / av.time_base
     ending = f"its frames end after about {last_frame_s:.0f} of {declared_s:.0f} s"

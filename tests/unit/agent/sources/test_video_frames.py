@@ -11,13 +11,16 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.frame_converter import FrameConverter
 from fog_agent.sources.video_frames import video_rows
 from fog_agent.sources.video_input import explain
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import DeclaredImage, ImageInput
 from fog_learning.data.images.pixels import fit_image
+from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.media import file_rows
+from fogctl.prediction.video_answers import FrameModel, frame_answers
 from support.cameras import BLUE, GREEN, RED, has_colour, image_signature, plain_image, write_clip
 
 
@@ -186,3 +189,11 @@ def test_a_file_whose_metadata_is_not_utf_8_is_read(tmp_path):
     assert b"VideoHandler" in clip.read_bytes()
     clip.write_bytes(clip.read_bytes().replace(b"VideoHandler", "Förderband 1".encode("latin-1")))
     assert len(list(video_rows(str(clip), image_signature(), None))) == 20
+
+
+def test_fogctl_predict_reads_a_whole_file_with_this_release_of_pyav(tmp_path):
+    signature = image_signature()
+    (output,) = signature.outputs
+    model = FrameModel(signature, lambda *_: (array_tensor(output, np.ones((1, *output.shape[1:]), np.float32)),))
+    source = SourceConfig(video=str(write_clip(tmp_path / "clip.mp4", [plain_image(RED)] * 3)))
+    assert len(list(frame_answers(model, source, None, None))) == 3
