@@ -236,7 +236,7 @@ test-python313: build/python313/.ready
 	build/node313/bin/python -m pip install --quiet --no-compile $(PIP_ARGS) $$(grep -E '^(pytest|hypothesis)==' constraints.txt) \
 		"foglearn[sensor-demo,video] @ git+file://localhost$(CURDIR)@$$(git rev-parse HEAD)"
 	build/node313/bin/python -m pytest --tier chaos $(NO_SKIPS) tests/e2e/test_sensor_demo.py::test_the_sensor_demo_leads_from_a_recording_to_an_alarm \
-		tests/unit/agent/sources/test_video_frames.py tests/integration/agent/sources/test_camera.py $(ARGS)
+		tests/unit/agent/sources/test_video_frames.py tests/integration/agent/sources/test_camera.py tests/integration/agent/sources/test_http_camera.py $(ARGS)
 
 # this build replaces the module onnxruntime, so it gets a folder of its own, which comes first on the path
 build/openvino/.ready: tests/openvino/requirements.txt | $(READY)

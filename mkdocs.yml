@@ -53,6 +53,7 @@ nav:
   - How-to guides:
       - Cameras and sensors:
           - how-to/sensors.md
+          - how-to/gateways.md
           - how-to/detectors.md
           - how-to/cameras.md
           - how-to/record.md

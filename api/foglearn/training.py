@@ -23,6 +23,7 @@ from foglearn.choosing.choice import TASKS, Answer, ChosenJob, Draft, Holding, Q
 from foglearn.choosing.examples import PHOTO_BASE, draft_for_examples, draft_for_private_photos, training_in_steps
 from foglearn.choosing.fleet_data import survey_fleet
 from foglearn.choosing.local_data import survey_this_machine
+from foglearn.choosing.recorded import explain_recordings
 from foglearn.choosing.tables import draft_for_table
 from foglearn.client import Client
 from foglearn.jobfile import to_yaml_types
@@ -146,6 +147,9 @@ def _choose(
     label = " ".join((label or str(given_data.get("label") or "")).split())
     if label and task == "anomalies":
         raise ConfigError("finding anomalies needs no label; leave out --label or --task")
+    survey.features, survey.ignore = (
+        config.convert(given_data.get(key) or [], list[str], key=f"data.{key}") for key in ("features", "ignore")
+    )
     draft = _draft(survey, label, next((known for known in TASKS if known == task), None), format)
     if isinstance(draft, Question):
         return ChosenJob(dataset=survey.name, nodes=tuple(survey.nodes), question=draft)
@@ -156,6 +160,10 @@ def _choose(
     if draft.withholds_classes and traits_of(draft.model["name"]).sums_by_class:
         _hide_class_counts(survey, draft)
     job = _with_changes(_job_of(survey, draft, name, select), changes)
+    explain_recordings(survey, draft)
+    if survey.ignore and "features" in draft.data:  # the chosen quantities of a recording are without them already
+        job["data"]["features"] = draft.data["features"]
+        del job["data"]["ignore"]
     reasons = [draft.finding, draft.model_reason, *draft.details, _evaluation_reason(survey, draft)]
     if survey.nodes and traits_of(draft.model["name"]).is_from_sums:
         reasons.append(_SUMS_DISCLOSURE)

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from fog_agent.shared.source_config import SiteBroker
+from fog_agent.sources.base import MachineHealth, SensorHealth
 from fog_agent.worker.events.publisher import REPEAT_STATUS_S, RETRY_REFUSED_S, EventPublisher
 from fog_common.bus.base import Received
 from fog_common.errors import ConfigError
@@ -286,3 +287,62 @@ def test_a_broker_that_cannot_be_used_is_refused_with_its_key(keys: dict, error:
     broker = SiteBroker("127.0.0.1", free_port(), **keys)
     with pytest.raises(ConfigError, match=error):
         EventPublisher("plant", broker, fleet="f", node="n", model="m", source="s", state_dir=tmp_path, hold_s=None)
+
+
+@pytest.mark.parametrize(
+    ("are_named", "parent"),
+    [(True, "hall/alarms/machines/{}/pump-watch/pump"), (False, "hall/alarms/pi-1/pump-watch/pump/series/{}")],
+)
+def test_each_machine_has_its_own_status_and_device(broker, publishers, are_named, parent):
+    odd, level = '<b>/+#% "{{1}}"', '<b>%2F%2B%23%25 "{{1}}"'
+    clock = Clock()
+    publisher = publishers(broker.port, discovery=True, names_machines=are_named, clock=clock)
+    machines = dict.fromkeys([odd, "saw"], MachineHealth("live"))
+
+    def report(number):
+        """The acknowledgement of an event proves that no earlier status is still under way."""
+        publisher.add([answer(number)._replace(fields={"series": "saw", "anomaly": False}, machine="saw" * are_named)])
+        wait_for_delivery(publisher, lambda delivery: not delivery.queued)
+        publisher.set_status(SensorHealth(state="live", machines=machines), None, 3, DETECTOR)
+
+    with Listener(broker.port) as listener:
+        publisher.add([answer(0)._replace(fields={"series": odd, "anomaly": True}, machine=odd * are_named)])
+        publisher.start()
+        report(1)
+        listener.next(f"{parent.format(level)}/events" if are_named else EVENTS, series=odd)
+        listener.next(f"{parent.format(level)}/status", alive=True, anomaly=True, series=odd)
+        machines = machines | {odd: MachineHealth("silent", "no reading")}
+        report(2)
+        assert "anomaly" not in listener.next(f"{parent.format(level)}/status", alive=False, reason="no reading")
+        configs = [json.loads(each.payload) for each in listener.messages if each.topic.endswith("/anomaly/config")]
+    assert len({config["unique_id"] for config in configs}) == 3
+    (config,) = [config for config in configs if odd in config["device"]["name"]]
+    assert ("pi-1" in str(config["device"])) != are_named
+    assert [each["topic"] for each in config["availability"]] == [config["state_topic"], STATUS]
+    with Listener(broker.port) as late:
+        whole = late.next(STATUS, alive=True, unsettled=True, anomaly=False)
+        assert whole["all_series"][odd] == {"alive": False, "state": "silent"}
+        publisher.close()
+        late.next(f"{parent.format('saw')}/status", state="stopped")
+
+
+def test_a_source_with_a_machines_name_leaves_the_node_out_of_its_topics(broker, publishers):
+    publisher = publishers(broker.port, machine="pump-7")
+    with Listener(broker.port) as listener:
+        publisher.add([answer(1)])
+        publisher.start()
+        listener.next("hall/alarms/machines/pump-7/pump-watch/pump/status", machine="pump-7")
+        listener.next("hall/alarms/machines/pump-7/pump-watch/pump/events", machine="pump-7", node="pi-1")
+
+
+@pytest.mark.parametrize("setting", ["retain_available false", "max_qos 0"])
+def test_a_broker_that_lacks_what_events_need_has_its_setting_named(tmp_path, publishers, setting):
+    port = free_port()
+    (tmp_path / "conf").write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\n{setting}\n")
+    with subprocess.Popen([find_mosquitto(), "-c", tmp_path / "conf"], stderr=subprocess.DEVNULL) as process:
+        try:
+            publisher = publishers(port)
+            publisher.start()
+            assert setting.split()[0] in wait_for_delivery(publisher, lambda each: "must allow" in each.problem).problem
+        finally:
+            process.terminate()

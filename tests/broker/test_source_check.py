@@ -188,3 +188,8 @@ def test_a_source_that_is_stuck_does_not_hold_up_the_check(run_check, monkeypatc
     released.set()
     assert code == 3
     assert "sources.drop: no answer within" in output
+
+
+def test_a_misspelt_source_in_the_policy_gets_a_warning(run_check, tmp_path):
+    code, output = run_check(f"sources: {{gate: {{folder: {tmp_path}}}}}\npolicy: {{record: {{sources: [gaet]}}}}")
+    assert code == 0 and "warning: policy.record.sources names gaet" in output

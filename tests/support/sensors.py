@@ -86,6 +86,10 @@ class FakeSensor:
         return [dict(reading.values) for reading in self.readings]
 
     @property
+    def timed_values(self) -> list[tuple[float, dict[str, float | str]]]:
+        return [(reading.time, dict(reading.values)) for reading in self.readings]
+
+    @property
     def inputs(self) -> list[Any]:
         """The first tensor of each example, as a list and without its batch axis."""
         return [tensor_array(example.inputs[0])[0].tolist() for example in self.examples]

@@ -38,6 +38,7 @@ from fog_agent.worker.http.access import (
     server_url,
 )
 from fog_common.cli import json_envelope
+from fog_common.config import unknown_name_message
 from fog_common.config.passwords import hide_passwords
 from fog_common.energy.reader import ON_MAINS
 from fog_common.errors import ConfigError, FogError, Refused
@@ -204,6 +205,9 @@ def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
             "set energy.idle_w, or remove the limit"
         )
     check_budgets(config)
+    if unknown := [name for name in config.policy.record.sources if name not in config.sources]:
+        hint = unknown_name_message(unknown[0], list(config.sources), "source")
+        return f"{config.policy.text}; warning: policy.record.sources names {unknown[0]}: {hint}"
     return config.policy.text
 
 

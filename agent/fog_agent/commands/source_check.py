@@ -27,6 +27,7 @@ from fog_agent.sources.opening import open_source
 from fog_common.bus.tls import is_loopback
 from fog_common.cli.extras import missing_extra_error
 from fog_common.errors import ConfigError, FogError, Refused, Unreachable
+from fog_common.wire.text import format_list
 
 OPEN_TIMEOUT_S: Final = 20.0
 """How long a source has for its first frame. Some cameras send a keyframe only every 10 s."""
@@ -102,6 +103,8 @@ class SiteCheck:
         if not broker.publish_under:
             return "it takes no events, because it has no `publish_under`"
         text = f"events would go to {broker.publish_under}/{self._config.node}/MODEL/SOURCE/events"
+        if any(each.machine or each.names_machines for each in self._config.sources.values()):
+            text += f", those of named machines to {broker.publish_under}/machines/MACHINE/MODEL/SOURCE/events"
         discovery_text = f", and discovery to {broker.discovery_prefix}/" if broker.discovery else ""
         return f"{text}{discovery_text} (the right to write there is not tested)"
 
@@ -135,7 +138,7 @@ class SiteCheck:
                 )
         frame = frames[-1]
         assert isinstance(frame, Photo)
-        return f"a frame of {self._describe_picture(name, BytesIO(frame.content))}", ""
+        return f"a frame of {self._describe_picture(name, BytesIO(frame.content))}", frame.problem
 
     def _check_folder(self, name: str, source: Source) -> tuple[str, str]:
         """A source gives only the photos that arrive from now on, so this shows the last one that is there."""
@@ -177,7 +180,7 @@ def _start(check: Callable[[], Finding]) -> Future[Finding]:
 
 
 def _camera_error_type(config: SourceConfig, problem: str) -> type[FogError]:
-    if not config.rtsp:
+    if not config.address:
         return ConfigError
     return Refused if "(401)" in problem or "(403)" in problem else Unreachable
 
@@ -185,11 +188,13 @@ def _camera_error_type(config: SourceConfig, problem: str) -> type[FogError]:
 def _check_sensor(source: Source) -> tuple[str, str]:
     """Listen for a while, and describe the latest value of each quantity. Return that and a warning."""
     values: dict[str, float | str] = {}
+    machines = set()
     deadline = time.monotonic() + LISTEN_S
     while time.monotonic() < deadline:
         for reading in source.read(POLL_S):
             assert isinstance(reading, Reading)
             values.update(reading.values)
+            machines.add(reading.machine)
     health = source.health()
     if health.state == "failed":
         raise Refused(health.problem)
@@ -201,4 +206,6 @@ def _check_sensor(source: Source) -> tuple[str, str]:
     ]
     if len(values) > MAX_SHOWN_VALUES:
         shown.append(f"and {len(values) - MAX_SHOWN_VALUES} more")
+    if names := sorted(machines - {""}):
+        shown.append(f"from the machines {format_list(names)}")
     return ", ".join(shown), health.last_fault

@@ -266,7 +266,12 @@ class Daemon:
     def _measure_profile(self) -> Profile:
         profile = self._measure_hardware()
         names = tuple(sorted({*profile.datasets, *self._recorded.paths}))
-        return replace(profile, datasets=names, recordings=self._recorded.names or UNSET)
+        return replace(
+            profile,
+            datasets=names,
+            recordings=self._recorded.names or UNSET,
+            blind_recordings=self._recorded.blind or UNSET,
+        )
 
     def _recording_manager(self) -> RecordingManager:
         """Return the manager of recordings, which is started at its first use, because most agents never need it."""

@@ -262,7 +262,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
                 )
         for name, source in self.sources.items():
             for key in ("device", "video", "folder"):
-                if may_hold_password(getattr(source, key)):  # a path is shown in logs and errors
+                if not source.address and may_hold_password(getattr(source, key)):  # a path is shown in logs
                     raise ValueError(
                         f"sources.{name}.{key}: expected a path on this machine, got an address; "
                         "write a camera's address under `rtsp`, and mount a shared folder first"

@@ -13,13 +13,15 @@ from msgspec import Meta, Struct
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.ids import Id
-from fog_common.wire.serving.sources import SOURCE_KINDS, SourceKind, SourceTraits
+from fog_common.wire.serving.sources import MAX_MACHINE_CHARS, SOURCE_KINDS, SourceKind, SourceTraits
 
 Fraction = Annotated[float, Meta(ge=0, le=1, description="a fraction of the width or height, from 0 to 1")]
+Pixels = Annotated[int, Meta(ge=1, le=16_384)]
 QuantityName = Annotated[str, Meta(min_length=1, max_length=200)]
 DEFAULT_FRAME_RATE: Final = 5.0
-_RTSP_ADDRESS: Final = re.compile(
-    r"(?P<scheme>rtsps?)://(?:[^/?#\[\]]*@)?"
+MACHINE_LEVEL: Final = "{machine}"
+_CAMERA_ADDRESS: Final = re.compile(
+    r"(?P<scheme>rtsps?|https?)://(?:[^/?#\[\]]*@)?"
     r"(?P<host>(?:[\w.-]+|\[[0-9a-f.]*:[0-9a-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d{0,5}))?)(?P<rest>[/?#].*)?",
     re.IGNORECASE | re.ASCII,
 )
@@ -89,7 +91,9 @@ class SensorTopics(Struct, frozen=True, forbid_unknown_fields=True):
     broker: Id
     """The name of a broker under `brokers`."""
     topic: str | Annotated[tuple[str, ...], Meta(min_length=1, max_length=64)]
-    """A topic filter such as `hall/pump-1/#`, or a list of them."""
+    """A topic filter such as `hall/pump-1/#`, or a list of them. In `hall/{machine}/#`, that level of each topic
+    names a machine.
+    """
     time: Annotated[str, Meta(max_length=200)] = ""
     """The field of the JSON messages that has the time of the reading, in ISO 8601 or as a number since 1970. Without
     it, a reading has the time at which it arrives.
@@ -102,12 +106,28 @@ class SensorTopics(Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError(
                 "topic: expected a filter such as hall/pump-1/#, in which + or # is a whole level and # is the last"
             )
+        if any(topic.startswith(("$share/", "$queue/")) for topic in self.filters):
+            raise ValueError(
+                "topic: a shared subscription ($share) gives each reader only some of the readings; "
+                "write the filter without that prefix"
+            )
+        counts = {
+            count
+            for topic in self.filters
+            for count in (topic.count(MACHINE_LEVEL), topic.split("/").count(MACHINE_LEVEL))
+        }
+        if counts not in ({0}, {1}):
+            raise ValueError("topic: {machine} must be one whole level of every filter, as in hall/{machine}/#")
         if len(set(self.names.values())) < len(self.names):
             raise ValueError("names: two quantities get the same name; give each its own")
 
     @property
     def filters(self) -> tuple[str, ...]:
         return (self.topic,) if isinstance(self.topic, str) else self.topic
+
+    @property
+    def names_machines(self) -> bool:
+        return MACHINE_LEVEL in self.filters[0]
 
 
 class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
@@ -118,15 +138,17 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
     device: str = ""
     """A V4L2 camera, such as `/dev/video0`. A path under `/dev/v4l/by-id` stays the same when cameras are added."""
     video: str = ""
-    """A video file, which stands in for a camera. It is played at its own speed, again and again."""
+    """The address of a camera's MJPEG stream or snapshot, such as `http://10.0.0.9/stream`. Or a video file, which is
+    played at its own speed, again and again.
+    """
     folder: str = ""
     """A folder into which a camera drops photos. Each new one is read once, and none is changed or deleted."""
     mqtt: SensorTopics | None = None
     """The topics of a sensor on a broker of the site."""
     username: str = ""
-    """The user name at an RTSP camera."""
+    """The user name at a network camera."""
     password_file: str = ""
-    """A file with the password of an RTSP camera. A relative path starts at the configuration file's folder."""
+    """A file with the password of a network camera. A relative path starts at the configuration file's folder."""
     region: tuple[Fraction, Fraction, Fraction, Fraction] | None = None
     """The part of each image that the model sees, as its left, top, right and bottom edge in fractions of the width and
     height. `[0.5, 0, 1, 1]` is the right half, and `null` is the whole image.
@@ -134,28 +156,41 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
     rate: Annotated[float, Meta(gt=0, le=1000)] | None = None
     """The most frames per second that are taken from a camera or a video. `null` means 5."""
     tls_ca: str = ""
-    """A PEM file with the certificate of an `rtsps://` camera, or that of its CA. The camera's certificate must then
-    also name the host in `rtsp`. Without this key, it is not verified.
+    """A PEM file with the certificate of an `rtsps://` or `https://` camera, or that of its CA. The camera's
+    certificate must then also name the host in its address. Without this key, it is not verified.
+    """
+    size: tuple[Pixels, Pixels] | None = None
+    """The width and height to ask of a `device`, which takes the nearest that it has. `null` keeps its current size."""
+    machine: Annotated[str, Meta(max_length=MAX_MACHINE_CHARS)] = ""
+    """The name of the one machine that the source watches, such as `pump-7`. Its topics then carry this name in place
+    of the node's.
     """
 
     def __post_init__(self) -> None:
         if sum(bool(getattr(self, kind)) for kind in SOURCE_KINDS) != 1:
             raise ValueError(f"give exactly one of {', '.join(SOURCE_KINDS)}")
-        if self.rtsp and not _is_rtsp_address(self.rtsp):  # the address may hold a password, so it is not quoted
+        if self.address and not _is_camera_address(
+            self.address
+        ):  # the address may hold a password, so it is not quoted
             raise ValueError(
-                "rtsp: expected an address such as rtsp://10.0.0.9/main; "
+                f"{self.kind}: expected an address such as rtsp://10.0.0.9/main or http://10.0.0.9/stream; "
                 "give a login with `username` and `password_file`"
             )
         for key, applies in (
-            ("username", self.kind == "rtsp"),
-            ("password_file", self.kind == "rtsp"),
+            ("username", bool(self.address)),
+            ("password_file", bool(self.address)),
+            ("size", self.kind == "device"),
             ("region", self.traits.gives == "photos"),
             ("rate", self.traits.is_video),
         ):
             if getattr(self, key) and not applies:
                 raise ValueError(f"{key}: it does not apply to a source with `{self.kind}`; leave it out")
-        if self.tls_ca and not self.rtsp.startswith("rtsps://"):
-            raise ValueError("tls_ca: it applies only to a camera whose address begins with rtsps://")
+        if self.tls_ca and not self.address.startswith(("rtsps://", "https://")):
+            raise ValueError("tls_ca: it applies only to a camera whose address begins with rtsps:// or https://")
+        if not self.machine.isprintable() or self.machine != self.machine.strip() or MACHINE_LEVEL in self.machine:
+            raise ValueError("machine: expected a name such as pump-7")
+        if self.machine and self.names_machines:
+            raise ValueError("machine: the filter has {machine}, which names the machines already; leave the key out")
         if self.region is not None:
             left, top, right, bottom = self.region
             if left >= right or top >= bottom:
@@ -170,6 +205,15 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
         return SOURCE_KINDS[self.kind]
 
     @property
+    def names_machines(self) -> bool:
+        return self.mqtt is not None and self.mqtt.names_machines
+
+    @property
+    def address(self) -> str:
+        """That of a network camera, which may hold a password. It is empty for any other source."""
+        return self.video if self.video.startswith(("http://", "https://")) else self.rtsp
+
+    @property
     def frame_rate(self) -> float:
         return self.rate or DEFAULT_FRAME_RATE
 
@@ -178,7 +222,7 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
         """Where the source is, for people. Some cameras have the password in the path, so only the host is shown."""
         if self.mqtt is not None:
             return f"{', '.join(self.mqtt.filters)} on {self.mqtt.broker}"
-        if address := _RTSP_ADDRESS.fullmatch(self.rtsp):
+        if address := _CAMERA_ADDRESS.fullmatch(self.address):
             # With an @ further on, the host cannot be told from a part of the password.
             is_ambiguous = "@" in (address["rest"] or "")
             return f"{address['scheme']}://{'***' if is_ambiguous else address['host']}"
@@ -200,6 +244,6 @@ def _is_topic_filter(text: str) -> bool:
     return 0 < len(text) <= 512 and text.isprintable() and has_whole_wildcards and "#" not in levels[:-1]
 
 
-def _is_rtsp_address(address: str) -> bool:
-    match = _RTSP_ADDRESS.fullmatch(address)
+def _is_camera_address(address: str) -> bool:
+    match = _CAMERA_ADDRESS.fullmatch(address)
     return match is not None and 0 < int(match["port"] or 554) <= 65_535

@@ -27,6 +27,8 @@ def credential_files(entry: SourceConfig | SiteBroker) -> dict[str, str]:
 
 def media_paths(entry: SourceConfig | SiteBroker) -> dict[str, str]:
     """Return the entry's video file or folder of photos, by its key."""
+    if isinstance(entry, SourceConfig) and entry.address:
+        return {}
     return {key: name for key in _MEDIA_KEYS if (name := getattr(entry, key, ""))}
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.serving.sources import SourceHealth
+from fog_common.wire.serving.sources import SourceHealth, SourceStatus
 from fog_learning.data.images.pixels import Region
 from fog_learning.serving.inference.messages import InferTensors
+
+MAX_UNUSABLE_PHOTOS: Final = 3
+"""A source has failed after so many in a row."""
 
 
 class Reading(NamedTuple):
@@ -18,6 +21,10 @@ class Reading(NamedTuple):
     """In seconds since 1970."""
     values: Mapping[str, float | str]
     """A boolean is 0 or 1, and a value that the sensor reports as missing is NaN."""
+    machine: str = ""
+    """It is empty unless the source tells several machines apart."""
+    aliases: Mapping[str, str] = {}
+    """The names of quantities by their place in the message, such as `values.0.v`, which job files may use."""
 
 
 class Photo(NamedTuple):
@@ -30,6 +37,8 @@ class Photo(NamedTuple):
     """The suffix for the file, such as `.jpg`."""
     size: tuple[int, int]
     """Width and height."""
+    problem: str = ""
+    """Why it shows nothing, if so."""
 
 
 class Example(NamedTuple):
@@ -48,6 +57,19 @@ class Example(NamedTuple):
     """The width and height of the whole upright photo or frame."""
     region: Region | None = None
     """The source's region in it."""
+    problem: str = ""
+    """Why the photo or frame shows nothing, if so. There are no inputs if it cannot even be decoded."""
+
+
+class MachineHealth(NamedTuple):
+    state: SourceStatus
+    problem: str = ""
+
+
+class SensorHealth(SourceHealth, frozen=True, kw_only=True):
+    """The health of a source with several machines. An id from a message is a reading, so this stays in the site."""
+
+    machines: dict[str, MachineHealth]
 
 
 class Source(Protocol):

@@ -67,11 +67,11 @@ class Camera:
 
     def __init__(self, name: str, config: SourceConfig) -> None:
         require_pyav(f"sources.{name}")
-        address = rtsp_address(name, config) if config.rtsp else config.device or config.video
+        address = address_with_login(name, config) if config.address else config.device or config.video
         if config.tls_ca:
             _check_ca_file(name, config.tls_ca)
         region = config.region or WHOLE_IMAGE
-        self._settings = Open(cast(VideoKind, config.kind), address, config.frame_rate, region, config.tls_ca)
+        self._settings = Open(video_kind(config), address, config.frame_rate, region, config.tls_ca, config.size)
         self._supervisor = threading.Thread(target=self._supervise, name=f"camera-{name}", daemon=True)
         self._closed = threading.Event()
         self._changed = threading.Condition()
@@ -95,7 +95,7 @@ class Camera:
 
     def read(self, timeout_s: float) -> Sequence[Photo]:
         taken = self._take(Take(timeout_s))
-        return [Photo(taken.time, taken.content, ".jpg", taken.size)] if taken.content else []
+        return [Photo(taken.time, taken.content, ".jpg", taken.size, taken.problem)] if taken.content else []
 
     def examples(self, signature: Signature, timeout_s: float, limit: int) -> Sequence[Example]:
         image_input = signature.accepted_image
@@ -105,7 +105,11 @@ class Camera:
             return []
         pixels = np.frombuffer(taken.content, np.uint8).reshape(image_input.shape)
         inputs = model_inputs(pixels, signature)
-        return [Example(taken.time, taken.arrived_at, inputs, {}, taken.seen, taken.size, self._settings.region)]
+        return [
+            Example(
+                taken.time, taken.arrived_at, inputs, {}, taken.seen, taken.size, self._settings.region, taken.problem
+            )
+        ]
 
     def health(self) -> SourceHealth:
         with self._changed:
@@ -253,6 +257,10 @@ class Camera:
             totals.live_until = report.live_until
 
 
+def video_kind(config: SourceConfig) -> VideoKind:
+    return "http" if config.address.lower().startswith("http") else cast(VideoKind, config.kind)
+
+
 def require_pyav(subject: str) -> None:
     if importlib.util.find_spec("av") is None:
         raise ConfigError(f"{subject}: cameras and videos need the extra `video`; pip install 'foglearn[video]'")
@@ -268,11 +276,11 @@ def _check_ca_file(name: str, path: str) -> None:
         raise ConfigError(f"sources.{name}.tls_ca: cannot read {path}: {error.strerror}") from None
 
 
-def rtsp_address(name: str, config: SourceConfig) -> str:
+def address_with_login(name: str, config: SourceConfig) -> str:
     """Return the address with the login in it. `username` and `password_file` replace those in the address."""
-    parts = urlsplit(config.rtsp)
+    parts = urlsplit(config.address)
     if not config.username and not config.password_file:
-        return config.rtsp
+        return config.address
     username = config.username or unquote(parts.username or "")
     if not username:
         raise ConfigError(f"sources.{name}.username: a password needs a user name, such as admin")
@@ -284,5 +292,5 @@ def rtsp_address(name: str, config: SourceConfig) -> str:
     if len(login) > MAX_LOGIN_CHARS:
         raise ConfigError(f"sources.{name}: the user name and password are too long for FFmpeg; use a shorter password")
     host = parts.netloc.rpartition("@")[2]
-    path_and_query = config.rtsp.partition(f"//{parts.netloc}")[2]
+    path_and_query = config.address.partition(f"//{parts.netloc}")[2]
     return f"{parts.scheme}://{login}@{host}{path_and_query}"

@@ -29,7 +29,7 @@ def main() -> None:
 
     settings = receive_message(requests)
     assert isinstance(settings, Open)
-    reader = FrameReader(settings.kind, settings.address, settings.rate, send, settings.tls_ca)
+    reader = FrameReader(settings.kind, settings.address, settings.rate, send, settings.tls_ca, settings.size)
     arguments = (requests, send, reader.newest, FrameConverter(settings.region))
     threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()
     with _ending_the_process(send):
@@ -58,13 +58,14 @@ def _take(request: Take, newest: NewestFrame, converter: FrameConverter) -> Take
     arrived = newest.take(request.timeout_s)
     if arrived is None:
         return Taken()
+    problem = converter.problem(arrived.frame)
     image_input = request.declared_image or request.image
     if image_input is not None:
         content = converter.pixels(arrived.frame, image_input).tobytes()
         seen, size = converter.framing(arrived.frame, image_input)
-        return Taken(content, arrived.time, arrived.arrived_at, size, seen)
+        return Taken(content, arrived.time, arrived.arrived_at, size, seen, problem)
     image = converter.image(arrived.frame)
-    return Taken(jpeg_bytes(image), arrived.time, arrived.arrived_at, image.size)
+    return Taken(jpeg_bytes(image), arrived.time, arrived.arrived_at, image.size, problem=problem)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from msgspec import Struct
 from fog_common.wire.data.media import DeclaredImage, ImageInput
 from fog_learning.data.images.pixels import Region
 
-VideoKind = Literal["rtsp", "device", "video"]
+VideoKind = Literal["rtsp", "http", "device", "video"]
 OPEN_TIMEOUT_S: Final = 5.0
 """PyAV allows this time twice, for connecting and for the first packet."""
 MAX_REPORT_GAP_S: Final = 2 * OPEN_TIMEOUT_S + 2
@@ -25,10 +25,11 @@ class Open(Struct, frozen=True, tag=True):
 
     kind: VideoKind
     address: str
-    """The path, or the RTSP address with user name and password."""
+    """The path, or the camera's address with user name and password."""
     rate: float
     region: Region
     tls_ca: str = ""
+    size: tuple[int, int] | None = None
 
     def __repr__(self) -> str:
         return f"Open({self.kind})"
@@ -53,6 +54,8 @@ class Taken(Struct, frozen=True, tag=True):
     """The width and height of a JPEG, or for fitted pixels those of the whole upright frame."""
     seen: Region | None = None
     """The part of the whole frame that fitted pixels show."""
+    problem: str = ""
+    """Why the frame shows nothing, if so."""
 
 
 class Report(Struct, tag=True):

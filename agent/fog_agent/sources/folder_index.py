@@ -11,15 +11,19 @@ import heapq
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
+from fog_learning.data.system_folders import is_system_name
 
 RECENT_FILES: Final = 32
 OTHER_FILES_PER_POLL: Final = 200
+MAX_CLOCK_LEAD_NS: Final = 60 * 10**9
+MOVE_S: Final = 10.0
+"""A move may show in its two folders at different polls."""
 TIMESTAMP_STEP_S: Final = 2.0
 """The coarsest step of a file system's clock. A folder can change twice within it and keep its timestamp."""
 
@@ -38,20 +42,26 @@ def file_stamp(status: os.stat_result) -> int:
 
 
 class FolderIndex:
-    """Knows the photos under `root` by their relative paths. It follows no link, and skips hidden names."""
+    """Knows the photos under `root` by their relative paths. It follows no link, and skips system names."""
 
     def __init__(self, root: str, on_fault: Callable[[str, str], None]) -> None:
         self._root = root
         self._on_fault = on_fault
         self._identity: tuple[int, int] | None = None
         self._old_until_ns = time.time_ns()
+        self._has_polled = False
         self._folders: dict[str, _Folder] = {}
         self._recent: list[str] = []
         self._others: Iterator[str] = iter(())
+        self._unread: set[str] = set()
+        """The photos that were reported, but not yet marked as seen."""
+        self._gone: dict[int | None, float] = {}
+        """When each photo that needs no answer has left its place, by its stamp, which a move keeps."""
 
     def poll(self, now: float) -> list[str]:
         """Return the photos that have appeared or changed, oldest first. Raises OSError if the root is unreadable."""
         polled_at_ns = time.time_ns()
+        is_first_poll, self._has_polled = not self._has_polled, True
         root_status = os.stat(self._root)
         identity = (root_status.st_dev, root_status.st_ino)
         changed: dict[str, int] = {}
@@ -60,16 +70,29 @@ class FolderIndex:
             self._look_at(path, changed)
         latest = heapq.nlargest(RECENT_FILES, changed, key=changed.__getitem__)
         self._recent = list(dict.fromkeys(latest + self._recent))[:RECENT_FILES]
-        if identity != self._identity:
-            # At the start, or when a share is mounted here, only a file's time tells whether it is new.
-            changed = {path: changed_ns for path, changed_ns in changed.items() if changed_ns >= self._old_until_ns}
-            self._identity = identity
+        if is_first_poll:
+            changed = {}
+        elif identity != self._identity:
+            # When a share is mounted here, only a file's time tells whether it is new. One from the future shows that
+            # this machine's clock is behind.
+            until_ns = time.time_ns() + MAX_CLOCK_LEAD_NS
+            changed = {path: at_ns for path, at_ns in changed.items() if self._old_until_ns <= at_ns <= until_ns}
+        self._identity = identity
+        self._gone = {stamp: left_at for stamp, left_at in self._gone.items() if now - left_at < MOVE_S}
+        changed = {path: at_ns for path, at_ns in changed.items() if not self.has_moved(path)}
+        self._unread.update(changed)
         if any(folder.photos for folder in self._folders.values()):
             self._old_until_ns = polled_at_ns
         return sorted(changed, key=lambda path: (changed[path], path))
 
+    def has_moved(self, path: str) -> bool:
+        """Whether a photo is one that was seen at another place."""
+        parent, _, name = path.rpartition(os.sep)
+        return parent in self._folders and self._folders[parent].photos.get(name, 0) in self._gone
+
     def mark_seen(self, path: str, stamp: int) -> None:
         """Do not report the photo again until it differs from this stamp."""
+        self._unread.discard(path)
         parent, _, name = path.rpartition(os.sep)
         if parent in self._folders:
             self._folders[parent].photos[name] = stamp
@@ -87,7 +110,7 @@ class FolderIndex:
                 stamp = hash((file_stamp(status), status.st_ctime_ns))
                 has_changed = stamp != folder.stamp
                 if has_changed or (folder.list_again_at is not None and now >= folder.list_again_at):
-                    self._list(path, folder, changed)
+                    self._list(path, folder, changed, now)
                     folder.stamp = stamp
                     folder.list_again_at = now + TIMESTAMP_STEP_S if has_changed else None
             except OSError as error:
@@ -98,18 +121,27 @@ class FolderIndex:
                     folder.stamp = -1  # no hash has this value
             visited[path] = folder
             waiting.extend(os.path.join(path, name) for name in folder.subfolders)
+        for path in self._folders.keys() - visited.keys():
+            self._remove(path, list(self._folders[path].photos), now)
         self._folders = visited
 
-    def _list(self, path: str, folder: _Folder, changed: dict[str, int]) -> None:
+    def _remove(self, path: str, names: Iterable[str], now: float) -> None:
+        for name in names:
+            stamp, entry = self._folders[path].photos.pop(name), os.path.join(path, name)
+            if entry not in self._unread:
+                self._gone[stamp] = now
+            self._unread.discard(entry)
+
+    def _list(self, path: str, folder: _Folder, changed: dict[str, int], now: float) -> None:
         names = set(os.listdir(os.path.join(self._root, path)))
         folder.subfolders &= names
-        for name in folder.photos.keys() - names:
-            del folder.photos[name]
+        self._remove(path, folder.photos.keys() - names, now)
         for name in names.difference(folder.photos, folder.subfolders):
-            if name.startswith((".", "@")):  # such as the thumbnails of a NAS
+            is_photo = name.lower().endswith(IMAGE_SUFFIXES)
+            if name.startswith((".", "@")) or (is_system_name(name) and not is_photo):  # such as a NAS's recycle bin
                 continue
             entry = os.path.join(path, name)
-            if name.lower().endswith(IMAGE_SUFFIXES):
+            if is_photo:
                 folder.photos[name] = None
                 self._look_at(entry, changed)
             elif os.path.isdir(os.path.join(self._root, entry)):

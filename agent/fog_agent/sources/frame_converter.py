@@ -16,6 +16,7 @@ from av.video.reformatter import Interpolation, VideoReformatter
 from numpy.typing import NDArray
 from PIL import Image
 
+from fog_agent.sources.blank_pictures import SAMPLE_SIDE, blank_problem
 from fog_agent.sources.image_rows import WHOLE_IMAGE, region_box, seen_region
 from fog_common.wire.data.media import ImageInput
 from fog_learning.data.images.pixels import OVERSAMPLING, Framing, Region, fit_image
@@ -34,6 +35,12 @@ class FrameConverter:
     def __init__(self, region: Region = WHOLE_IMAGE) -> None:
         self._region = region
         self._reformatter = VideoReformatter()  # it keeps its tables from frame to frame
+        self._sampler = VideoReformatter()
+
+    def problem(self, frame: VideoFrame) -> str:
+        """Return why the frame shows nothing, or ''."""
+        sample = self._sampler.reformat(frame, SAMPLE_SIDE, SAMPLE_SIDE, "rgb24", interpolation="POINT", threads=1)
+        return blank_problem(sample.to_ndarray())
 
     def pixels(self, frame: VideoFrame, image_input: ImageInput) -> NDArray[Any]:
         """Return the region as bytes of `image_input.shape`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import statistics
 import threading
@@ -14,7 +15,15 @@ import av
 from av.container import InputContainer
 
 from fog_agent.sources.decoder_messages import Report, VideoKind
-from fog_agent.sources.video_input import READ_TIMEOUT_S, NoVideo, decode_packet, explain, file_frames, open_video
+from fog_agent.sources.video_input import (
+    HTTP_STREAM_FORMATS,
+    READ_TIMEOUT_S,
+    NoVideo,
+    decode_packet,
+    explain,
+    file_frames,
+    open_video,
+)
 
 REPORT_INTERVAL_S: Final = 0.5
 MIN_SILENCE_S: Final = 3.0
@@ -23,6 +32,7 @@ SILENT_INTERVALS: Final = 3
 MAX_INTERVAL_S: Final = 60.0
 RECONNECT_AFTER_S: Final = 4.0
 """How long a silent camera keeps its connection."""
+MIN_SNAPSHOT_INTERVAL_S: Final = 0.04
 FIRST_RETRY_S: Final = 0.25
 MAX_RETRY_S: Final = 2.0
 LOGIN_RETRY_S: Final = 10.0
@@ -104,12 +114,20 @@ class FrameReader:
     """Fills `newest` from the thread that calls `run`, and calls `on_report` from that thread every few seconds."""
 
     def __init__(
-        self, kind: VideoKind, address: str, rate: float, on_report: Callable[[Report], None], tls_ca: str = ""
+        self,
+        kind: VideoKind,
+        address: str,
+        rate: float,
+        on_report: Callable[[Report], None],
+        tls_ca: str = "",
+        size: tuple[int, int] | None = None,
     ) -> None:
         self.newest = NewestFrame(rate)
         self._kind = kind
         self._address = address
         self._tls_ca = tls_ca
+        self._wanted_size = size
+        self._snapshot_every_s = max(1 / rate, MIN_SNAPSHOT_INTERVAL_S)
         self._on_report = on_report
         self._stopped = threading.Event()
         self._report = Report()
@@ -123,12 +141,17 @@ class FrameReader:
         """Read until `stop` is called."""
         while not self._stopped.is_set():
             self._send_report()
+            opened_at = time.monotonic()
             try:
-                with open_video(self._kind, self._address, self._tls_ca) as container:
+                with open_video(self._kind, self._address, self._tls_ca, self._wanted_size) as container:
                     if self._kind == "video":
                         self._play(container)
+                    elif self._kind == "http" and container.format.name not in HTTP_STREAM_FORMATS:
+                        self._take_snapshot(container)
                     else:
                         self._follow(container)
+                if self._kind == "http":
+                    self._sleep_until(opened_at + self._snapshot_every_s)
             except (av.FFmpegError, OSError, EOFError, NoVideo) as error:
                 self.newest.clear()
                 self._report.problem = explain(self._kind, error)
@@ -151,6 +174,21 @@ class FrameReader:
         last_frame_s = float((frame.duration or 0) * (frame.time_base or 0))
         self._sleep_until(started_at + seconds + (last_frame_s or _MAX_JITTER_S))
 
+    def _take_snapshot(self, container: InputContainer) -> None:
+        has_frame = False
+        # FFmpeg takes the end of a reply that states no length for a broken connection.
+        with contextlib.suppress(OSError):
+            for packet in container.demux(container.streams.video[0]):
+                for frame in decode_packet(packet, self._count_damage):
+                    self._keep(frame)
+                    has_frame = True
+                if self._stopped.is_set():
+                    return
+        if not has_frame:
+            raise NoVideo(
+                "the snapshot is no picture; check that a browser shows one at this address, without a login page"
+            )
+
     def _sleep_until(self, moment: float) -> None:
         while (remaining_s := moment - time.monotonic()) > MIN_SILENCE_S and not self._stopped.wait(MIN_SILENCE_S):
             self._send_report()
@@ -170,7 +208,7 @@ class FrameReader:
                 has_keyframe = has_keyframe or packet.is_keyframe
                 was_skipping = catch_up.is_skipping
                 # FFmpeg holds a frame back until the next one begins, or until its timeout.
-                age_s = waited_s if waited_s > READ_TIMEOUT_S - _MAX_JITTER_S else 0.0
+                age_s = waited_s if waited_s > READ_TIMEOUT_S - _MAX_JITTER_S and self._kind != "http" else 0.0
                 if catch_up.admits(now, waited_s, packet.is_keyframe):
                     for frame in decode_packet(packet, self._count_damage if has_keyframe else lambda: None):
                         self._keep(frame, age_s)

@@ -8,8 +8,12 @@ from fog_agent.shared.source_config import SiteBroker, SourceConfig
 from fog_agent.sources.base import Source
 
 
-def open_source(name: str, config: SourceConfig, brokers: Mapping[str, SiteBroker]) -> Source:
+def open_source(
+    name: str, config: SourceConfig, brokers: Mapping[str, SiteBroker], by_position: bool = False
+) -> Source:
     """Return the source's reader, which has not been started yet.
+
+    `by_position` has a sensor name its quantities as recordings of format 1 do.
 
     Raises:
         ConfigError: A file with a password or a certificate cannot be read, or a needed extra is not installed.
@@ -17,7 +21,9 @@ def open_source(name: str, config: SourceConfig, brokers: Mapping[str, SiteBroke
     if config.mqtt is not None:
         from fog_agent.sources.sensor import Sensor
 
-        return Sensor(name, config.mqtt, brokers[config.mqtt.broker])
+        return Sensor(
+            name, config.mqtt, brokers[config.mqtt.broker], is_one_machine=bool(config.machine), by_position=by_position
+        )
     if config.folder:
         from fog_agent.sources.photo_folder import PhotoFolder
 

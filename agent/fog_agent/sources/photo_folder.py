@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from fog_agent.shared.source_config import SourceConfig
-from fog_agent.sources.base import Example, Photo
+from fog_agent.sources.base import MAX_UNUSABLE_PHOTOS, Example, Photo
+from fog_agent.sources.blank_pictures import HALF_COPIED, is_half_copied, may_be_blank, photo_problem
 from fog_agent.sources.folder_index import FolderIndex, file_stamp
 from fog_agent.sources.image_rows import WHOLE_IMAGE, jpeg_bytes, model_inputs, region_box, seen_region
 from fog_common.wire.data.media import ImageInput
@@ -30,6 +31,7 @@ POLL_S: Final = 0.2
 MAX_POLL_S: Final = 2.0
 POLL_CPU_SHARE: Final = 0.05
 """Polls of a very large folder become rarer, so that they take about this share of a core."""
+OVERDUE_POLL_S: Final = 30.0
 MAX_BACKLOG: Final = 1000
 MAX_PHOTO_BYTES: Final = 128 << 20
 UNFINISHED_WAIT_S: Final = 30.0
@@ -55,10 +57,12 @@ class _Arrival(NamedTuple):
     stamp: int
     time: float
     arrived_at: float
+    error: Exception | None = None
+    """Why the file is known to be unusable."""
 
 
 class PhotoFolder:
-    """Implements `Source`. It is live while the folder can be read, since a camera may take photos only on demand."""
+    """Implements `Source`. It stays live without photos, since a camera may take them only on demand."""
 
     def __init__(self, name: str, config: SourceConfig) -> None:
         self._root = config.folder
@@ -72,6 +76,8 @@ class PhotoFolder:
         self._backlog: deque[_Arrival] = deque()
         self._problem: str | None = None
         """Why the folder cannot be read. It is None before the first poll."""
+        self._polled_at = math.inf
+        self._unusable_in_a_row = 0
         self._received = 0
         self._dropped = 0
         self._faults: Counter[str] = Counter()
@@ -81,16 +87,25 @@ class PhotoFolder:
         self._watcher.start()
 
     def read(self, timeout_s: float) -> Sequence[Photo]:
-        return self._take(timeout_s, 1, self._photo)
+        return self._take(timeout_s, 1, self._photo, None)
 
     def examples(self, signature: Signature, timeout_s: float, limit: int) -> Sequence[Example]:
-        return self._take(timeout_s, limit, lambda arrival, content: self._example(arrival, content, signature))
+        return self._take(
+            timeout_s, limit, lambda arrival, content: self._example(arrival, content, signature), _unusable_example
+        )
 
     def health(self) -> SourceHealth:
         with self._changed:
+            problem = self._problem
+            if time.monotonic() > self._polled_at + OVERDUE_POLL_S:
+                problem = f"the folder has not answered for {OVERDUE_POLL_S:g} s; check its file server and the network"
+            elif not problem and self._unusable_in_a_row >= MAX_UNUSABLE_PHOTOS:
+                problem = (
+                    f"the latest photos are unusable; check the camera and the free disk: {self._last_fault[-400:]}"
+                )
             return SourceHealth(
-                state="connecting" if self._problem is None else "failed" if self._problem else "live",
-                problem="the folder has not been listed yet" if self._problem is None else self._problem,
+                state="connecting" if problem is None else "failed" if problem else "live",
+                problem="the folder has not been listed yet" if problem is None else problem,
                 received=self._received,
                 dropped=self._dropped,
                 faults=dict(self._faults),
@@ -119,17 +134,20 @@ class PhotoFolder:
             try:
                 if not self._is_complete(path, upload, now):
                     continue
-                self._queue(_Arrival(path, upload.stamp or 0, time.time(), time.monotonic()))
+                if self._index.has_moved(path):
+                    self._index.mark_seen(path, upload.stamp or 0)
+                else:
+                    self._queue(_Arrival(path, upload.stamp or 0, time.time(), time.monotonic()))
             except FileNotFoundError:
                 pass  # it was renamed or removed while it was written
             except (OSError, BadImage) as error:
-                self._count_unusable(path, error)
+                self._queue(_Arrival(path, upload.stamp or 0, time.time(), time.monotonic(), error))
             del self._uploads[path]
 
     def _watch(self) -> None:
         next_poll_at = 0.0
         while not self._closed.is_set():
-            now = time.monotonic()
+            now = self._polled_at = time.monotonic()
             if now >= next_poll_at:
                 cpu_s = time.thread_time()
                 self.poll(now)
@@ -162,7 +180,14 @@ class PhotoFolder:
                 self._dropped += 1
             self._changed.notify_all()
 
-    def _take(self, timeout_s: float, limit: int, convert: Callable[[_Arrival, bytes], T]) -> list[T]:
+    def _take(
+        self,
+        timeout_s: float,
+        limit: int,
+        convert: Callable[[_Arrival, bytes], T],
+        report: Callable[[_Arrival, str], T] | None,
+    ) -> list[T]:
+        """`report` makes a result of an unusable file and its problem. Without it, such a file is only counted."""
         deadline = time.monotonic() + timeout_s
         results: list[T] = []
         while len(results) < limit:
@@ -173,14 +198,19 @@ class PhotoFolder:
                     break
                 arrival = self._backlog.popleft()
             try:
+                if arrival.error is not None:
+                    raise arrival.error
                 content = self._content(arrival.path, arrival.stamp)
                 if content is not None:
                     results.append(convert(arrival, content))
+                    self._unusable_in_a_row = 0
                     continue
             except FileNotFoundError:
                 pass
             except (OSError, DataError, MemoryError) as error:
                 self._count_unusable(arrival.path, error)
+                self._unusable_in_a_row += 1
+                results += [report(arrival, self._last_fault)] if report else []
                 continue
             with self._changed:  # it was overwritten or removed before its turn
                 self._dropped += 1
@@ -214,13 +244,15 @@ class PhotoFolder:
             pixels, seen = fit_image(image, image_input), seen_region(self._region, image.size, image_input)
         details = {"file": _printable(arrival.path)}
         inputs = model_inputs(pixels, signature)
-        return Example(arrival.time, arrival.arrived_at, inputs, details, seen, size, self._region)
+        problem = _picture_problem(content, may_be_blank(pixels))
+        return Example(arrival.time, arrival.arrived_at, inputs, details, seen, size, self._region, problem)
 
     def _photo(self, arrival: _Arrival, content: bytes) -> Photo:
         image, _ = self._region_image(content, None)
+        problem = _picture_problem(content, True)
         if self._region == WHOLE_IMAGE:
-            return Photo(arrival.time, content, os.path.splitext(arrival.path)[1].lower(), image.size)
-        return Photo(arrival.time, jpeg_bytes(image), ".jpg", image.size)
+            return Photo(arrival.time, content, os.path.splitext(arrival.path)[1].lower(), image.size, problem)
+        return Photo(arrival.time, jpeg_bytes(image), ".jpg", image.size, problem)
 
     def _region_image(self, content: bytes, image_input: ImageInput | None) -> tuple[Image, tuple[int, int]]:
         """Decode the upright region, at a resolution that suffices for `image_input`, or else at the photo's own.
@@ -247,6 +279,19 @@ class PhotoFolder:
         with self._changed:
             self._faults[fault] += 1
             self._last_fault = _printable(text)[-MAX_PROBLEM_CHARS:]
+
+
+def _unusable_example(arrival: _Arrival, problem: str) -> Example:
+    return Example(arrival.time, arrival.arrived_at, (), {"file": _printable(arrival.path)}, problem=problem)
+
+
+def _picture_problem(content: bytes, might_be_blank: bool) -> str:
+    if is_half_copied(content):
+        return HALF_COPIED
+    if not might_be_blank:
+        return ""
+    with open_image(content) as image:
+        return photo_problem(image)
 
 
 def _wait_for_rest_s(content: bytes) -> float:

@@ -12,8 +12,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
+from msgspec.structs import asdict
+
 from fog_agent.shared.source_config import SensorTopics, SiteBroker
-from fog_agent.sources.base import Example, Reading
+from fog_agent.sources.base import Example, MachineHealth, Reading, SensorHealth
+from fog_agent.sources.sensor_filters import SensorFilters
 from fog_agent.sources.sensor_messages import Message
 from fog_agent.sources.sensor_payloads import MAX_PAYLOAD_BYTES
 from fog_agent.sources.sensor_state import TICK_S, SensorState
@@ -29,6 +32,7 @@ T = TypeVar("T")
 
 MAX_INBOX_BYTES: Final = 16 << 20
 MESSAGE_OVERHEAD_BYTES: Final = 300
+MACHINES_EVERY_S: Final = 0.5
 MAX_RECONNECT_WAIT_S: Final = 3.0
 BATCH_DELAY_S: Final = 0.005
 """The pause after each read from the broker. At a high rate it saves most of the switches between threads."""
@@ -41,12 +45,23 @@ class Sensor:
         ConfigError: A file with a password or a certificate cannot be read.
     """
 
-    def __init__(self, name: str, topics: SensorTopics, broker: SiteBroker) -> None:
+    def __init__(
+        self,
+        name: str,
+        topics: SensorTopics,
+        broker: SiteBroker,
+        *,
+        is_one_machine: bool = False,
+        by_position: bool = False,
+    ) -> None:
         self._name = name
         self._broker_name = topics.broker
-        self._state = SensorState(topics)
+        self._state = SensorState(topics, is_one_machine, by_position)
+        self._filters = SensorFilters(topics.filters)
         self._status = self._state.status(time.monotonic())
         self._next_status_at = 0.0
+        self._machines: dict[str, MachineHealth] = {}
+        self._next_machines_at = 0.0
         self._changed = threading.Condition()
         """Guards the fields below."""
         self._inbox: list[Message | float] = []
@@ -60,7 +75,7 @@ class Sensor:
         self._connection_problem = ""
         backoff = Backoff(max_s=MAX_RECONNECT_WAIT_S)
         self._bus = MqttBus(broker.connection(), "fog", self._on_event, batch_delay_s=BATCH_DELAY_S, backoff=backoff)
-        self._bus.subscribe(*topics.filters)
+        self._bus.subscribe(*self._filters.subscriptions)
 
     def start(self) -> None:
         self._bus.start()
@@ -70,7 +85,14 @@ class Sensor:
 
     def examples(self, signature: Signature, timeout_s: float, limit: int) -> Sequence[Example]:
         self._state.set_model(signature)
-        return self._wait_for(lambda: self._state.take_examples(time.monotonic(), limit), timeout_s)
+        examples = self._wait_for(lambda: self._state.take_examples(time.monotonic(), limit), timeout_s)
+        if (now := time.monotonic()) >= self._next_machines_at:
+            self._next_machines_at = now + MACHINES_EVERY_S
+            self._machines = self._state.machines(now)
+        # A machine must be live by the time that it is answered, or its answer would be forgotten at once.
+        answered = {example.details["series"]: MachineHealth("live") for example in examples if example.details}
+        self._machines = self._machines | answered
+        return examples
 
     def health(self) -> SourceHealth:
         state: SourceStatus
@@ -81,7 +103,7 @@ class Sensor:
                 state, problem = "connecting", f"connecting to the broker {self._broker_name}"
             else:
                 state, problem = self._status
-            return SourceHealth(
+            health = SourceHealth(
                 state=state,
                 problem=printable(problem, MAX_PROBLEM_CHARS),
                 received=self._received,
@@ -89,6 +111,7 @@ class Sensor:
                 faults=self._state.faults.counts.copy(),
                 last_fault=self._state.faults.last,
             )
+        return SensorHealth(**asdict(health), machines=self._machines) if self._machines else health
 
     def close(self) -> None:
         with self._changed:
@@ -152,6 +175,8 @@ class Sensor:
             self._changed.notify()
 
     def _add_message(self, event: Received) -> None:
+        if self._filters.is_copy(event.topic, event.payload, time.monotonic()):
+            return
         self._received += 1
         payload = event.payload[: MAX_PAYLOAD_BYTES + 1]  # enough to tell that it is too large
         size = len(payload) + len(event.topic) + MESSAGE_OVERHEAD_BYTES

@@ -6,12 +6,17 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from fog_agent.shared.source_config import MACHINE_LEVEL
+from fog_agent.sources.sensor_filters import matches
+from fog_learning.data.recorded_tables import recorded_name
+
 _COMMAND_LEVELS: Final = frozenset(["set", "get", "cmd", "cmnd", "command"])
 _CHATTER_ENDINGS: Final = frozenset(["debug", "logging", "config", "info1", "info2", "info3"])
 _AVAILABILITY_ENDINGS: Final = frozenset(["status", "lwt", "availability"])
 _ENTITY_DOMAINS: Final = ("sensor", "binary_sensor", "switch", "number", "input_number", "input_boolean")
 """The first parts of Home Assistant's names for things that have one value."""
 _UNIT: Final = re.compile(r"\s*[(\[][^()\[\]]*[)\]]$")
+_OWN_ENVELOPE: Final = re.compile(rb'"node":"[\w-]+","model":"([\w-]+)","source":"([\w-]+)"')
 _EXACT, _RESPELLED, _SAME_ENDING = range(3)
 
 
@@ -39,10 +44,20 @@ class TopicNamer:
         self._filters = [topic_filter.split("/") for topic_filter in filters]
         self._shared_levels = set.intersection(*(set(_fixed_start(levels)) for levels in self._filters))
 
+    def split_machine(self, topic: str) -> tuple[str, str]:
+        """Return the topic with the placeholder in place of its machine, and that machine, if it has one."""
+        levels = topic.split("/")
+        for pattern in self._filters:
+            if MACHINE_LEVEL in pattern and (index := pattern.index(MACHINE_LEVEL)) < len(levels):
+                shared_levels = [*levels[:index], MACHINE_LEVEL, *levels[index + 1 :]]
+                if matches(pattern, shared_levels) and not topic.startswith("zigbee2mqtt/bridge/"):
+                    return "/".join(shared_levels), levels[index]
+        return topic, ""
+
     def name(self, topic: str) -> TopicName | None:
         """Return the topic's name, or None if it carries no readings. What a filter spells out is never ignored."""
         levels = topic.split("/")
-        matching = [pattern for pattern in self._filters if _matches(pattern, levels)]
+        matching = [pattern for pattern in self._filters if matches(pattern, levels)]
         if not matching:
             return None
         pattern = max(matching, key=lambda pattern: len(_fixed_start(pattern)))
@@ -50,14 +65,16 @@ class TopicNamer:
             return None
         fixed = _fixed_start(pattern)
         parts = [level for level in fixed if level not in self._shared_levels] + levels[len(fixed) :]
-        parts = [part for part in parts if part]
+        parts = [part for part in parts if part not in ("", MACHINE_LEVEL)]
         if parts[-1:] == ["state"]:  # ESPHome ends every topic with it
             parts.pop()
         if parts:
             return TopicName(".".join(parts), ".".join(parts))
         if len(fixed) < len(pattern):
             return TopicName("", "state")
-        return TopicName("", next((level for level in reversed(levels) if level not in ("", "state")), "state"))
+        return TopicName(
+            "", next((level for level in reversed(levels) if level not in ("", "state", MACHINE_LEVEL)), "state")
+        )
 
     def _is_chatter(self, topic: str, levels: list[str], pattern: list[str]) -> bool:
         is_open = [index >= len(pattern) or pattern[index] in ("+", "#") for index in range(len(levels))]
@@ -71,24 +88,15 @@ class TopicNamer:
 
     def is_model_output(self, topic: str, payload: bytes) -> bool:
         """Whether this is an event or a status of any node, under any prefix, for which no filter asks by name."""
-        levels = topic.split("/")
-        if len(levels) < 5 or levels[-1] not in ("events", "status"):
+        if not topic.endswith(("/events", "/status")) or not (names := _OWN_ENVELOPE.search(payload)):
             return False
-        node, model, source, ending = levels[-4:]
-        is_wanted = any(pattern[-1] == ending and _matches(pattern, levels) for pattern in self._filters)
-        return not is_wanted and f'"node":"{node}","model":"{model}","source":"{source}"'.encode() in payload
+        levels = self.split_machine(topic)[0].split("/")
+        is_wanted = any(pattern[-1] == levels[-1] and matches(pattern, levels) for pattern in self._filters)
+        return not is_wanted and f"/{names[1].decode()}/{names[2].decode()}/" in topic
 
 
 def _fixed_start(pattern: list[str]) -> list[str]:
     return pattern[: next((index for index, level in enumerate(pattern) if level in ("+", "#")), len(pattern))]
-
-
-def _matches(pattern: list[str], levels: list[str]) -> bool:
-    if pattern[-1] == "#":
-        pattern, levels = pattern[:-1], levels[: len(pattern) - 1]
-    return len(pattern) == len(levels) and all(
-        wanted in ("+", level) for wanted, level in zip(pattern, levels, strict=True)
-    )
 
 
 def availability(topic: str, payload: bytes) -> tuple[str, bool] | None:
@@ -147,8 +155,8 @@ class ColumnMatcher:
         for ending in _endings(name):
             ranks |= dict.fromkeys(self._by_spelling.get(ending, ()), _SAME_ENDING)
         ranks |= dict.fromkeys(self._by_spelling.get(_spelling(name), ()), _RESPELLED)
-        if name in self._columns:
-            ranks = {name: _EXACT}
+        if exact := next((each for each in (name, recorded_name(name)) if each in self._columns), None):
+            ranks = {exact: _EXACT if exact == name else _RESPELLED}
         for column, rank in ranks.items():
             if rank == _EXACT or len(self._candidates[column]) < 64:
                 self._candidates[column][name] = rank

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from fog_agent.shared.source_config import SensorTopics
-from fog_agent.sources.base import Example, Reading
+from fog_agent.sources.base import Example, MachineHealth, Reading
 from fog_agent.sources.sensor_messages import Faults, Message, MessageReader
 from fog_agent.sources.sensor_readings import PlainReadings
 from fog_agent.sources.sensor_times import format_seconds
@@ -29,12 +29,12 @@ TICK_S: Final = 0.1
 class SensorState:
     """Gives readings until it is told a model, and the inputs of that model afterwards. `now` is always monotonic."""
 
-    def __init__(self, topics: SensorTopics) -> None:
+    def __init__(self, topics: SensorTopics, is_one_machine: bool = False, by_position: bool = False) -> None:
         self.faults = Faults()
         self.dropped = 0
         self._topics = topics
-        self._reader = MessageReader(topics, self.faults)
-        self._plain = PlainReadings(bool(topics.time), self.faults)
+        self._reader = MessageReader(topics, self.faults, is_one_machine, by_position)
+        self._plain = PlainReadings(bool(topics.time), self.faults, by_position)
         self._readings: list[Reading] = []
         self._maker: ExampleMaker | None = None
         self._pending: deque[Pending] = deque()
@@ -103,6 +103,9 @@ class SensorState:
             return "live", ""
         return "silent" if self._has_delivered else "connecting", self._problem(now)
 
+    def machines(self, now: float) -> dict[str, MachineHealth]:
+        return self._maker.machines(now) if self._maker else {}
+
     def _problem(self, now: float) -> str:
         names = self._reader.names
         if not names:
@@ -112,6 +115,8 @@ class SensorState:
             return f"no reading has come on {format_names(self._topics.filters)}; {advice}"
         if self._maker is not None:
             return self._maker.problem(now)
+        if self._plain.is_bad:
+            return "the readings have bad quality; check the sensor and its gateway"
         if not self._plain.rhythm.count:
             return f"only retained values have come, which may be old; waiting for a new one of {format_names(names)}"
         return f"no reading has come for {format_seconds(now - self._plain.rhythm.last_at)}; check the sensor"

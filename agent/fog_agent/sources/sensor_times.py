@@ -121,6 +121,11 @@ class Rhythm:
         return _MIN_PAUSE_S if self._was_steady else max(self._pauses, default=_UNKNOWN_PAUSE_S)
 
     @property
+    def known_pause_s(self) -> float:
+        """The usual pause, which is short unless long ones have been seen."""
+        return self.usual_pause_s if len(self._pauses) >= 2 else _MIN_PAUSE_S
+
+    @property
     def patience_s(self) -> float:
         """How long a pause may last before it is a silence."""
         return max(_MIN_PATIENCE_S, 3 * self.usual_pause_s)

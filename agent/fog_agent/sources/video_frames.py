@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from numpy.typing import NDArray
 
 from fog_agent.shared.source_config import SourceConfig
-from fog_agent.sources.camera import require_pyav
+from fog_agent.sources.camera import require_pyav, video_kind
 from fog_agent.sources.decoder_messages import Report, VideoKind
 from fog_agent.sources.image_rows import model_row
 from fog_common.errors import ConfigError
@@ -63,7 +63,8 @@ def _describe(location: str) -> tuple[VideoKind, str]:
     """Return the kind of a location, and its name for messages."""
     if "://" in location:
         try:
-            return "rtsp", SourceConfig(rtsp=location).text
+            config = SourceConfig(rtsp=location)
+            return video_kind(config), config.text
         except ValueError:
             raise ConfigError(
                 "expected a video file, or a camera's address such as rtsp://user:password@10.0.0.9/main; "

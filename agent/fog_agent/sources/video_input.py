@@ -22,12 +22,29 @@ _FILE_FORMATS: Final = (
     "mov,matroska,avi,mpegts,mpeg,flv,asf,ogg,mxf,dhav,gif,ivf,yuv4mpegpipe,h264,hevc,m4v,mpegvideo,mjpeg,jpeg_pipe"
 )
 """The formats that hold their own frames. Playlists and lists of files are left out, since they name other addresses."""
+HTTP_STREAM_FORMATS: Final = ("mpjpeg", "mjpeg")
+_HTTP_FORMATS: Final = ",".join((*HTTP_STREAM_FORMATS, "jpeg_pipe", "png_pipe", "bmp_pipe"))
+HTTP_READ_TIMEOUT_S: Final = 10.0
+"""Over HTTP, FFmpeg cannot go on after a timeout, so a slow camera gets longer."""
 _DEFAULT_FILE_RATE: Final = 25
 _LENIENT_METADATA: Final[dict[str, Any]] = (
     {"metadata_errors": "replace"} if int(av.__version__.split(".")[0]) < 19 else {}
 )
 """PyAV 18 needs this for a file whose title is not UTF-8. Later releases accept such a file, but not the argument."""
 
+_NETWORK_OPTIONS: Final[dict[VideoKind, dict[str, str]]] = {
+    "rtsp": {"rtsp_transport": "tcp", "protocol_whitelist": "tcp,tls", "allowed_media_types": "video"},
+    "http": {
+        "protocol_whitelist": "http,https,tcp,tls",
+        "format_whitelist": _HTTP_FORMATS,
+        "seekable": "0",
+        "http_proxy": "none",  # in place of the environment's, which would get the password
+    },
+}
+
+_NO_PICTURES: Final = (
+    "the address gives neither MJPEG nor a photo; look up the path of the stream or the snapshot in the camera's manual"
+)
 _WRONG_LOGIN: Final = "the camera refuses the user name or password (401); correct them"
 _NO_ANSWER: Final = "the camera does not answer; check its power, its cable and its address"
 _NO_ROUTE: Final = "the camera cannot be reached; check its power, its cable and its address"
@@ -35,7 +52,9 @@ _CLOSED: Final = "the camera closed the connection; if that goes on, check how m
 _UNTRUSTED: Final = (
     "the camera's certificate is not signed by `tls_ca`, or has expired; check that file, and this machine's clock"
 )
-_OTHER_HOST: Final = "the camera's certificate is for another host; in `rtsp`, use the name that the certificate has"
+_OTHER_HOST: Final = (
+    "the camera's certificate is for another host; in its address, use the name that the certificate has"
+)
 _DEVICE_FORBIDDEN: Final = (
     "the device may not be opened; for the service, run `sudo fog-agent install`, or else join the group video"
 )
@@ -52,7 +71,7 @@ _PROBLEMS_BY_CLASS: Final[dict[type[Exception], str]] = {
 }
 _PROBLEMS_BY_ERRNO: Final[dict[VideoKind, dict[int, str]]] = {
     "rtsp": {
-        errno.ECONNREFUSED: "the camera refuses the connection; check the port, and that RTSP is switched on",
+        errno.ECONNREFUSED: "the camera refuses the connection; check the port, and that RTSP or HTTP is switched on",
         errno.ETIMEDOUT: _NO_ANSWER,
         errno.EHOSTUNREACH: _NO_ROUTE,
         errno.ENETUNREACH: _NO_ROUTE,
@@ -79,25 +98,27 @@ class NoVideo(Exception):
     """The input gives no frames. The message quotes no address."""
 
 
-def open_video(kind: VideoKind, address: str, tls_ca: str = "") -> InputContainer:
+def open_video(kind: VideoKind, address: str, tls_ca: str = "", size: tuple[int, int] | None = None) -> InputContainer:
     """Open an input that has a video stream which can be decoded. Pass any error to `explain`.
 
     A camera's certificate is verified only if `tls_ca` names a file.
     """
-    if kind == "rtsp":
-        options = {
-            "rtsp_transport": "tcp",
-            "protocol_whitelist": "tcp,tls",
-            "allowed_media_types": "video",
-            "probesize": "32",  # the least; frames that are read for probing arrive late
-        }
+    if kind in _NETWORK_OPTIONS:
+        options = _NETWORK_OPTIONS[kind] | {
+            "probesize": "32"
+        }  # the least; frames that are read for probing arrive late
         # FFmpeg 9 verifies by default, and FFmpeg 8 does not.
         options |= {"tls_verify": "1", "ca_file": tls_ca} if tls_ca else {"tls_verify": "0"}
-        timeouts = (OPEN_TIMEOUT_S, READ_TIMEOUT_S)
+        if kind == "http":  # FFmpeg may take an address that ends in .jpg for numbered files, and drop these options
+            address += "#"
+        timeouts = (OPEN_TIMEOUT_S, READ_TIMEOUT_S if kind == "rtsp" else HTTP_READ_TIMEOUT_S)
         with _naming_refused_certificates() if tls_ca else contextlib.nullcontext():
-            container = av.open(address, format="rtsp", container_options=options, timeout=timeouts)
+            container = av.open(
+                address, format="rtsp" if kind == "rtsp" else None, container_options=options, timeout=timeouts
+            )
     elif kind == "device":
-        container = av.open(address, format="v4l2", container_options={"probesize": "32"})
+        options = {"probesize": "32"} | ({"video_size": f"{size[0]}x{size[1]}"} if size else {})
+        container = av.open(address, format="v4l2", container_options=options)
     else:
         if not stat.S_ISREG(os.stat(address).st_mode):
             raise NoVideo("this is not a file; give the path of a video file")
@@ -164,6 +185,9 @@ def explain(kind: VideoKind, error: Exception) -> str:
     """Return what went wrong and what to do, without the address."""
     if isinstance(error, NoVideo):
         return str(error)
+    if kind == "http":
+        is_other_content = isinstance(error, av.error.InvalidDataError) or getattr(error, "errno", 0) == errno.EINVAL
+        return _NO_PICTURES if is_other_content else explain("rtsp", error)
     problem = _PROBLEMS_BY_CLASS.get(type(error)) or _PROBLEMS_BY_ERRNO[kind].get(getattr(error, "errno", 0))
     if problem:
         return problem

@@ -85,6 +85,13 @@ class Survey:
     is_built_in: bool = False
     left_out: dict[str, str] = field(default_factory=dict)
     """Why a node with the data set does not train, by node."""
+    features: Sequence[str] = ()
+    ignore: Sequence[str] = ()
+    """The user's own `data.features` and `data.ignore`."""
+
+    @property
+    def is_recorded(self) -> bool:
+        return all(holding.recorded is not None for holding in self.holdings)
 
     @property
     def nodes(self) -> list[str]:
@@ -133,7 +140,7 @@ class Draft:
 
 def names_text(names: Sequence[str], max_names: int = 6) -> str:
     """List names that come from a user's files."""
-    return format_list([printable(name, 40) for name in names], max_names)
+    return format_list([printable(name, 80) for name in names], max_names)
 
 
 def power_of_two_below(number: float) -> int:

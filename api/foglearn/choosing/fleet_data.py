@@ -14,7 +14,7 @@ from fog_common.wire.api.requests import ListNodes, ReadNode, ReadRecordings
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.recordings import RecordedDataset
-from fog_common.wire.text import format_list
+from fog_common.wire.text import format_list, group_nodes_by_text, printable
 from fog_common.wire.versions import MIN_VERSION_FOR_SUMS, is_before
 from fog_learning.job.sections import Nodes, NodeSelector
 from foglearn.choosing.choice import Holding, Survey
@@ -47,6 +47,7 @@ def survey_fleet(client: Client, name: str, select: NodeSelector, log: Callable[
     details = _await_details(client, name, [node.node for node in holders.values() if not _unavailable(node)], log)
     recorded_on = [node for node, detail in details.items() if name in (detail.profile.recordings or ())]
     recorded = _read_recordings(client, name, recorded_on) if recorded_on else {}
+    recorded = {node: dataset for node, dataset in recorded.items() if dataset.usable}
     holdings = [_holding(name, node, details.get(node.node), recorded.get(node.node)) for node in holders.values()]
     survey = Survey(name, name, holdings, read_table)
     survey.leave_out(lambda holding: _unavailable(holders[holding.node]))
@@ -56,7 +57,12 @@ def survey_fleet(client: Client, name: str, select: NodeSelector, log: Callable[
 
 def _missing_message(client: Client, name: str, nodes: Sequence[NodeSummary]) -> str:
     online = (node.node for node in nodes if node.state == ONLINE)
-    if any(name in (client.ask(ReadNode(node)).profile.recordings or ()) for node in online):
+    if recorded_on := [node for node in online if name in (client.ask(ReadNode(node)).profile.recordings or ())]:
+        datasets = _read_recordings(client, name, recorded_on)
+        recordings = [(node, recording) for node, dataset in datasets.items() for recording in dataset.recordings]
+        if recordings and all(recording.state == "failed" for _, recording in recordings):
+            reasons = group_nodes_by_text((node, printable(recording.reason, 500)) for node, recording in recordings)
+            return f"nothing was recorded as {name} on {'; '.join(reasons)}. Mend that, and record again"
         return (
             f"no recording of {name} is ready yet; wait with `fogctl data recordings {name} --wait`, "
             f"or end it now with `fogctl data stop {name}`"
@@ -118,7 +124,7 @@ def _read_recordings(client: Client, name: str, nodes: Sequence[str]) -> dict[st
     request = ReadRecordings(secrets.token_hex(12), name, tuple(nodes))
     while (report := client.ask(request)).pending:
         time.sleep(POLL_S)
-    return {node.node: dataset for node in report.nodes for dataset in node.datasets if dataset.usable}
+    return {node.node: dataset for node in report.nodes for dataset in node.datasets}
 
 
 def _holding(name: str, node: NodeSummary, details: NodeDetails | None, recorded: RecordedDataset | None) -> Holding:

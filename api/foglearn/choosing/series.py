@@ -6,13 +6,13 @@ from math import ceil
 from statistics import median
 from typing import Any, Final
 
-from fog_common.errors import ConfigError
 from fog_common.wire.data.windows import is_same_rate
 from fog_common.wire.text import printable
 from fog_learning.models.spectral_layout import MIN_LENGTH, spectral_width
 from fog_learning.models.sums import MAX_FEATURES
 from foglearn.choosing.choice import Draft, Survey, Task, default_model, names_text, power_of_two_below
 from foglearn.choosing.examples import NO_TUNING, few_normal_examples
+from foglearn.choosing.recorded import recorded_quantities
 from foglearn.choosing.table_facts import TableFacts
 
 MIN_STEADY_ROWS: Final = 2 * MIN_LENGTH
@@ -24,6 +24,8 @@ MAX_WINDOW_VALUES: Final = 1024
 """A sensor with many quantities gets shorter windows, because the sums grow with the square of a window's values."""
 MAX_WINDOWS: Final = 10_000
 """About so many windows on one node are enough, and each is a copy of its rows."""
+MIN_WINDOWS: Final = 40
+"""With these, `data.min_rows` remain when the latest are held out."""
 MIN_LENGTHS: Final = 16
 """A node's series should be this many windows long, so that enough remain when the latest are held out."""
 SEASONS: Final = ((7 * 86_400, 7), (86_400, 8))
@@ -39,11 +41,9 @@ def draft_for_series(survey: Survey, facts: TableFacts, label: str, task: Task, 
     quantities = max((series.quantities for series in facts.series), default=0)
     channels = quantities or len(columns) + (task == "forecast")
     signals = f"{quantities} quantities" if quantities else names_text([*columns, *[label] * (task == "forecast")])
-    if all(holding.recorded is not None for holding in survey.holdings):
-        data["features"], others = recorded_quantities(survey)
+    if survey.is_recorded:
+        data["features"] = recorded_quantities(survey)
         channels, signals = len(data["features"]), names_text(data["features"])
-        if others:
-            details.append(f"Left out as constant, words, incomplete or about the sensor: {names_text(others, 10)}.")
     rows = [count // max(1, quantities) for count in facts.rows_by_node.values()]
     subject = f"{survey.place} is a time series of {signals}"
 
@@ -53,6 +53,11 @@ def draft_for_series(survey: Survey, facts: TableFacts, label: str, task: Task, 
     else:
         draft, length = _window_model(facts, subject, label, task, channels, min(rows))
         windows = {"length": length, "step": min(length, max(MIN_STEP, length // 8, ceil(max(rows) / MAX_WINDOWS)))}
+        if max(rows) < MIN_WINDOWS * MIN_STEP:
+            windows["step"] = max(1, min(windows["step"], max(rows) // MIN_WINDOWS))
+            draft.warnings.append(
+                f"with {max(rows)} rows the recording is short, and so are the windows; record for longer"
+            )
         if task == "anomalies":
             draft.warnings += few_normal_examples(sum(rows) // windows["step"], "windows")
     data["windows"] = windows | _ordering_keys(facts)
@@ -62,19 +67,6 @@ def draft_for_series(survey: Survey, facts: TableFacts, label: str, task: Task, 
     draft.data = data
     draft.details += details
     return draft
-
-
-def recorded_quantities(survey: Survey) -> tuple[list[str], list[str]]:
-    """Return the quantities that are worth training on at every node, and the others."""
-    datasets = [holding.recorded for holding in survey.holdings if holding.recorded is not None]
-    names = dict.fromkeys(name for dataset in datasets for name in (*dataset.quantities, *dataset.other_quantities))
-    common = [name for name in names if all(name in dataset.quantities for dataset in datasets)]
-    if not common:
-        raise ConfigError(
-            f"the recordings of {survey.title} have no changing quantity in common; record for longer, give the "
-            "topics the same names on all nodes, or choose nodes with --node …"
-        )
-    return common, [name for name in names if name not in common]
 
 
 def _ordering_keys(facts: TableFacts) -> dict[str, Any]:
@@ -108,7 +100,7 @@ def _window_model(
     steady_rows = min((series.steady_rows for series in facts.series), default=MAX_SPECTRAL_ROWS)
     spectral_rows = max(MIN_LENGTH, power_of_two_below(min(MAX_SPECTRAL_ROWS, steady_rows // 4, rows / MIN_LENGTHS)))
     # Among normal windows alone, the spectrum of slow readings varies so much that it hides a shifted level.
-    is_spectral = task == "classes" or (task == "anomalies" and vibrates)
+    is_spectral = task == "classes" or (task == "anomalies" and vibrates and rows >= MIN_WINDOWS * MIN_STEP)
     is_spectral = (
         is_spectral and steady_rows >= MIN_STEADY_ROWS and spectral_width(channels, spectral_rows) <= MAX_FEATURES
     )

@@ -29,9 +29,9 @@ class TableFacts:
 
     @cached_property
     def names(self) -> list[str]:
-        """The columns that any node has, without the index that pandas writes."""
+        """The columns that any node has, without the index that pandas writes. Without a header, all are numbered."""
         names = dict.fromkeys(name for summary in self.summaries.values() for name in summary.columns)
-        return [name for name in names if not _UNNAMED.fullmatch(name)]
+        return [name for name in names if not _UNNAMED.fullmatch(name)] or list(names)
 
     @cached_property
     def roles(self) -> dict[str, ColumnRole]:

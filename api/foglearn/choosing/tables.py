@@ -7,17 +7,12 @@ from typing import Any, Final
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.wire.text import printable
+from fog_learning.data.name_words import is_fault_mark, split_words
 from fog_learning.job.table_format import TableFormat
 from foglearn.choosing.choice import Answer, Draft, Question, Survey, Task, default_model, names_text
 from foglearn.choosing.examples import NO_TUNING, few_normal_examples, recorded_classes, table_random_features
-from foglearn.choosing.series import (
-    MAX_WINDOW_VALUES,
-    MIN_STEADY_ROWS,
-    MIN_STEP,
-    WINDOW_ROWS,
-    draft_for_series,
-    recorded_quantities,
-)
+from foglearn.choosing.recorded import recorded_quantities
+from foglearn.choosing.series import MAX_WINDOW_VALUES, MIN_STEADY_ROWS, MIN_STEP, WINDOW_ROWS, draft_for_series
 from foglearn.choosing.table_facts import TableFacts, read_table_facts
 
 MAX_ANSWERS: Final = 30
@@ -28,6 +23,7 @@ _REASONS: Final = {
     "constant": "never changes",
     "leak": "gives the label away",
     "label": "looks like a label",
+    "mark": "marks faults",
     "text": "holds words",
 }
 
@@ -36,8 +32,7 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
     """Return the job for a table, or the question for its label. Raise ConfigError if label and task do not fit."""
     if task == "boxes":
         raise ConfigError(f"--task boxes: {survey.title} is a table, and boxes need labelled photos")
-    is_recorded = all(holding.recorded is not None for holding in survey.holdings)
-    if is_recorded and not label and task is None and len(recorded_classes(survey)) < 2:
+    if survey.is_recorded and not label and task is None and len(recorded_classes(survey)) < 2:
         task = "anomalies"
     facts = read_table_facts(survey, label, format)
     if not facts.summaries:
@@ -82,7 +77,9 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
         draft = _draft_for_rows(survey, facts, label, task, features)
     if task == "classes":
         draft.withholds_classes = facts.withholds_classes
-    if left_out and not is_recorded:
+    if marks := [name for name, reason in left_out.items() if reason == "mark"]:
+        draft.warnings.append(f"the rows that are marked in {names_text(marks)} are learned as normal too; remove them")
+    if left_out and not survey.is_recorded:
         draft.data["ignore"] = list(left_out)
         draft.details.append(f"Left out: {_left_out_text(left_out)}. --set data.ignore=[…] changes that.")
     return draft
@@ -98,8 +95,7 @@ def _draft_without_statistics(survey: Survey, label: str, task: Task | None) -> 
     """Return the job for a table whose nodes do not describe it. Only the user and the announcements say what it is."""
     finding = f"{survey.place} is a table of which the nodes give no statistics"
     data: dict[str, Any] = {}
-    is_recorded = all(holding.recorded is not None for holding in survey.holdings)
-    has_usual_label = is_recorded or not any(holding.contents.problem for holding in survey.holdings)
+    has_usual_label = survey.is_recorded or not any(holding.contents.problem for holding in survey.holdings)
     if task == "forecast" or not (label or task == "anomalies" or has_usual_label):
         raise ConfigError(
             f"{finding}; add --label COLUMN for classes, also --task numbers for a number, or --task anomalies. "
@@ -109,14 +105,14 @@ def _draft_without_statistics(survey: Survey, label: str, task: Task | None) -> 
     model = {"name": default_model(task)}
     if label:
         data["label"] = label
-    if is_recorded:
-        data["features"], _ = recorded_quantities(survey)
+    if survey.is_recorded:
+        data["features"] = recorded_quantities(survey)
         length = max(1, min(WINDOW_ROWS, MAX_WINDOW_VALUES // len(data["features"])))
         data["windows"] = {"length": length, "step": min(length, MIN_STEP), "time": "time", "group": "recording"}
         model |= {} if task == "classes" else {"features": "values"}
     reason = f"It is `{model['name']}`, {NO_TUNING}."
     draft = Draft(task, model, f"{finding}. The model learns {task}; --task changes that.", reason, data)
-    if not is_recorded:
+    if not survey.is_recorded:
         draft.warnings.append("all other columns are features, so leave out ids and times with --set data.ignore=[…]")
     return draft
 
@@ -189,6 +185,8 @@ def _left_out_columns(facts: TableFacts, label: str, task: Task, uses_windows: b
             left_out[name] = "label"
         elif name == label or name in ordering or is_long:
             continue
+        elif task == "anomalies" and role == "category" and is_fault_mark(split_words(name)):
+            left_out[name] = "mark"
         elif role == "measurement" and name in _ordering_columns(facts) - ordering:
             left_out[name] = "identifier"
         elif role in ("identifier", "time", "empty") or (role == "constant" and not may_tell_nodes_apart):

@@ -37,7 +37,7 @@ def read_attention(core: Core, now: float) -> AttentionList:
     for entry in core.job_table.live:
         if entry.job.serving is not None and entry.job.state == RUNNING:
             items += ServedModel(core, now, entry.job).items()
-    items += [*_offline_items(core), *_link_items(core, now), *_node_items(core, now)]
+    items += [*_offline_items(core), *_link_items(core, now), *_node_items(core, now), *_recording_items(core)]
     items += certificate_items(core, now)
     items += _ca_items(core, now)
     items += [*_failed_job_items(core, now), *_waiting_job_items(core, now)]
@@ -115,6 +115,20 @@ def _offline_items(core: Core) -> Iterator[AttentionItem]:
         )
         severity: Severity = "warning" if serving_nodes.isdisjoint(nodes) else "problem"
         yield _item("offline", severity, text, step, nodes=nodes, since=min(node.since for node in group))
+
+
+def _recording_items(core: Core) -> Iterator[AttentionItem]:
+    nodes_by_name: dict[str, list[str]] = {}
+    for node in core.node_table:
+        for name in node.profile.blind_recordings or () if node.online else ():
+            nodes_by_name.setdefault(name, []).append(node.node)
+    for name, nodes in nodes_by_name.items():
+        text = f"On {names(nodes)}, the source of the recording {name} gave nothing usable for most of the time"
+        step = NextStep(
+            f"See why, and mend the source. Then run `fogctl data rm {name}`, and record again.",
+            f"fogctl data recordings {name}",
+        )
+        yield _item("recording", "warning", text, step, nodes=tuple(nodes))
 
 
 def _link_items(core: Core, now: float) -> Iterator[AttentionItem]:

@@ -8,7 +8,7 @@ from typing import Final
 from fog_common.wire.api.attention import AttentionItem, Severity
 from fog_common.wire.api.label_advice import example_noun, format_more_examples, labelling_setup
 from fog_common.wire.api.serving import ServingInfo, ServingNodeInfo
-from fog_common.wire.serving.source_problems import CHECK_SOURCE, delivery_problem, state_text
+from fog_common.wire.serving.source_problems import CHECK_SOURCE, delivery_problem, is_healthy, state_text
 from fog_common.wire.text import printable
 from fog_coordinator.api.serving_status import serving_info
 from fog_coordinator.attention.accuracy import find_low_accuracy
@@ -193,7 +193,7 @@ class ServedModel:
         undelivered: dict[str, list[tuple[str, str]]] = {}
         for server in self._info.nodes:
             for source in server.sources:
-                if source.state != "live" and not (is_starting and source.state == "connecting"):
+                if not is_healthy(source) and not (is_starting and source.state == "connecting"):
                     dead.append((server.node, f"{source.name} {state_text(source)}"))
                 is_connecting = is_starting and source.events is not None and not source.events.problem
                 if source.events is not None and not is_connecting and (problem := delivery_problem(source.events)):

@@ -58,7 +58,7 @@ def predict(
                 "a folder of either, or the body of an HTTP request. Use - for standard input. Labels are not needed. "
                 "For a model with several sources, give one file for all of them or NAME=FILE for each. "
                 "The features of a source without a file are 0. "
-                "A model of images also takes a video file, an rtsp:// address or /dev/videoN. "
+                "A model of images also takes a video file, a camera's rtsp:// or http:// address, or /dev/videoN. "
                 "A detector also takes several photos or folders."
             ),
         ),

@@ -52,7 +52,7 @@ def video_source(arguments: Sequence[str], password_file: str) -> SourceConfig:
     (argument,) = arguments
     if not is_address(argument):
         if password_file:
-            raise ConfigError("--password-file applies only to an rtsp:// address; leave it out")
+            raise ConfigError("--password-file applies only to an rtsp:// or http:// address; leave it out")
         if argument.startswith(_DEVICE_PREFIXES):
             return SourceConfig(device=argument)
         file = Path(argument).expanduser()

@@ -9,7 +9,13 @@ from typing import Final, NamedTuple
 from msgspec import UNSET
 
 from fog_common.wire.api.serving import ServingInfo
-from fog_common.wire.serving.source_problems import CHECK_SOURCE, broker_remedy, delivery_problem, state_text
+from fog_common.wire.serving.source_problems import (
+    CHECK_SOURCE,
+    broker_remedy,
+    delivery_problem,
+    is_healthy,
+    state_text,
+)
 from fog_common.wire.serving.sources import MAX_REPORTED_CLASSES, SOURCE_KINDS, EventDelivery, SourceState
 from fog_common.wire.text import format_list, group_nodes_by_text
 from fogctl.show.output import format_table
@@ -64,8 +70,10 @@ def source_summary(source: SourceState) -> str:
 
 def source_notes(source: SourceState) -> Iterator[str]:
     """Yield what the figures of a source cannot say."""
-    if source.state != "live":
+    if not is_healthy(source):
         yield f"{source.name} {state_text(source)}"
+    elif source.machines:
+        yield f"{source.name} watches {source.machines} {'machine' if source.machines == 1 else 'machines'}"
     if source.counts is not UNSET:
         yield f"{source.name} sees {_counts_text(source.counts)}"
     if any(source.faults.values()):
@@ -109,7 +117,7 @@ def source_findings(job: str, serving: ServingInfo) -> Iterator[Finding]:
 
 def _problems(source: SourceState) -> Iterator[tuple[str, str]]:
     """Yield each problem of a source with its remedy."""
-    if source.state != "live":
+    if not is_healthy(source):
         yield state_text(source), CHECK_SOURCE
     if sum(source.faults.values()) >= max(MIN_FREQUENT_FAULTS, MIN_FAULT_SHARE * source.received):
         yield _faults_text(source), CHECK_SOURCE
@@ -153,7 +161,7 @@ def describe_events(serving: ServingInfo) -> str:
 
 
 def _topic_filters(serving: ServingInfo) -> list[str]:
-    """Return a filter for each prefix. Topics end with NODE/MODEL/SOURCE/events, and levels that differ become +."""
+    """Return a filter for each prefix. Of a topic's last four levels, those that differ become +."""
     topics = [source.events.topic for server in serving.nodes for source in server.sources if source.events]
     levels_by_prefix: dict[tuple[str, int], list[list[str]]] = {}
     for topic in topics:

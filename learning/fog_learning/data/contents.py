@@ -24,6 +24,7 @@ from fog_learning.data import LoadOptions
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset
 from fog_learning.data.box_targets import are_boxes, label_classes
 from fog_learning.data.boxes.folder import PHOTO_FOLDERS, part_named
+from fog_learning.data.boxes.foreign_labels import foreign_labels_in
 from fog_learning.data.boxes.formats import holds_box_labels
 from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.images.folders import load_image_folders
@@ -103,7 +104,8 @@ def _describe_in_spite_of_error(name: str, path: str) -> DatasetContents:
         folder = innermost_folder(Path(path).expanduser())
         files = list_visible(folder) if folder.is_dir() else [folder]
         if not any(file.suffix.lower() == ".npz" for file in files):
-            is_table = not holds_box_labels(folder) and find_table_files(folder) is not None
+            has_labels = holds_box_labels(folder) or ((foreign := foreign_labels_in(folder)) and foreign.tool)
+            is_table = not has_labels and find_table_files(folder) is not None
             return DatasetContents(name, kind="table" if is_table else msgspec.UNSET)
         for labels, options in (("numbers", LoadOptions(regression=True)), ("none", LoadOptions(labelled=False))):
             with suppress(DataError):

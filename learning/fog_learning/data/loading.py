@@ -32,6 +32,7 @@ from fog_learning.data.array_files.npz import load_npz
 from fog_learning.data.array_files.sklearn_sets import load_diabetes, load_digits
 from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
 from fog_learning.data.boxes.dataset import load_box_photos
+from fog_learning.data.boxes.foreign_labels import foreign_labels_in
 from fog_learning.data.boxes.formats import DETECTOR_HINT, holds_box_labels
 from fog_learning.data.class_folders import FileKind, no_class_folders_error
 from fog_learning.data.images.folders import IMAGES, load_image_folders
@@ -153,10 +154,15 @@ def _read_with_box_hint(name: str, path: Path, options: LoadOptions) -> Dataset:
         dataset = _read_dataset(name, path, options)
     except DataError as error:
         if not holds_box_labels(path):
+            if (foreign := foreign_labels_in(path)) and foreign.tool:
+                raise foreign.error from None
             raise
         raise type(error)(
             wrap_problem(f"data set {name}: {DETECTOR_HINT}. Without boxes: ", problem_of(error))
         ) from None
+    has_one_class = not options.labelled or dataset.classes == 1
+    if dataset.image and has_one_class and (foreign := foreign_labels_in(path)):
+        raise foreign.error
     # The text files beside photos can pass for a table.
     has_photos = dataset.image or (dataset.features and path.is_dir() and IMAGES.files_in(innermost_folder(path)))
     if options.labelled and has_photos and holds_box_labels(path):

@@ -177,6 +177,18 @@ def test_a_dead_source_and_events_that_cannot_leave(monkeypatch):
     assert max(map(len, screen(monkeypatch, world).splitlines())) <= 80
 
 
+def test_a_silent_machine_of_a_live_source_and_a_recording_of_an_outage(monkeypatch):
+    world = FedWorld(monkeypatch)
+    agent = world.nodes["node-2"]
+    agent.profile = replace(agent.profile, recordings=("day",), blind_recordings=("day",))
+    agent.restart()
+    world.wait(10)
+    world.serve_sources().report("node-1", live_source("node-1", machines=3, problem="no answer for \x1bsaw"))
+    silent, recording = items(world)
+    assert silent.text == "On node-1, the source belt is live only in part: no answer for �saw."
+    assert (recording.nodes, recording.command) == (("node-2",), "fogctl data recordings day")
+
+
 def test_an_anomaly_model_is_not_blamed_for_capturing_nothing(monkeypatch):
     world = LoopWorld(monkeypatch)
     world.report(capture=CaptureState(problem="the disk is full"))

@@ -113,10 +113,29 @@ def test_a_clock_that_is_set_back_begins_a_new_series_that_keeps_the_held_values
 def test_an_outage_of_the_source_is_shown_and_leaves_a_gap(node):
     node.start("day")
     node.run(chain(islice(waves(), 30), [None] * 10), seconds=40)
-    assert (node.states("day")[0].state, node.states("day")[0].reason) == ("recording", "it is silent")
+    assert node.states("day")[0].reason == "it is silent; the source gave nothing usable for 10 s of 40 s"
     node = RecordingNode(node.folder)
     node.run(chain([None] * 30, waves(START + 70)))
     assert (node.states("day")[0].state, node.states("day")[0].count) == ("complete", 240)
+    assert node.states("day")[0].reason == "the source gave nothing usable for 40 s of 100 s: it is silent"
+    assert not node.datasets.blind
+
+
+def test_a_recording_that_was_mostly_an_outage_is_announced_until_it_is_deleted(node):
+    node.record("day", islice(waves(), 20))
+    node.record("dark", (photo._replace(problem="it is all black") for photo in photos()), source="belt")
+    assert node.events[-1].blind == ("dark", "day")
+    assert node.states("dark")[0].reason.endswith("100 s of 100 s: it is all black")
+    node.order("delete", "day")
+    assert node.events[-1].blind == ("dark",)
+
+
+def test_a_recording_that_is_stopped_while_empty_keeps_the_cause(node):
+    node.start("day")
+    node.run([], seconds=10)
+    node.order("stop", "day")
+    (state,) = node.states("day")
+    assert state.state == "failed" and state.reason.endswith("; it is silent")
 
 
 def test_a_recording_of_nothing_says_why_and_leaves_its_name_free(node):
@@ -274,8 +293,8 @@ def test_a_recorder_that_keeps_failing_ends_its_recording(node):
 def test_a_newer_format_is_left_alone_and_a_damaged_file_keeps_its_data_and_name(node):
     node.record("day", waves())
     file = node.folder / "recordings/day/1.json"
-    file.write_text('{"format": 2}')
-    with pytest.raises(FormatError, match="format version 2"):
+    file.write_text('{"format": 3}')
+    with pytest.raises(FormatError, match="format version 3"):
         RecordingNode(node.folder)
     file.write_text('{"format": 1, "na')
     restarted = RecordingNode(node.folder)

@@ -99,7 +99,7 @@ def test_no_command_shows_a_misplaced_password(tmp_path, capsys, line):
         ("rtsp://127.0.0.1/main", r'sources\.belt: expected a mapping .*; write \{rtsp: "ADDRESS"\}'),
         ("{rtsp: 'rtsp://127.0.0.1', password: x}", r"sources\.belt\.password: .* name that in `password_file`"),
         ("{rtsp: rtsp://127.0.0.1/cam?channel=1}", r"not YAML: .*; put a value with \? in quotes"),
-        ("{rtsp: 'http://127.0.0.1'}", r"sources\.belt\.rtsp: expected an address such as"),
+        ("{rtsp: 'ftp://127.0.0.1'}", r"sources\.belt\.rtsp: expected an address such as"),
         ("{rate: 2}", r"sources\.belt: give exactly one of rtsp"),
         ("{device: 0}", r"sources\.belt\.device: expected a whole path, such as /dev/video0"),
         ("{video: 'rtsp://127.0.0.1'}", r"sources\.belt\.video: .* write a camera's address under `rtsp`"),

@@ -13,7 +13,11 @@ from PIL import Image
 from fog_common.errors import ConfigError
 from fog_common.wire.api.requests import ReadDataStats
 from fog_common.wire.data.recordings import RecordedDataset, RecordingState
+from fog_learning.data.base import LoadOptions
+from fog_learning.data.loading import load_dataset
+from fog_learning.data.series.windows import read_prediction_windows
 from fog_learning.job.sections import NodeSelector
+from fog_learning.job.windows import Windows
 from foglearn.jobfile import checked_spec
 from foglearn.training import ChosenJob, choose_job, choose_local_job, question_error, require_packages
 from support.data_fleet import DataFleet
@@ -330,3 +334,66 @@ def test_a_sensors_recording_trains_on_the_quantities_that_all_nodes_have(tmp_pa
 def test_secure_aggregation_can_be_set_for_photos_as_the_warning_about_few_examples_advises(tmp_path):
     job = here(photos(tmp_path, {"good": 10, "bent": 10}), changes={"privacy.secure_aggregation": True})
     assert job["privacy"] == {"secure_aggregation": True}
+
+
+@pytest.mark.parametrize(
+    ("rows", "note"),
+    [(ROWS[ROWS % 11 > 0], "resampled"), (np.r_[0:200, 140:400], "is repeated"), (ROWS[:60], "58 windows")],
+    ids=["skipped readings", "repeated hour", "sixty rows"],
+)
+def test_an_untidy_log_gives_enough_windows_and_an_empty_cell_does_not_stop_prediction(tmp_path, rows, note):
+    columns = {"time": times(60, rows), "a": [*noise(0)[: len(rows)]], "b": noise(1)[: len(rows)]}
+    file = table(tmp_path / "log.csv", **columns)
+    windowing = Windows(**here(file, task="anomalies")["data"]["windows"]).windowing
+    dataset = load_dataset("log", {"log": str(file)}, {}, LoadOptions(windows=windowing, labelled=False))
+    assert len(dataset.train_x) >= 30 and note in str(dataset.notes)
+    columns["a"][40] = ""
+    options = LoadOptions(windows=dataset.windows, features=dataset.features, labelled=False)
+    inputs = read_prediction_windows([table(file, **columns)], options, dataset.input_shape)
+    assert len(inputs.x) >= 30 and np.isfinite(inputs.x).all()
+
+
+def test_a_drift_is_a_feature_but_a_total_and_a_mark_of_faults_are_not(tmp_path):
+    amounts = np.cumsum(100 + 20 * noise(0)).round()
+    columns = {"a": 9e6 - amounts, "T-12": 80 + amounts / 1e5, "b": amounts, "Anomaly": (ROWS > 1100) * 1}
+    chosen = choose_local_job(str(table(tmp_path / "log.csv", time=times(5), **columns)), task="anomalies")
+    assert chosen.job["data"]["ignore"] == ["b", "Anomaly"] and "marked in Anomaly" in str(chosen.warnings)
+
+
+def test_the_columns_of_a_log_without_a_header_are_numbered(tmp_path):
+    np.savetxt(file := tmp_path / "log.dat", np.c_[noise(0), ROWS * 0, noise(1)], fmt="%14.6e")
+    options = LoadOptions(ignore=tuple(here(file, task="anomalies")["data"]["ignore"]), labelled=False)
+    assert load_dataset("log", {"log": str(file)}, {}, options).features == ("column 1", "column 3")
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "refusal"),
+    [
+        ("all/all1.json", '{"shapes": [{"label": "dent", "points": [[1, 1], [4, 4]]}]}', "LabelMe"),
+        ("job.xml", '<annotations><image name="all1.png"><polygon label="dent"/></image></annotations>', "CVAT"),
+        (
+            "out.json",
+            '[{"annotations": [{"result": [{"from_name": "l"}]}], "data": {"image": "/u/9f-all1.png"}}]',
+            "Studio",
+        ),
+        ("all/all1.png.json", '{"objects": [{"classTitle": "dent"}]}', "unknown format"),
+        ("all/marks.csv", "file,xmin,ymin,xmax,ymax\nall1.png,1,1,4,4\n", "unknown format"),
+        ("all/all1.json", '{"shapes": [], "imagePath": "all1.png"}', None),
+        ("all/all1.json", '{"exposure_ms": 4, "defects": []}', None),
+    ],
+)
+def test_photos_with_labels_that_cannot_be_read_are_not_taken_as_normal(tmp_path, name, content, refusal):
+    (photos(tmp_path, {"all": 30}) / name).write_text(content)
+    if refusal is None:
+        assert choose_local_job(str(tmp_path)).task == "anomalies"
+        return
+    with pytest.raises(ConfigError, match=f"{refusal}.*COCO"):
+        choose_local_job(str(tmp_path))
+
+
+def test_training_on_an_empty_recording_says_why_it_is_empty():
+    failed = RecordingState(number=1, state="failed", reason="it is Sparkplug B")
+    fleet = DataFleet().add("a", None, RecordedDataset(name="day", source="pump", kind="sensor", recordings=(failed,)))
+    fleet.nodes["a"].profile.recordings = ("day",)
+    with pytest.raises(ConfigError, match="nothing was recorded as day on a: it is Sparkplug B"):
+        choose_job(fleet, "day")

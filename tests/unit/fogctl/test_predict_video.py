@@ -135,7 +135,7 @@ def test_the_password_may_come_from_a_file(tmp_path, address, expected):
     [
         ("predict RESULT rtsp://admin:secret@HOST/main?pwd=secret", "rtsp://127.0.0.1"),
         ("predict RESULT rtsp://admin:secret/1@HOST/main", "expected a file, or a camera's address"),
-        ("predict RESULT http://admin:secret@HOST/main", "expected a file, or a camera's address"),
+        ("predict RESULT ftp://admin:secret@HOST/main", "expected a file, or a camera's address"),
         ("predict RESULT rtsp://admin:secret@HOST/main rows.csv", "one video or camera"),
         ("predict RESULT front=rtsp://admin:secret@HOST/main", "expected a file, or a camera's address"),
         ("predict rtsp://admin:secret@HOST/main RESULT", "the model comes first"),

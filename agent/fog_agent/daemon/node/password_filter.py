@@ -59,7 +59,7 @@ def _configured_secrets(config: AgentConfig) -> set[str]:
         with contextlib.suppress(ConfigError):  # what the agent cannot read, it cannot log
             secret = read_credential(file, "password_file")
             secrets |= {secret, secret.strip(), *secret.splitlines()}
-    for url in (source.rtsp for source in config.sources.values()):
+    for url in (source.address for source in config.sources.values()):
         secrets |= {url[start:end] for start, end in secret_spans(url)}
     return secrets
 

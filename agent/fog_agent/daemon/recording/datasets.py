@@ -28,6 +28,8 @@ class RecordedDatasets(Struct, frozen=True):
     """The privacy budgets of all recorded sources. A Learner could also read a recording that has not ended."""
     tables: tuple[str, ...] = ()
     """Those that hold a sensor's readings."""
+    blind: tuple[str, ...] = ()
+    """Those with a recording that was mostly an outage."""
 
     def table_contents(self, name: str) -> DatasetContents:
         """Describe a sensor's data set without reading it, since its examples depend on the windows of a job."""
@@ -66,4 +68,5 @@ def find_recorded_datasets(config: AgentConfig, state_dir: Path) -> RecordedData
     source_budgets = {source: budget for source, budget in budgets.items() if source in recorded_sources}
     names = tuple(dict.fromkeys(recording.name for recording in recordings))
     tables = tuple(dict.fromkeys(recording.name for recording in recordings if recording.kind == "sensor"))
-    return RecordedDatasets(names, paths, sources, numbers, source_budgets, tables)
+    blind = tuple(dict.fromkeys(recording.name for recording in recordings if recording.is_mostly_outage))
+    return RecordedDatasets(names, paths, sources, numbers, source_budgets, tables, blind)

@@ -16,9 +16,9 @@ import msgspec
 from msgspec.structs import replace
 
 from fog_agent.daemon.recording.datasets import RecordedDatasets, find_recorded_datasets
-from fog_agent.daemon.recording.recorder import RecorderSetup, room_for_recordings
+from fog_agent.daemon.recording.recorder import NO_NUMBERS, RecorderSetup, room_for_recordings
 from fog_agent.daemon.recording.report import describe_dataset
-from fog_agent.daemon.recording.store import Recording, RecordingStore
+from fog_agent.daemon.recording.store import RECORDING_FORMAT, Recording, RecordingStore
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.errors import FogError, Refused
 from fog_common.system.child_process import add_child_cpu_time, child_environment, child_pids, cpu_seconds
@@ -175,6 +175,7 @@ class RecordingManager:
                 self._store.delete(recording)
         self._store.save(
             Recording(
+                format=min((recording.format for recording in kept), default=RECORDING_FORMAT),
                 name=order.name,
                 number=self._store.next_number(order.name),
                 source=order.source,
@@ -309,6 +310,8 @@ class RecordingManager:
         self._stop_recorder((recording.name, recording.number))
         saved = self._store.read(recording.name, recording.number) or recording
         if not saved.ended:
+            if saved.ranges and not saved.count:
+                reason += f"; {NO_NUMBERS}"
             saved = replace(saved, ended=True, reason=reason)
             self._store.save(saved)
         self._publish_if_possible(saved)

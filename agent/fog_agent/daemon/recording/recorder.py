@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -21,16 +21,24 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.daemon.recording.store import Recording, RecordingStore
-from fog_agent.daemon.recording.writers import NoRoom, PhotoWriter, TableWriter
+from fog_agent.daemon.recording.writers import MAX_NAME_CHARS, NoRoom, PhotoWriter, TableWriter
 from fog_agent.shared.source_config import SiteBroker, SourceConfig
-from fog_agent.sources.base import Source
+from fog_agent.sources.base import Photo, Reading, Source
 from fog_common.errors import ConfigError
+from fog_common.wire.serving.sources import MAX_MACHINES
+from fog_common.wire.types import MAX_ITEMS
 
 SAVE_INTERVAL_S: Final = 5.0
 """A power cut loses at most this much of a recording."""
 READ_TIMEOUT_S: Final = 0.25
 DISK_RESERVE_BYTES: Final = 200_000_000
 """The free space that recordings leave for checkpoints, models and the system."""
+NO_NUMBERS: Final = "the sensor has sent no numbers; `fog-agent check` on the node shows a reading"
+_LOSSES: Final = (
+    *("broken_json", "unreadable", "too_large", "too_many_names", "name_collision", "missing_field", "bad_time"),
+    *("bad_quality", "damaged_file", "unreadable_file"),
+)
+"""The faults with which something is missing from a recording."""
 
 
 class RecorderSetup(Struct, frozen=True):
@@ -63,6 +71,10 @@ class Recorder:
         self._source = source
         self._clock = clock
         self._ends_at = clock() + setup.recording.duration_s - setup.recording.elapsed_s
+        self._outage_s = setup.recording.outage_s
+        self._outage_reason = setup.recording.outage_reason
+        self._photo_problem = ""
+        self._dropped_before = setup.recording.dropped
 
     def run(self, should_exit: Callable[[], bool]) -> None:
         """Record until the time is up, the room is used up, the disk fails, or `should_exit` says so."""
@@ -90,12 +102,13 @@ class Recorder:
         is_full = False
         try:
             while self._clock() < save_at and writer.size_bytes < save_at_size and not should_exit():
-                for item in self._source.read(READ_TIMEOUT_S):
+                for item in self._read():
                     writer.add(item, max_size - writer.size_bytes, self._ends_at - self._clock())
         except NoRoom:
             is_full = True
         left_s = max(0.0, self._ends_at - self._clock())
         recording = replace(writer.sync(self._recording), elapsed_s=self._recording.duration_s - left_s)
+        recording = self._with_losses(recording, writer.surplus_readings if isinstance(writer, TableWriter) else 0)
         if is_full:
             recording = replace(recording, ended=True, reason=full_reason)
         elif left_s:
@@ -105,9 +118,35 @@ class Recorder:
         self._store.save(recording)
         self._recording = recording
 
+    def _read(self) -> Sequence[Reading | Photo]:
+        """Read the source, and count the time as an outage unless it is live and sees something."""
+        started_at = self._clock()
+        items = self._source.read(READ_TIMEOUT_S)
+        if items and isinstance(items[-1], Photo):
+            self._photo_problem = items[-1].problem
+        health = self._source.health()
+        if health.state != "live" or self._photo_problem:
+            self._outage_s += self._clock() - started_at
+            self._outage_reason = health.problem or self._photo_problem
+        return items
+
+    def _with_losses(self, recording: Recording, surplus_readings: int) -> Recording:
+        health = self._source.health()
+        dropped = self._dropped_before + surplus_readings + sum(health.faults.get(kind, 0) for kind in _LOSSES)
+        dropped += 0 if self._spreads_photos else health.dropped  # of a video, few frames are kept anyway
+        if dropped > recording.dropped:
+            reason = health.last_fault or "they came faster than they were read"
+            if surplus_readings:
+                reason = (
+                    f"a recording holds up to {MAX_MACHINES} machines, and {MAX_ITEMS} quantities with names of up to "
+                    f"{MAX_NAME_CHARS} characters; narrow the filter"
+                )
+            recording = replace(recording, dropped=dropped, drop_reason=reason)
+        return replace(recording, outage_s=min(self._outage_s, recording.elapsed_s), outage_reason=self._outage_reason)
+
     def _why_empty(self, recording: Recording) -> str:
         if recording.ranges:
-            return "the sensor has sent no numbers; `fog-agent check` on the node shows a reading"
+            return NO_NUMBERS
         health = self._source.health()
         return health.problem or health.last_fault or "nothing has arrived; try `fog-agent check` on the node"
 
@@ -120,7 +159,7 @@ def main() -> None:
         signal.signal(signal_number, lambda *_: exit_requested.set())
     setup = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=RecorderSetup)
     try:
-        source = open_source(setup.recording.source, setup.source, setup.brokers)
+        source = open_source(setup.recording.source, setup.source, setup.brokers, setup.recording.format == 1)
     except ConfigError as error:
         RecordingStore(Path(setup.state_dir)).save(replace(setup.recording, ended=True, reason=str(error)))
         return

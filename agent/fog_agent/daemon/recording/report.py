@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from fog_agent.daemon.recording.quantities import quantity_kinds
 from fog_agent.daemon.recording.store import Recording
+from fog_agent.sources.sensor_times import format_seconds
 from fog_common.wire.data.recordings import MAX_REASON_CHARS, RecordedDataset, RecordingState, RecordingStatus
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS
 
-_DIAGNOSTIC_QUANTITY: Final = re.compile(
-    r"(^|[^a-z])(link_?quality|lqi|rssi|wifi|battery(_low)?|uptime(sec)?|last_seen|heap|timestamp)($|[^a-z])",
-    re.IGNORECASE,
-)
-"""What Zigbee2MQTT, Tasmota and ESPHome report about a sensor itself. It drifts, and would raise false alarms."""
+MIN_OUTAGE_S: Final = 10.0
+MIN_OUTAGE_SHARE: Final = 0.02
+"""A shorter outage is not mentioned, because every source takes a while to connect."""
 
 
 def describe_dataset(
@@ -30,12 +29,17 @@ def describe_dataset(
         waiting_reason: Why an ended recording is not in the data set yet.
     """
     latest = recordings[-1]
-    quantities, other_quantities = ((), ()) if private else _sort_quantities(recordings)
+    described = [recording for recording in recordings if recording.is_in_dataset and not private]
+    names = sorted({name for recording in described for name in recording.ranges})[:MAX_ITEMS]
+    kinds = quantity_kinds(described, names)
+    quantities = _best_quantities(names, kinds)
     states = []
     for recording in recordings:
         hides_count = private or (withholds_class_counts and bool(recording.class_name))
         state = _state_of(recording)
         reason = waiting_reason if state == "waiting" else recording.reason
+        losses = list(filter(None, _losses(recording, hides_count)))
+        reason = "; ".join(filter(None, (reason, *losses)))
         states.append(
             RecordingState(
                 number=recording.number,
@@ -47,6 +51,7 @@ def describe_dataset(
                 left_s=0.0 if recording.ended else recording.duration_s - recording.elapsed_s,
                 count=None if hides_count else recording.count,
                 size_bytes=None if hides_count else recording.size_bytes,
+                has_losses=bool(losses),
             )
         )
     return RecordedDataset(
@@ -56,7 +61,9 @@ def describe_dataset(
         usable=any(recording.is_in_dataset for recording in recordings),
         private=private,
         quantities=quantities,
-        other_quantities=other_quantities,
+        other_quantities=tuple(name for name in names if name not in quantities),
+        quantity_kinds=kinds,
+        machines=len({machine for recording in described for machine in recording.machines if machine}),
         recordings=tuple(states),
     )
 
@@ -71,12 +78,29 @@ def _state_of(recording: Recording) -> RecordingStatus:
     return "stopped" if recording.reason else "complete"
 
 
-def _sort_quantities(recordings: Sequence[Recording]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the quantities that are worth training on, and the others."""
-    recordings = [recording for recording in recordings if recording.is_in_dataset]
-    names = sorted({name for recording in recordings for name in recording.ranges})[:MAX_ITEMS]
-    ranges = {name: [recording.ranges.get(name) for recording in recordings] for name in names}
-    everywhere = [name for name in names if all(ranges[name])]
-    varying = [name for name in everywhere if len({value for pair in ranges[name] for value in pair or ()}) > 1]
-    useful = [name for name in varying if not _DIAGNOSTIC_QUANTITY.search(name)] or varying or everywhere
-    return tuple(useful), tuple(name for name in names if name not in useful)
+def _losses(recording: Recording, hides_count: bool) -> Iterator[str]:
+    """Yield what the recording has missed. No cause is named twice."""
+    cause = "" if recording.outage_reason in recording.reason else f": {recording.outage_reason}"
+    if not recording.count:
+        yield cause.removeprefix(": ") if recording.ended else ""
+    elif recording.is_mostly_outage or recording.outage_s >= max(MIN_OUTAGE_S, MIN_OUTAGE_SHARE * recording.elapsed_s):
+        time = (
+            "a part of the time"
+            if hides_count
+            else f"{_duration(recording.outage_s)} of {_duration(recording.elapsed_s)}"
+        )
+        yield f"the source gave nothing usable for {time}{cause}"
+    if recording.dropped and recording.drop_reason not in recording.reason + recording.outage_reason:
+        count = "some" if hides_count else recording.dropped
+        noun = "messages" if recording.kind == "sensor" else "photos"
+        yield f"{count} of its {noun} were dropped in whole or in part: {recording.drop_reason}"
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.0f} s" if seconds < 1000 else format_seconds(seconds)
+
+
+def _best_quantities(names: Sequence[str], kinds: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the measurements or, if there are none, what comes closest. `fogctl train` then warns."""
+    choices = ({None}, {"device", "counter", "label"}, {"constant"}, {"metadata"})
+    return next(filter(None, (tuple(name for name in names if kinds.get(name) in each) for each in choices)), ())

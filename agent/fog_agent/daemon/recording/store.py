@@ -16,7 +16,7 @@ import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -28,13 +28,28 @@ from fog_common.ids import Id, is_id
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.system.durable_files import sync_folder, write_durably
 from fog_common.wire.data.recordings import RecordingKind
+from fog_learning.data.recorded_tables import aliases_file
 
 log = logging.getLogger(__name__)
 
-RECORDING_FORMAT: Final = 1
+RECORDING_FORMAT: Final = 2
+"""Format 1 names quantities by their position in a message, and has no `steps`. A data set keeps its format as it grows,
+so that its recordings have the same quantities.
+"""
+MIN_JUDGED_S: Final = 600.0
+"""A recording that still runs may have waited this long for a slow sensor."""
 TABLE_FILE: Final = "table.csv"
 UNLABELLED_FOLDER: Final = "unlabelled"
 """The one class of photos that have none, because the reader of images wants a folder for each class."""
+
+
+class Steps(NamedTuple):
+    """How often a quantity has moved from one reading of a machine to its next."""
+
+    rises: int = 0
+    falls: int = 0
+    resets: int = 0
+    """The falls to near zero, which `falls` leaves out."""
 
 
 class Recording(Struct, frozen=True, kw_only=True):
@@ -56,7 +71,7 @@ class Recording(Struct, frozen=True, kw_only=True):
     """The photos, or the rows of the table, that are safely on disk."""
     size_bytes: int = 0
     series: int = 0
-    """The number of unbroken series in the table. A new one begins after a restart, and when the clock goes back."""
+    """The number of unbroken series in the table. Each machine begins one after a restart, and when time goes back."""
     ranges: dict[str, tuple[float, float] | None] = {}
     """The lowest and the highest value of each quantity, or None if it has had no number."""
     ended: bool = False
@@ -64,6 +79,21 @@ class Recording(Struct, frozen=True, kw_only=True):
     """Why it has ended early or, before its end, what is wrong with the source."""
     published: bool = False
     """Whether it has ended and its files, if it has any, are in the data set."""
+    steps: dict[str, Steps] = {}
+    machines: dict[str, tuple[int, ...]] = {}
+    """The quantities of each machine, by their index in `ranges`. Readings without a machine are under ''."""
+    aliases: dict[str, str] = {}
+    """See `Reading.aliases`. Each means the quantity that was first seen at its place."""
+    outage_s: float = 0.0
+    """The part of `elapsed_s` in which the source gave nothing usable."""
+    outage_reason: str = ""
+    dropped: int = 0
+    """The messages or photos that were lost, or could not be used in whole."""
+    drop_reason: str = ""
+
+    @property
+    def is_mostly_outage(self) -> bool:
+        return self.outage_s > self.elapsed_s / 2 and (self.ended or self.elapsed_s > MIN_JUDGED_S)
 
     @property
     def has_failed(self) -> bool:
@@ -130,7 +160,10 @@ class RecordingStore:
                 with table.open("r+b") as file:
                     file.truncate(min(recording.size_bytes, table.stat().st_size))
                     os.fsync(file.fileno())
-                table.rename(target / f"{recording.number}.csv")
+                published = target / f"{recording.number}.csv"
+                if recording.aliases:
+                    write_durably(aliases_file(published), msgspec.json.encode(recording.aliases))
+                table.rename(published)
             for folder in (target, target.parent):
                 sync_folder(folder)
         shutil.rmtree(work_folder, ignore_errors=True)
@@ -141,6 +174,7 @@ class RecordingStore:
         target = self._target_folder(recording)
         for file in (*target.glob(f"{recording.number}-*"), *target.glob(f"{recording.number}.csv")):
             file.unlink()
+        aliases_file(target / f"{recording.number}.csv").unlink(missing_ok=True)
         shutil.rmtree(self.work_folder(recording), ignore_errors=True)
         for folder in (target, self.dataset_folder(recording.name)):
             with suppress(OSError):  # it holds other recordings

@@ -8,21 +8,26 @@ from __future__ import annotations
 
 import math
 import os
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
-from fog_agent.daemon.recording.store import TABLE_FILE, Recording
+from fog_agent.daemon.recording.store import TABLE_FILE, Recording, Steps
 from fog_agent.sources.base import Photo, Reading
 from fog_agent.sources.sensor_times import MAX_LATENESS_S
 from fog_common.system.durable_files import sync_folder, write_durably
+from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_common.wire.types import MAX_ITEMS
+from fog_learning.data.recorded_tables import COLUMNS
 
 MAX_PHOTOS: Final = 2000
 """The most frames that one recording takes from a camera. They are spread over its duration."""
 MAX_NAME_CHARS: Final = 128
+MAX_RESET_SHARE: Final = 0.25
+"""A counter that has begun anew has at most this share of its value before."""
 _MAX_FLOAT32: Final = 3.4e38
 _LAST_TIME: Final = 2.5e11
 """A later time has a year of five digits."""
@@ -32,39 +37,64 @@ class NoRoom(Exception):
     """The next photo or reading does not fit. Nothing of it was written."""
 
 
+@dataclass(slots=True)
+class _Series:
+    name: str
+    latest: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """The time of each quantity's last row, and its value."""
+    newest: float = -math.inf
+
+    def takes(self, time: float, values: dict[str, float]) -> bool:
+        if time >= self.newest:
+            return True
+        return all(time >= self.latest[name][0] - MAX_LATENESS_S for name in values.keys() & self.latest.keys())
+
+
 class TableWriter:
     """Writes a long table, which has a row for each value and so suits any sensor, however its quantities come and go.
 
-    Its column `recording` names the series, so that no window spans two recordings or a restart. Words are left out,
-    because windows hold none. A word in place of a number, such as `error`, is written as a missing value.
+    Its column `recording` names the series, so that no window spans two machines, two recordings or a restart. Words
+    are left out, because windows hold none. A word in place of a number, such as `error`, is written as missing.
     """
 
     def __init__(self, folder: Path, recording: Recording) -> None:
         self.size_bytes = recording.size_bytes
         self._count = recording.count
         self._number = recording.number
-        self._series = recording.series + 1
+        self._series = recording.series
+        self.surplus_readings = 0
+        """Those with more machines or quantities than a recording holds."""
+        self._steps = {name: steps._asdict() for name, steps in recording.steps.items()}
+        self._aliases = dict(recording.aliases)
+        names = list(recording.ranges)
+        self._machines = {machine: {names[index] for index in each} for machine, each in recording.machines.items()}
         self._ranges = dict(recording.ranges)
         self._line_end = f",{recording.class_name}\n" if recording.class_name else "\n"
-        self._header = "time,recording,quantity,value" + (",class\n" if recording.class_name else "\n")
-        self._latest: dict[str, tuple[float, float]] = {}
-        """The time and the value of each quantity's last row."""
+        self._header = ",".join(COLUMNS) + (",class\n" if recording.class_name else "\n")
+        self._open_series: dict[str, list[_Series]] = {}
+        """For each machine, the series that is furthest ahead, and one for a backlog or a clock that was set back."""
         self._file = (folder / TABLE_FILE).open("ab")
         self._file.truncate(self.size_bytes)
         sync_folder(folder)
 
     def add(self, reading: Reading | Photo, room_bytes: int, left_s: float) -> None:
         assert isinstance(reading, Reading)
+        if reading.machine and reading.machine not in self._machines and len(self._machines) >= MAX_MACHINES:
+            self.surplus_readings += 1
+            return
         values = self._numbers_of(reading)
         if not (values and 0 <= reading.time < _LAST_TIME):
             return
-        series = self._series
-        if any(reading.time < self._latest[name][0] - MAX_LATENESS_S for name in values.keys() & self._latest.keys()):
-            # A quantity that is sent only on change would be missing from the new series for a long time.
-            series += 1
-            values = {name: value for name, (_, value) in self._latest.items()} | values
+        open_series = self._open_series.get(reading.machine, [])
+        takers = [each for each in reversed(open_series) if each.takes(reading.time, values)]
+        series = min(takers, key=lambda each: max(abs(reading.time - each.newest), MAX_LATENESS_S), default=None)
+        if series is None:
+            series = _Series(_quoted(f"r{self._number}-{self._series + 1} {reading.machine}".rstrip()))
+            if open_series:  # a quantity that is sent only on change would be missing from it for a long time
+                values = {name: value for name, (_, value) in open_series[-1].latest.items()} | values
+
         time = datetime.fromtimestamp(reading.time, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-        line_start = f"{time},r{self._number}-{series},"
+        line_start = f"{time},{series.name},"
         lines = [
             f"{line_start}{_quoted(name)},{'' if math.isnan(value) else repr(value)}{self._line_end}"
             for name, value in values.items()
@@ -75,9 +105,28 @@ class TableWriter:
         self._file.write(content)
         self.size_bytes += len(content)
         self._count += len(lines)
-        self._series = series
+        if not series.latest:
+            self._series += 1
+            self._open_series[reading.machine] = [*open_series[:1], series]
+        if reading.machine or self._machines:
+            if not self._machines:  # the steps so far may be those from one machine to another
+                self._steps.clear()
+            self._machines.setdefault(reading.machine, set()).update(values)
+        if reading.aliases and len(self._aliases) < MAX_ITEMS:
+            self._aliases = {**reading.aliases, **self._aliases}
+        self._follow(series, reading.time, values)
+
+    def _follow(self, series: _Series, time: float, values: dict[str, float]) -> None:
+        series.newest = max(series.newest, time)
         for name, value in values.items():
-            self._latest[name] = (reading.time, value)
+            time_before, before = series.latest.get(name, (time, math.nan))
+            if time >= time_before:
+                series.latest[name] = (time, value)
+                if value > before or value < before:
+                    kind = (
+                        "rises" if value > before else "resets" if 0 <= value <= MAX_RESET_SHARE * before else "falls"
+                    )
+                    self._steps.setdefault(name, {"rises": 0, "falls": 0, "resets": 0})[kind] += 1
             if not math.isnan(value):
                 lowest, highest = self._ranges[name] or (value, value)
                 self._ranges[name] = (min(lowest, value), max(highest, value))
@@ -85,8 +134,18 @@ class TableWriter:
     def sync(self, recording: Recording) -> Recording:
         self._file.flush()
         os.fsync(self._file.fileno())
+        indices = {name: index for index, name in enumerate(self._ranges)}
         return replace(
-            recording, count=self._count, size_bytes=self.size_bytes, series=self._series, ranges=dict(self._ranges)
+            recording,
+            count=self._count,
+            size_bytes=self.size_bytes,
+            series=self._series,
+            ranges=dict(self._ranges),
+            steps={name: Steps(**steps) for name, steps in self._steps.items()},
+            machines={
+                machine: tuple(sorted(map(indices.__getitem__, each))) for machine, each in self._machines.items()
+            },
+            aliases=self._aliases,
         )
 
     def close(self) -> None:
@@ -95,15 +154,18 @@ class TableWriter:
     def _numbers_of(self, reading: Reading) -> dict[str, float]:
         """Return the values to write, with NaN for a missing one, and remember the names of new quantities."""
         numbers = {}
+        is_surplus = False
         for name, value in reading.values.items():
             if name not in self._ranges:
                 if len(self._ranges) >= MAX_ITEMS or not 0 < len(name) <= MAX_NAME_CHARS or not name.isprintable():
+                    is_surplus = True
                     continue
                 self._ranges[name] = None
             if not isinstance(value, str) and abs(value) < _MAX_FLOAT32:
                 numbers[name] = float(value)
             elif self._ranges[name] is not None:
                 numbers[name] = math.nan
+        self.surplus_readings += is_surplus
         return numbers
 
 

@@ -13,7 +13,7 @@ longer than those before it is a gap or a jump of the clock, and counts only as 
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Container, Hashable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final
@@ -47,7 +47,8 @@ def verdict(answer: Answer) -> bool | str | None:
 
 def model_outputs(answer: Answer) -> dict[str, Any]:
     """Return the fields of an answer without the details of its example."""
-    return {name: value for name, value in answer.fields.items() if name not in _DETAILS}
+    details = _DETAILS | {"machine"} if answer.machine else _DETAILS
+    return {name: value for name, value in answer.fields.items() if name not in details}
 
 
 def _without_boxes(answer: Answer) -> Answer:
@@ -121,9 +122,14 @@ class ChangeFilter:
         """The series that answered last comes last."""
         self.changes = 0
         """How often the state of a series has changed. Without a hold time, changed values do not count."""
+        self._blind_event_at: float | None = None
+        """When the frames without a picture become an event. It is infinite once they have."""
 
     def event(self, answer: Answer) -> Answer | None:
         """Take the next answer, and return the event that it makes, if any. A detector's has the lasting counts."""
+        if answer.is_blind:
+            return self._blind_event(answer)
+        self._blind_event_at = None
         name = str(answer.fields.get("series", ""))
         series = self._series.pop(name) if name in self._series else _Series()
         classes = tuple(object_counts(answer.fields) or ())
@@ -147,21 +153,36 @@ class ChangeFilter:
             self.changes += 1
         return series.current
 
-    def forget(self) -> None:
+    def _blind_event(self, answer: Answer) -> Answer | None:
+        """Clear the state. Each photo stands for a part, so it is an event even with a hold time."""
+        if self._hold_s is not None and "file" not in answer.fields:
+            self._blind_event_at = self._blind_event_at or answer.arrived_at + self._hold_s
+            if answer.arrived_at < self._blind_event_at:
+                return None
+            self._blind_event_at = inf
+        self.forget()
+        return answer
+
+    def forget(self, keep: Container[str] = ()) -> None:
         """Begin anew, so that the next lasting state is an event even if it is the old one."""
-        self._series.clear()
+        kept = {name: series for name, series in self._series.items() if name in keep}
+        self.changes += len(kept) < len(self._series)
+        self._series = kept
 
     def current(self) -> dict[str, Answer]:
         """Return the newest answer with the lasting state of each series. Without series there is one, with no name."""
         return {name: _without_boxes(series.current) for name, series in self._series.items() if series.current}
 
     def is_unsettled(self, now: float) -> bool:
-        """Whether the answers of a series contradict its last event, but make no new one. `now` is monotonic.
+        return bool(self.unsettled(now))
+
+    def unsettled(self, now: float) -> set[str]:
+        """Return the series whose answers contradict their last event, but make no new one. `now` is monotonic.
 
         They may flicker. Or their times stand still, or a sensor that reports only changes sends no second reading.
         """
         limit_s = UNSETTLED_HOLDS * (self._hold_s or 0.0)
-        return any(max(series.doubt_s, now - series.differs_since) > limit_s for series in self._series.values())
+        return {name for name, each in self._series.items() if max(each.doubt_s, now - each.differs_since) > limit_s}
 
 
 def _completes_change(series: _Series, answer: Answer, hold_s: float) -> bool:

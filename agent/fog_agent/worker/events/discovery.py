@@ -26,6 +26,7 @@ MAX_VALUE_ENTITIES: Final = 16
 MAX_STATE_CHARS: Final = 255
 """Home Assistant's limit for the state of an entity."""
 _MAX_NAME_CHARS: Final = 64
+_IF_ALIVE: Final = "{{ 'online' if value_json.alive else 'offline' }}"
 
 
 class _Entity(NamedTuple):
@@ -66,15 +67,20 @@ _RUNNING: Final = _Entity(
 
 
 def discovery_messages(
-    topics: Topics, signature: Signature, outputs: Mapping[str, Any], count_classes: Sequence[str] = ()
+    topics: Topics,
+    signature: Signature,
+    outputs: Mapping[str, Any],
+    count_classes: Sequence[str] = (),
+    will_topic: str = "",
 ) -> dict[str, bytes]:
     """Return the message for each entity, by its topic.
 
     `outputs` is a recent answer, if there is one. Only a model that gives plain values needs it, for their names.
-    `count_classes` is the job's key, which chooses among a detector's classes.
+    `count_classes` is the job's key, which chooses among a detector's classes. `will_topic` is the status that has
+    the connection's last will, if that is another one.
     """
     return {
-        topics.discovery(entity.platform, entity.object_id): msgspec.json.encode(_config(topics, entity))
+        topics.discovery(entity.platform, entity.object_id): msgspec.json.encode(_config(topics, entity, will_topic))
         for entity in (*_answer_entities(signature, outputs, count_classes), _RUNNING)
     }
 
@@ -128,7 +134,7 @@ def _object_id(field: str) -> str:
     return plain if plain == field and field else f"{plain}_{zlib.crc32(field.encode()):08x}"
 
 
-def _config(topics: Topics, entity: _Entity) -> dict[str, Any]:
+def _config(topics: Topics, entity: _Entity, will_topic: str) -> dict[str, Any]:
     config = {
         "name": entity.name,
         "unique_id": f"{topics.device_id}_{entity.object_id}",
@@ -138,7 +144,7 @@ def _config(topics: Topics, entity: _Entity) -> dict[str, Any]:
         **entity.options,
         "device": {
             "identifiers": [topics.device_id],
-            "name": f"{topics.model} {topics.source} on {topics.node}",
+            "name": topics.device_name,
             "manufacturer": "foglearn",
             "model": topics.model,
         },
@@ -147,7 +153,15 @@ def _config(topics: Topics, entity: _Entity) -> dict[str, Any]:
     if entity is _RUNNING:  # it stays available, to say why the others are not
         config["json_attributes_topic"] = topics.status
         config["json_attributes_template"] = "{{ {'reason': value_json.reason} | tojson }}"
+        if will_topic:
+            config["availability_topic"] = will_topic
+            config["availability_template"] = "{{ 'offline' if value_json.state == 'lost' else 'online' }}"
+    elif will_topic:
+        config["availability"] = [
+            {"topic": topic, "value_template": _IF_ALIVE} for topic in (topics.status, will_topic)
+        ]
+        config["availability_mode"] = "all"
     else:
         config["availability_topic"] = topics.status
-        config["availability_template"] = "{{ 'online' if value_json.alive else 'offline' }}"
+        config["availability_template"] = _IF_ALIVE
     return config

@@ -14,16 +14,18 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from math import inf
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from fog_agent.shared.captured_rows import row_id
-from fog_agent.sources.base import Example, Source
+from fog_agent.sources.base import Example, SensorHealth, Source
+from fog_agent.worker.events.blind_spots import BlindRun, KnownMachines
 from fog_agent.worker.events.messages import object_counts
 from fog_agent.worker.events.objects import object_fields
 from fog_agent.worker.events.publisher import Answer, EventPublisher
@@ -101,7 +103,10 @@ class Feed:
         make_source: Callable[[], Source],
         make_publisher: Callable[[], EventPublisher] | None,
         reports_counts: bool = True,
+        machines: KnownMachines | None = None,
     ) -> None:
+        self._machines = machines or KnownMachines()
+        self._blind_run = BlindRun(SOURCE_KINDS[kind].is_video)
         self._name = name
         self._kind: SourceKind = kind
         self._plan = plan
@@ -144,7 +149,7 @@ class Feed:
         health = self._health()
         counts = self._counts if self._reports_counts and health.state == "live" else None
         return SourceState(
-            **asdict(health),
+            **asdict(health) | {"machines": len(health.machines) if isinstance(health, SensorHealth) else UNSET},
             name=self._name,
             kind=self._kind,
             answers=self._throughput.answers,
@@ -219,19 +224,33 @@ class Feed:
         started_at = time.monotonic()
         # A sensor may give thousands of small examples a second, and a request for each would cost more than the model.
         shares_requests = SOURCE_KINDS[self._kind].gives == "readings" and signature.batches
-        answers = self._ask([examples] if shares_requests else [[example] for example in examples])
+        answers = self._ask([examples]) if shares_requests else self._ask_one_by_one(examples)
         now = time.monotonic()
         if answers:
-            self._counts = object_counts(answers[-1].fields)
+            self._counts = None if answers[-1].is_blind else object_counts(answers[-1].fields)
             self._throughput.add(now, len(answers), lag_s=now - answers[0].arrived_at)
             events = answers if self._publisher is None else self._publisher.add(answers)
             if events:
                 count, latest = self._recent_events
                 self._recent_events = (count + len(events), (*latest, *events[-MAX_EVENTS:])[-MAX_EVENTS:])
         example_s = (now - started_at) / len(examples)
-        self._max_examples = self._batch_limit(example_s, tensor_bytes(examples[0].inputs), shares_requests)
+        if examples[0].inputs:
+            self._max_examples = self._batch_limit(example_s, tensor_bytes(examples[0].inputs), shares_requests)
         if shares_requests and len(examples) < self._max_examples:
             self._closed.wait(max(0.0, started_at + MIN_BATCH_INTERVAL_S - time.monotonic()))
+
+    def _ask_one_by_one(self, examples: Sequence[Example]) -> list[Answer]:
+        """Give each example a request of its own. A photo that cannot be decoded gets only a warning."""
+        for example in examples:
+            self._blind_run.follow(example)
+        version, _ = self._served_version()
+        answers = []
+        for has_inputs, run in groupby(examples, lambda example: bool(example.inputs)):
+            if has_inputs:
+                answers += self._ask([[example] for example in run])
+            else:
+                answers += [_answer_of(self._next_request_id(), example, version, {}) for example in run]
+        return answers
 
     def _ask(self, groups: Sequence[Sequence[Example]]) -> list[Answer]:
         """Submit a request for each group of examples, and return an answer for each example that got one."""
@@ -304,8 +323,10 @@ class Feed:
 
     def _source_health(self) -> SourceHealth:
         if problem := self._opening_problem:
-            return SourceHealth(state="failed", problem=_short(problem))
-        return self._source.health() if self._source is not None else SourceHealth()
+            health = SourceHealth(state="failed", problem=_short(problem))
+        else:
+            health = self._source.health() if self._source is not None else SourceHealth()
+        return self._machines.added_to(self._blind_run.added_to(health))
 
     def _mismatch(self, signature: Signature | None) -> str | None:
         if signature is None:
@@ -330,7 +351,9 @@ class Feed:
         if now < self._next_status_at:
             return
         self._next_status_at = now + TICK_S
-        self._log_change(self._health())
+        health = self._health()
+        self._log_change(health)
+        self._machines.remember(health)
         if self._publisher is not None:
             has_tried_loading = self._worker.served_versions.loading_finished  # read first, since loading goes on
             version, signature = self._served_version()
@@ -372,15 +395,20 @@ def _answers_of(
         outputs = with_boxes_in_photos(signature, reply.outputs, [example.seen for example in examples if example.seen])
         rows = flat_answers(signature, outputs, max_values=MAX_EVENT_VALUES)
     return [
-        Answer(
+        _answer_of(
             request_id if len(examples) == 1 else row_id(request_id, row),
-            example.time,
-            example.arrived_at,
+            example,
             reply.version,
-            {**example.details, **fields, **warning_field},
+            fields | warning_field,
         )
         for row, (example, fields) in enumerate(zip(examples, rows, strict=True))
     ]
+
+
+def _answer_of(event_id: str, example: Example, version: int, outputs: Mapping[str, Any]) -> Answer:
+    fields = {**example.details, **outputs, **({"warning": example.problem} if example.problem else {})}
+    machine = example.details.get("machine", "")
+    return Answer(event_id, example.time, example.arrived_at, version, fields, bool(example.problem), machine)
 
 
 def _short(text: str) -> str:

@@ -10,10 +10,12 @@ from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
 from fog_agent.sources.opening import open_source
+from fog_agent.worker.events.blind_spots import KnownMachines
 from fog_agent.worker.events.feed import Feed, FeedPlan
 from fog_agent.worker.events.publisher import Answer, EventPublisher
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_common.errors import ConfigError
+from fog_common.wire.serving.source_problems import is_healthy
 
 CLOSE_TIMEOUT_S: Final = 3.0
 
@@ -31,11 +33,14 @@ class Feeds:
                 partial(open_source, name, config, setup.brokers),
                 partial(_open_publisher, setup, model, name, plan) if plan.events else None,
                 reports_counts="class_counts" not in setup.withhold and not setup.privacy_budgets,
+                machines=KnownMachines(
+                    Path(setup.state_dir, "jobs", setup.job, f"machines-{name}.json"), config.names_machines
+                ),
             )
             for name, config in setup.sources.items()
             if name in plan.sources
         ]
-        self._reported_states: list[str] = []
+        self._reported_states: list[tuple[str, bool]] = []
 
     def start(self) -> None:
         for feed in self._feeds:
@@ -55,7 +60,7 @@ class Feeds:
     def add_to_report(self, report: StateReport, metered: bool) -> StateReport:
         """Add the sources' states. A change makes the report urgent, unless the link is paid by the byte."""
         sources = tuple(feed.state() for feed in self._feeds)
-        states = [str(source.state) for source in sources]
+        states = [(str(source.state), is_healthy(source)) for source in sources]
         has_changed = states != self._reported_states
         self._reported_states = states
         return StateReport(replace(report.state, sources=sources), report.urgent or (has_changed and not metered))
@@ -76,4 +81,6 @@ def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: FeedPlan)
         state_dir=Path(setup.state_dir),
         hold_s=plan.hold_s,
         count_classes=plan.count_classes,
+        machine=setup.sources[source].machine,
+        names_machines=setup.sources[source].names_machines,
     )

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote
 
 import msgspec
 
@@ -17,6 +20,7 @@ MAX_MESSAGE_BYTES: Final = 8192
 MAX_LISTED_CLASSES: Final = 32
 """This many of a detector's classes get a sensor in Home Assistant, and are in `counts` however long that gets."""
 _MAX_WARNING_CHARS: Final = 300
+_MACHINE_IN_EVENT: Final = re.compile(rb'"source":"[\w-]+","machine":("(?:[^"\\]|\\.)*"),"version"')
 
 
 class Answer(NamedTuple):
@@ -31,6 +35,10 @@ class Answer(NamedTuple):
     version: int
     fields: dict[str, Any]
     """The example's details, followed by the flat answer."""
+    is_blind: bool = False
+    """The photo or frame has shown nothing, so the answer says nothing about the present state."""
+    machine: str = ""
+    """The machine that a placeholder in the source's filter has named."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +55,10 @@ class Topics:
     node: str
     model: str
     source: str
+    machine: str = ""
+    """A name that the node's owner has given. It holds in the whole site, so the topics leave the node out."""
+    series: str = ""
+    """An id from the messages, which holds only within its source."""
 
     def __post_init__(self) -> None:
         if not self.publish_under:
@@ -56,25 +68,60 @@ class Topics:
 
     @property
     def events(self) -> str:
-        return f"{self.publish_under}/{self.node}/{self.model}/{self.source}/events"
+        return f"{self._parent}/events"
 
     @property
     def status(self) -> str:
-        return f"{self.publish_under}/{self.node}/{self.model}/{self.source}/status"
+        return f"{self._parent}/status"
+
+    @property
+    def events_of_machines(self) -> str:
+        """The filter for the events of all machines that a placeholder names."""
+        return f"{self.publish_under}/machines/+/{self.model}/{self.source}/events"
+
+    @property
+    def _parent(self) -> str:
+        origin = f"machines/{_level(self.machine)}" if self.machine else self.node
+        series = f"/series/{_level(self.series)}" if self.series else ""
+        return f"{self.publish_under}/{origin}/{self.model}/{self.source}{series}"
+
+    def of_event(self, payload: bytes) -> str:
+        """Return the topic of a queued event, which may be from a time when the source had other machines."""
+        named = _MACHINE_IN_EVENT.search(payload)
+        machine = msgspec.json.decode(named[1]) if named else ""
+        return (self if machine == self.machine else replace(self, machine=machine)).events
 
     @property
     def device_id(self) -> str:
         """The name of the source's device in Home Assistant. It is unambiguous, because ids have no underscores."""
-        return f"foglearn_{self.fleet}_{self.node}_{self.model}_{self.source}"
+        if not self.machine and not self.series:
+            return f"foglearn_{self.fleet}_{self.node}_{self.model}_{self.source}"
+        name = re.sub(r"[^A-Za-z0-9-]", "-", self.series or self.machine)
+        return f"foglearn_{self.fleet}_{name}_{self.model}_{self.source}_{zlib.crc32(self.status.encode()):08x}"
+
+    @property
+    def device_name(self) -> str:
+        words = (
+            (self.machine, self.model, self.series)
+            if self.machine
+            else (self.model, self.source, self.series, "on", self.node)
+        )
+        return " ".join(filter(None, words))
 
     @property
     def names(self) -> dict[str, str]:
         """The fields that say where a message comes from."""
-        return {"node": self.node, "model": self.model, "source": self.source}
+        names = ("node", "model", "source", "machine", "series")
+        return {name: value for name in names if (value := getattr(self, name))}
 
     def discovery(self, platform: str, object_id: str) -> str:
         assert self.discovery_prefix and f"{platform}_{object_id}".isidentifier()
         return f"{self.discovery_prefix}/{platform}/{self.device_id}/{object_id}/config"
+
+
+def _level(name: str) -> str:
+    """Return a name as one level of a topic."""
+    return re.sub(r"[/+#%]", lambda match: quote(match[0], safe=""), name)
 
 
 def object_counts(fields: Mapping[str, Any]) -> dict[str, int] | None:
@@ -84,7 +131,8 @@ def object_counts(fields: Mapping[str, Any]) -> dict[str, int] | None:
 
 
 def event_payload(topics: Topics, answer: Answer) -> bytes:
-    envelope = {"id": answer.id, "time": iso_time(answer.time), **topics.names, "version": answer.version}
+    machine = {"machine": answer.machine} if answer.machine else {}
+    envelope = {"id": answer.id, "time": iso_time(answer.time), **topics.names, **machine, "version": answer.version}
     return bounded_json(envelope, answer.fields)
 
 

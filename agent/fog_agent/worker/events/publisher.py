@@ -16,11 +16,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from fog_agent.shared.source_config import SiteBroker
+from fog_agent.sources.base import SensorHealth
 from fog_agent.worker.events.changes import ChangeFilter, model_outputs, verdict
 from fog_agent.worker.events.discovery import discovery_messages
 from fog_agent.worker.events.disk_queue import DiskQueue, QueuedEvent
+from fog_agent.worker.events.machine_statuses import MachineStatus, MachineStatuses
 from fog_agent.worker.events.messages import MAX_MESSAGE_BYTES, Answer, Topics, event_payload
-from fog_agent.worker.events.status import LOST, STARTING, STOPPED, condition_of, status_payload
+from fog_agent.worker.events.status import LOST, REPEAT_STATUS_S, STARTING, STOPPED, condition_of, status_payload
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Will
 from fog_common.bus.mqtt import MqttBus
@@ -41,10 +43,6 @@ MAX_UNACKNOWLEDGED_BYTES: Final = 32_768
 MAX_RECONNECT_WAIT_S: Final = 4.0
 RETRY_REFUSED_S: Final = 5.0
 """The pause after the broker has refused a message."""
-REPEAT_STATUS_S: Final = 10.0
-"""An unchanged status is repeated this often. That shows that the node still works, and it replaces the last will of an
-earlier connection, which the broker may publish long after this one has begun.
-"""
 SYNC_EVERY_S: Final = 5.0
 """The shortest time between two syncs of the queue, and so about the most that a power cut loses of it."""
 OLD_AFTER_S: Final = 2.0
@@ -64,6 +62,8 @@ class EventPublisher:
         state_dir: The agent's state folder. The queue is outside the job's folder, so that a later job delivers it.
         hold_s: How long a change must last to be an event, or None to publish every answer.
         count_classes: The job's choice among a detector's classes, or nothing for all.
+        machine: The source's key of that name.
+        names_machines: Whether the source's filter has a placeholder.
         clock: A monotonic clock.
 
     Raises:
@@ -82,6 +82,8 @@ class EventPublisher:
         state_dir: Path,
         hold_s: float | None,
         count_classes: Sequence[str] = (),
+        machine: str = "",
+        names_machines: bool = False,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._broker_name = validate_id(broker_name, "broker")
@@ -92,7 +94,10 @@ class EventPublisher:
             node=node,
             model=model,
             source=source,
+            machine=machine,
         )
+        self._events_topic = self._topics.events_of_machines if names_machines else self._topics.events
+        self._machines = MachineStatuses(self._topics, names_machines)
         connection = broker.connection()
         self._address = connection.address_text
         will = Will(topic=self._topics.status, payload=status_payload(self._topics, LOST, None))
@@ -135,6 +140,8 @@ class EventPublisher:
         self._is_unsettled = False
         self._discovery: dict[str, bytes] = {}
         """The messages for Home Assistant. An empty one removes an entity that an earlier version had."""
+        self._discovered: object = None
+        """What those messages were made from."""
         self._announced: dict[str, bytes] = {}
         """Those of them that were published on this connection."""
 
@@ -151,6 +158,8 @@ class EventPublisher:
             stopped = STOPPED._replace(version=self._condition.version)
             waiting = max(0, len(self._queue) - self._unacknowledged)
             payload = status_payload(self._topics, stopped, time.time(), queued=waiting, dropped=self._dropped)
+            for machine in self._machines.by_name.values() if self._is_connected else ():
+                self._publish_retained(machine.topics.status, status_payload(machine.topics, stopped, time.time()))
         self._bus.close(Will(topic=self._topics.status, payload=payload))
         with self._lock:
             self._queue.close()
@@ -180,6 +189,11 @@ class EventPublisher:
             self._condition = condition_of(health, model_problem, None if signature is None else version)
             if not self._condition.is_alive:
                 self._filter.forget()
+            if isinstance(health, SensorHealth):
+                self._filter.forget(keep={name for name, each in health.machines.items() if each.state == "live"})
+                for topic in self._machines.update(health.machines):
+                    if self._may_send:
+                        self._publish_retained(topic, b"")
             if now >= self._marked_at + OLD_AFTER_S:
                 self._old_count = max(self._old_count, self._marked_count)
                 self._marked_count = self._queue.added
@@ -189,12 +203,11 @@ class EventPublisher:
                 self._retry_refused()
             self._follow_answers()
             if self._topics.discovery_prefix and signature is not None:
-                removals = dict.fromkeys(self._discovery, b"")
-                messages = discovery_messages(self._topics, signature, self._outputs, self._count_classes)
-                self._discovery = removals | messages
+                self._update_discovery(signature)
             if now >= self._status_at + REPEAT_STATUS_S:
                 self._published_status = None
             self._send()
+            self._send_machine_statuses()
             self._announce()
 
     def delivery(self) -> EventDelivery:
@@ -203,7 +216,7 @@ class EventPublisher:
         problems = (self._connection_problem or refusal, self._queue.problem)
         return EventDelivery(
             broker=self._broker_name,
-            topic=self._topics.events,
+            topic=self._events_topic[:512],
             connected=self._is_connected,
             sent=self._queue.acknowledged,
             queued=max(0, len(self._queue)),
@@ -222,9 +235,7 @@ class EventPublisher:
     @property
     def _status_essentials(self) -> object:
         """What is published at once when it changes. A score changes with each answer, so it waits for a repetition."""
-        reason_without_numbers = re.sub(r"[\d.]+", "", self._condition.reason)  # it may count the seconds of a silence
-        condition = self._condition._replace(reason=reason_without_numbers)
-        return condition, self._filter.changes, self._is_unsettled, self._is_catching_up
+        return self._condition.without_numbers, self._filter.changes, self._is_unsettled, self._is_catching_up
 
     @property
     def _may_send(self) -> bool:
@@ -233,7 +244,7 @@ class EventPublisher:
     @property
     def _window(self) -> int:
         """How many events may be unacknowledged."""
-        if self._topics.events in self._refusals:
+        if self._events_topic in self._refusals:
             return 1
         return min(MAX_UNACKNOWLEDGED, MAX_UNACKNOWLEDGED_BYTES // self._event_bytes)
 
@@ -282,19 +293,47 @@ class EventPublisher:
             catching_up=self._is_catching_up,
             queued=len(self._queue),
             dropped=self._dropped,
+            machines=self._machines.health,
         )
         self._published_status = self._status_essentials
         self._status_at = self._clock()
         self._awaits_status_puback = self._publish(self._topics.status, payload, self._on_status_puback, retain=True)
 
+    def _send_machine_statuses(self) -> None:
+        if not self._may_send or not self._machines.by_name:
+            return
+        now = self._clock()
+        current, unsettled = self._filter.current(), self._filter.unsettled(now)
+        due = self._machines.take_due(self._condition, current, unsettled, now, time.time(), self._is_catching_up)
+        for status, payload in due:
+            on_puback = partial(self._on_machine_puback, status)
+            status.awaits_puback = self._publish(status.topics.status, payload, on_puback, retain=True)
+
+    def _update_discovery(self, signature: Signature) -> None:
+        origin = (
+            signature,
+            [(name, type(value)) for name, value in self._outputs.items()],
+            set(self._machines.by_name),
+        )
+        if origin == self._discovered:
+            return
+        self._discovered = origin
+        messages = {topic: b"" for topic in self._discovery if self._announced.get(topic) != b""}
+        messages |= discovery_messages(self._topics, signature, self._outputs, self._count_classes)
+        for status in self._machines.by_name.values():
+            messages |= discovery_messages(status.topics, signature, self._outputs, will_topic=self._topics.status)
+        self._discovery = messages
+        self._announced = {topic: payload for topic, payload in self._announced.items() if topic in messages}
+
     def _send_events(self) -> None:
         if self._is_paused or self._unacknowledged > MAX_UNACKNOWLEDGED // 2:
             return
-        topic = self._topics.events
         while events := self._queue.take(self._window - self._unacknowledged):
             for event in events:
                 self._event_bytes = len(event.payload)
-                if self._publish(topic, event.payload, partial(self._on_event_puback, event)):
+                if self._publish(
+                    self._topics.of_event(event.payload), event.payload, partial(self._on_event_puback, event)
+                ):
                     self._unacknowledged += 1
                     continue
                 # This broker will never take the event. It is dropped once it is the oldest.
@@ -307,7 +346,10 @@ class EventPublisher:
         for topic, payload in self._discovery.items():
             if self._may_send and self._announced.get(topic) != payload:
                 self._announced[topic] = payload
-                self._publish(topic, payload, partial(self._on_discovery_puback, topic), retain=True)
+                self._publish_retained(topic, payload)
+
+    def _publish_retained(self, topic: str, payload: bytes) -> None:
+        self._publish(topic, payload, partial(self._on_retained_puback, topic), retain=True)
 
     def _publish(
         self, topic: str, payload: bytes, on_puback: Callable[[str | None], None], *, retain: bool = False
@@ -326,6 +368,7 @@ class EventPublisher:
                 self._is_connected = True
                 self._connection_problem = None
                 self._old_count = self._queue.added
+                self._send_machine_statuses()
                 self._send()
                 self._announce()
             elif isinstance(event, Disconnected):
@@ -335,6 +378,7 @@ class EventPublisher:
                 self._is_paused = False
                 self._awaits_status_puback = False
                 self._published_status = None
+                self._machines.on_disconnected()
                 self._announced.clear()
                 self._refusals.clear()
                 self._queue.rewind()
@@ -348,7 +392,7 @@ class EventPublisher:
             else:
                 self._queue.remove(event)
             if refusal is not None or not self._is_paused:
-                self._record_refusal(self._topics.events, refusal)
+                self._record_refusal(self._events_topic, refusal)
             self._send()
 
     def _on_status_puback(self, refusal: str | None) -> None:
@@ -357,7 +401,12 @@ class EventPublisher:
             self._record_refusal(self._topics.status, refusal)
             self._send()
 
-    def _on_discovery_puback(self, topic: str, refusal: str | None) -> None:
+    def _on_machine_puback(self, status: MachineStatus, refusal: str | None) -> None:
+        with self._lock:
+            status.awaits_puback = False
+            self._record_refusal(status.topics.status, refusal)
+
+    def _on_retained_puback(self, topic: str, refusal: str | None) -> None:
         with self._lock:
             if refusal is not None:
                 self._retry_at = self._clock() + RETRY_REFUSED_S

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final, Literal, NamedTuple
 
+from fog_agent.sources.base import MachineHealth
 from fog_agent.worker.events.changes import model_outputs, verdict
 from fog_agent.worker.events.messages import Answer, Topics, bounded_json
 from fog_agent.worker.timestamps import iso_time
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceStatus
 
 MAX_LISTED_SERIES: Final = 50
+REPEAT_STATUS_S: Final = 10.0
+"""An unchanged status is repeated this often. That shows that the node still works, and it replaces the last will of an
+earlier connection, which the broker may publish long after this one has begun.
+"""
 
 
 class Condition(NamedTuple):
@@ -23,6 +29,11 @@ class Condition(NamedTuple):
     @property
     def is_alive(self) -> bool:
         return self.state == "live"
+
+    @property
+    def without_numbers(self) -> Condition:
+        """A reason may count the seconds of a silence, which is no change."""
+        return self._replace(reason=re.sub(r"[\d.]+", "", self.reason))
 
 
 STARTING: Final = Condition("connecting", "the model is starting")
@@ -38,7 +49,7 @@ def condition_of(health: SourceHealth, model_problem: str | None, version: int |
     if model_problem is not None:
         return Condition("no_model", model_problem[:MAX_PROBLEM_CHARS], version)
     if health.state == "live":
-        return Condition("live", "", version)
+        return Condition("live", health.problem[:MAX_PROBLEM_CHARS], version)
     return Condition(health.state, health.problem[:MAX_PROBLEM_CHARS] or "the source delivers nothing", version)
 
 
@@ -52,11 +63,13 @@ def status_payload(
     catching_up: bool = False,
     queued: int = 0,
     dropped: int = 0,
+    machines: Mapping[str, MachineHealth] | None = None,
 ) -> bytes:
     """Return a status. `now` is None for the last will, whose time nobody knows in advance.
 
     `current` has the answer of each series. It is left out unless all is alive, so that an old "normal" never shows.
     """
+    absent = {name: health for name, health in (machines or {}).items() if health.state != "live"}
     envelope = {
         "alive": condition.is_alive,
         "state": condition.state,
@@ -64,12 +77,21 @@ def status_payload(
         "time": None if now is None else iso_time(now),
         **topics.names,
         "version": condition.version,
-        "unsettled": unsettled,
+        "unsettled": unsettled or (condition.is_alive and bool(absent)),
         "catching_up": catching_up,
         "queued": queued,
         "dropped": dropped,
     }
-    return bounded_json(envelope, _answer_fields(current) if current and condition.is_alive else {})
+    if not current or not condition.is_alive:
+        return bounded_json(envelope, {})
+    fields = _answer_fields(current)
+    is_one_of_them = bool(topics.series) or [topics.machine] == list(current)
+    if "series" in fields and not is_one_of_them and len(current) + len(absent) <= MAX_LISTED_SERIES:
+        fields["all_series"] = {
+            name: {"alive": True, "time": iso_time(answer.time), **model_outputs(answer)}
+            for name, answer in current.items()
+        } | {name: {"alive": False, "state": health.state} for name, health in absent.items()}
+    return bounded_json(envelope, fields)
 
 
 def _answer_fields(current: Mapping[str, Answer]) -> dict[str, Any]:
@@ -77,9 +99,4 @@ def _answer_fields(current: Mapping[str, Answer]) -> dict[str, Any]:
     answers = list(current.values())
     anomalies = [answer for answer in answers if verdict(answer) is True]
     shown = (anomalies or answers)[-1]
-    fields = {"answer_time": iso_time(shown.time), **shown.fields}
-    if "series" in shown.fields and len(current) <= MAX_LISTED_SERIES:
-        fields["all_series"] = {
-            name: {"time": iso_time(answer.time), **model_outputs(answer)} for name, answer in current.items()
-        }
-    return fields
+    return {"answer_time": iso_time(shown.time), **shown.fields}

@@ -20,7 +20,7 @@ class AttentionItem(Struct, frozen=True, kw_only=True):
 
     kind: str
     """One of `drift`, `accuracy`, `source`, `events`, `errors`, `serving`, `promotion`, `labels`, `rollout`, `loop`,
-    `link`, `offline`, `node`, `job`, `certificate`, `ca` and `coordinator`. Later releases may add more.
+    `link`, `offline`, `node`, `recording`, `job`, `certificate`, `ca` and `coordinator`. Later releases may add more.
     """
     severity: Severity
     text: str

@@ -20,6 +20,8 @@ MAX_DURATION_S: Final = 90 * 86_400
 MAX_REASON_CHARS: Final = 500
 UNUSABLE_CLASS_NAMES: Final = frozenset({"na", "nan", "nat", "null", "unavailable", "recycler", "trashbox"})
 """The readers of data sets take these for a missing value or for a folder of the system."""
+HEX_SUFFIX: Final = ".hex"
+"""Ends the name of a quantity that is read from hexadecimal text."""
 _CLASS_NAME: Final = re.compile(r"[^\W\d_][\w-]{0,31}")
 
 RecordingAction = Literal["start", "stop", "delete", "list"]
@@ -82,13 +84,15 @@ class RecordingState(Struct, frozen=True, kw_only=True):
     early, and `failed` that nothing was recorded.
     """
     reason: Reason = ""
-    """Why it ended early or waits, or what is wrong with the source while it records."""
+    """Why it ended early or waits, what is wrong with the source while it records, and what it has missed."""
     duration_s: NonNegativeFloat = 0.0
     left_s: NonNegativeFloat = 0.0
     count: NonNegativeInt | None = None
     """The number of photos, or of a sensor's values. It is null if the node's policy withholds it."""
     size_bytes: NonNegativeInt | None = None
     """It is null if `count` is."""
+    has_losses: bool = False
+    """Whether its source had a notable outage, or something was dropped. `reason` says more."""
 
 
 class RecordedDataset(Struct, frozen=True, kw_only=True):
@@ -104,8 +108,14 @@ class RecordedDataset(Struct, frozen=True, kw_only=True):
     quantities: ShortStrs = ()
     """The quantities of a sensor that are worth training on."""
     other_quantities: ShortStrs = ()
-    """Those that never changed, hold words, are missing in a recording, or describe the sensor's radio or battery."""
+    """Those that are no measurements, never changed, or are missing in a recording."""
     recordings: Annotated[tuple[RecordingState, ...], Meta(max_length=MAX_ITEMS)] = ()
+    quantity_kinds: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = {}
+    """Why a quantity is not worth training on: `counter`, `metadata`, `device`, `label`, `hexadecimal`, `text`,
+    `constant` or `incomplete`. Later releases may add more.
+    """
+    machines: NonNegativeInt = 0
+    """The number of machines, if the source tells several apart."""
 
 
 class RecordingAnswer(Struct, frozen=True, tag="RecordingAnswer"):

@@ -17,8 +17,15 @@ class SourceProblem(NamedTuple):
     remedy: str
 
 
+def is_healthy(source: SourceState) -> bool:
+    """Whether the source and all of its machines are live."""
+    return source.state == "live" and not (source.machines and source.problem)
+
+
 def state_text(source: SourceState) -> str:
-    """Describe a source that is not live."""
+    """Describe a source that is not healthy."""
+    if source.state == "live":
+        return f"is live only in part: {source.problem}"
     state = {"connecting": "has delivered nothing yet", "silent": "is silent", "failed": "has failed"}[source.state]
     return f"{state}: {source.problem}" if source.problem else state
 

@@ -19,6 +19,9 @@ from fog_common.wire.types import NonNegativeFloat, NonNegativeInt, ShortStr
 
 MAX_SOURCES: Final = 64
 """The most sources of one node."""
+MAX_MACHINES: Final = 256
+"""The most machines of one source."""
+MAX_MACHINE_CHARS: Final = 100
 MAX_PROBLEM_CHARS: Final = 500
 MAX_REPORTED_CLASSES: Final = 8
 MAX_CLASS_NAME_CHARS: Final = 40
@@ -51,7 +54,7 @@ class SourceHealth(Struct, frozen=True, kw_only=True):
 
     state: SourceStatus = "connecting"
     problem: Problem = ""
-    """Why the source is not live, with the remedy. It is empty if the source is live."""
+    """Why the source is not live, with the remedy. If it is live, this says which of its machines are not."""
     received: NonNegativeInt = 0
     """The frames, photos or messages that have arrived."""
     dropped: NonNegativeInt = 0
@@ -97,6 +100,8 @@ class SourceState(SourceHealth, frozen=True, kw_only=True):
     """How many objects of its most frequent classes a detector has found in the newest frame or photo. It is absent
     for other models, unless the source is live, and if the node withholds `class_counts`.
     """
+    machines: NonNegativeInt | UnsetType = UNSET
+    """The number of machines, if the source tells several apart."""
 
 
 def reported_counts(counts: Mapping[str, int]) -> dict[str, int]:

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from fog_learning.data.base import DataError
 from fog_learning.data.boxes.coco import find_coco_files, read_coco
 from fog_learning.data.boxes.folder import PHOTO_FOLDERS, BoxFolder
+from fog_learning.data.boxes.foreign_labels import find_foreign_labels
 from fog_learning.data.boxes.parts import read_part_lists
 from fog_learning.data.boxes.photo_labels import PartList, PhotoLabels
 from fog_learning.data.boxes.voc import is_voc, read_voc
@@ -81,7 +82,8 @@ def read_labels(folder: BoxFolder) -> FolderLabels:
             f"none of its labels belongs to one of its photos; {advice}",
         )
     if not labels and not _is_yolo_without_files(folder):
-        raise _no_labels_error(folder)
+        unread = find_foreign_labels(folder, folder.photos)
+        raise unread.error if unread else _no_labels_error(folder)
     formats = [name for name, found in (("COCO JSON", coco), ("Pascal VOC", has_voc), ("YOLO", has_yolo)) if found]
     if len(formats) > 1:
         folder.note(f"the labels are in {' and '.join(formats)}, and each photo takes the first of these that it has")
@@ -124,6 +126,9 @@ def _photos_without_file(
             empty[photo] = PhotoLabels(photo, False)
         else:
             folder.note_files("left out, as no photo in their folder has a label file", photo)
+    # A file about all photos may only be another export of the same labels, and list the empty photos too.
+    if (unread := find_foreign_labels(folder, empty)) and unread.file.stem in {photo.stem for photo in empty}:
+        raise unread.error
     are_many = len(empty) > MANY_UNLABELLED * (len(labels) + len(empty))
     folder.note_files(
         "photos without a label file count as showing no objects; remove those that are not labelled yet",

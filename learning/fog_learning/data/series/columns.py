@@ -21,6 +21,7 @@ from fog_common.wire.data.inputs import ColumnKind
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.labels import natural_sort_key, normalise_label
+from fog_learning.data.recorded_tables import resolve_names
 from fog_learning.data.series import long_table
 from fog_learning.data.series.long_table import LongLayout, MixedValues, Readings
 from fog_learning.data.series.resampled_table import resample_table
@@ -35,6 +36,7 @@ from fog_learning.data.series.time_column import (
 from fog_learning.data.series.timeline import Series, build_series, format_time
 from fog_learning.data.tables.column_roles import (
     LABEL_COLUMNS,
+    all_column_positions,
     drop_label_columns,
     find_id_column,
     find_label_column,
@@ -99,10 +101,13 @@ class _SeriesReader:
         )
         expected_names = [name for name in (*options.features, *other_names, *windowing.quantity) if name]
         self.source = open_table(files, options.format, expected_names)
-        if not any(self.source.names):
+        names = self.source.names
+        if not any(names) and (not options.labelled or {*expected_names} & {*all_column_positions(names)}):
+            names = tuple(all_column_positions(names))
+        if not any(names):
             reason = "has no header; windows are made of named columns, so its first line must be their names"
             raise DataError(f"{files[0]} {reason}", f"the table {reason}")
-        self.positions = named_column_positions(files[0], self.source.names)
+        self.positions = named_column_positions(files[0], names)
         if purpose == "prediction":
             self.positions = _ignoring_case(self.positions, expected_names)
         self._require("data.windows.time", [windowing.time], self.positions)
@@ -161,6 +166,7 @@ class _SeriesReader:
         assert time is not None
         group = columns.get(self.windowing.group)
         rows_by_name = long_table.rows_by_quantity(table, [columns[name] for name in layout.quantity])
+        rows_by_name = self._under_the_jobs_names(rows_by_name)
         if quality := next((name for name in layout.tags if name.lower() == "quality"), None):
             columns[layout.value] = long_table.without_bad_readings(columns[layout.value], columns[quality])
             self.notes.append(f"{self.location}: readings whose {quality} is Bad count as missing")
@@ -189,6 +195,15 @@ class _SeriesReader:
             readings[label] = (values.numbers if self.options.regression else values.words)(rows_by_name[label])
         self._report_layout(layout, features, [name for name in rows_by_name if name not in (*numeric, label)])
         return self._resample(table, time, group, readings, features)
+
+    def _under_the_jobs_names(self, rows_by_name: dict[str, Array]) -> dict[str, Array]:
+        """Rename the recorded quantities that the job or the model knows by an alias."""
+        options = self.options
+        wanted = [name for name in (*options.features, *options.ignore, options.label, self.windowing.label) if name]
+        resolved = resolve_names([name for name in wanted if name not in rows_by_name], self.source.files)
+        replaced = set(resolved.values()).difference(wanted)
+        kept = {name: rows for name, rows in rows_by_name.items() if name not in replaced}
+        return kept | {alias: rows_by_name[name] for alias, name in resolved.items() if name in rows_by_name}
 
     def _label_columns(self) -> list[str]:
         """Return the columns that may be the label of a long table. Without one, the label is a quantity."""
@@ -412,17 +427,16 @@ class _SeriesReader:
         if name == self.windowing.label and column.kind == "word":
             # The last entry is for the index -1 of a missing word.
             is_missing = np.array([*(not normalise_label(word) for word in column.words), True])[column.values]
-        if is_missing.any() and not (self.windowing.skips_missing or self.windowing.resampled):
-            remedy = "complete or remove the row"
-            if self.purpose != "prediction":
-                remedy += (
-                    ", or set data.missing: drop, with which it leaves a gap, "
-                    "or data.windows.period, with which the last value is held"
-                )
-            raise DataError(
-                f"{table.locate_row(int(is_missing.argmax()))}, column {name}: the value is missing; {remedy}",
-                f"in column {name}, a value is missing; {remedy}",
+        if not is_missing.any() or self.windowing.skips_missing or self.windowing.resampled:
+            return is_missing
+        finding = f"{table.locate_row(int(is_missing.argmax()))}, column {name}: the value is missing"
+        if self.purpose != "prediction":
+            remedy = (
+                "complete or remove the row, or set data.missing: drop, with which it leaves a gap, "
+                "or data.windows.period, with which the last value is held"
             )
+            raise DataError(f"{finding}; {remedy}", f"in column {name}, a value is missing; {remedy}")
+        self.notes.append(f"{finding}; each such row leaves a gap")
         return is_missing
 
 

@@ -14,6 +14,7 @@ import numpy as np
 from fog_common.disclosure import Problem
 from fog_learning.data.base import DataError
 from fog_learning.data.labels import merged_labels_note
+from fog_learning.data.recorded_tables import SERIES_COLUMN
 from fog_learning.data.series.columns import SeriesColumns
 from fog_learning.data.series.timeline import DOCS_HINT, format_duration, round_period
 from fog_learning.data.tables.column_roles import format_column_names
@@ -103,7 +104,7 @@ def _mixed_quantity_warnings(columns: SeriesColumns) -> list[str]:
     value_name = next(iter(columns.features)) if len(columns.features) == 1 else ""
     if quantity_columns([group_name]):
         value_name = value_name or value_column(columns.features)
-    if not group_name or not value_name:
+    if not group_name or not value_name or (group_name == SERIES_COLUMN and columns.windowing.quantity):
         return []
     values = columns.features[value_name].values[columns.series.rows]
     present = ~np.isnan(values)

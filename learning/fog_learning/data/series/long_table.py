@@ -16,6 +16,7 @@ import numpy as np
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN
+from fog_learning.data.recorded_tables import is_recorded_table, resolve_names
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS, format_column_names
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles
@@ -59,7 +60,11 @@ def find_long_layout(
     source: TableFiles, positions: Mapping[str, int], options: LoadOptions, windowing: Windowing
 ) -> LongLayout | None:
     """Return the layout of a long table, or None for a wide one. `positions` has the columns without another use."""
-    if options.features and set(options.features) <= set(positions):
+    if (
+        options.features
+        and set(options.features) <= set(positions)
+        and not _has_recorded_value(source, positions, windowing)
+    ):
         return None
     names = [
         name
@@ -105,6 +110,15 @@ def find_long_layout(
         return None
     tags = tuple(name for name in texts if name not in quantity)
     return LongLayout(quantity, value, tags, tuple(name for name in names if name not in (*texts, *quantity)))
+
+
+def _has_recorded_value(source: TableFiles, positions: Mapping[str, int], windowing: Windowing) -> bool:
+    """Whether `value` means a recorded quantity, and not the column with the readings of all of them."""
+    was_trained_as_wide = windowing.period and not windowing.resampled
+    if was_trained_as_wide or not is_recorded_table(source.names) or "quantity" not in positions:
+        return False
+    (names,) = source.first_texts([positions["quantity"]])
+    return resolve_names(["value"], source.files)["value"] in names
 
 
 def _is_label(name: str) -> bool:

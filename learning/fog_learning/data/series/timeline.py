@@ -112,7 +112,8 @@ def build_series(
         if clock_changes:
             notes.append(
                 f"{table.locate_row(clock_changes[0])}: "
-                "the clock goes back by an hour, as summer time ends; the rows keep their order"
+                "the clock goes back by an hour, as when summer time ends, so the hour from "
+                f"{format_time(original_time, clock_changes[0])!r} is repeated; the rows keep their order"
             )
         rows = rows[np.lexsort((time.values[rows], groups[rows]))]
         out_of_order = (np.diff(rows) < 0) & (np.diff(groups[rows]) == 0)
@@ -198,6 +199,7 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
     is_clock_change &= seconds_since_sunday < 4 * HOUR_S
     months = times[1:][is_clock_change].astype("datetime64[s]").astype("datetime64[M]").astype(int) % 12 + 1
     is_clock_change[is_clock_change] = np.isin(months, _CLOCK_CHANGE_MONTHS)
+    is_clock_change |= contiguous & repeated_hours(times, median_delta)
     if (contiguous & (time_deltas < 0) & ~is_clock_change).any():
         return time, []
     for index in (np.flatnonzero(is_clock_change) + 1).tolist():
@@ -214,6 +216,12 @@ def _without_summer_time(table: Table, rows: Array, groups: Array, time: Column)
     values = time.values.copy()
     values[rows] += shifts.cumsum()
     return replace(time, values=values), sorted(rows[shifts > 0].tolist())
+
+
+def repeated_hours(times: Array, period: float) -> Array:
+    """Return for each step whether it goes back by just an hour in the middle of a log, on whatever date."""
+    steps = np.diff(times)
+    return np.asarray((steps < 0) & (abs(steps + HOUR_S - period) <= period / 2) & (times[1:] > times[0]))
 
 
 def _rows_differ(table: Table, one: Array, other: Array) -> Array:

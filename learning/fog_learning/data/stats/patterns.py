@@ -10,10 +10,11 @@ from msgspec.structs import replace
 
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT
 from fog_common.wire.data.table_patterns import ColumnRole, TablePatterns
+from fog_learning.data.name_words import split_words
 from fog_learning.data.stats.series_pattern import find_series
 from fog_learning.data.stats.source import DatasetColumns
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
-from fog_learning.data.tables.counters import find_counters, split_words
+from fog_learning.data.tables.counters import find_counters
 from fog_learning.data.tables.reader import Column
 
 Array = np.ndarray[Any, Any]
@@ -40,6 +41,8 @@ def find_patterns(source: DatasetColumns, withhold_classes: bool = False) -> Tab
     """Describe how a table is built. The caller has checked that it has enough rows to be described."""
     numbers = {name: column.values for name, column in source.columns.items() if column.kind == "number"}
     counters = set(find_counters({name: values for name, values in numbers.items() if name != source.label}))
+    if times := [column.values for column in source.columns.values() if column.kind == "time"]:
+        counters = {name for name in counters if not _sinks(numbers[name], times[0])}
     roles = {
         name: _label_role(name, column) if name == source.label else _role(name, column, name in counters)
         for name, column in source.columns.items()
@@ -48,6 +51,13 @@ def find_patterns(source: DatasetColumns, withhold_classes: bool = False) -> Tab
     if series is not None and withhold_classes:  # where each class is one run, its length would hint at the count
         series = replace(series, steady_rows=min(series.steady_rows, MAX_WITHHELD_STEADY_ROWS))
     return TablePatterns(roles=roles, leaks=_find_leaks(source, roles), series=series)
+
+
+def _sinks(values: Array, times: Array) -> bool:
+    """Whether values fall unevenly as time goes on. Without the times, they would pass for a total in reverse order."""
+    with np.errstate(all="ignore"):
+        steps = np.diff(values[:SAMPLE_ROWS]) * np.sign(np.diff(times[:SAMPLE_ROWS]))
+    return bool((steps < 0).mean() > 0.9) and len(np.unique(steps)) > MAX_NUMBERED_CATEGORIES
 
 
 def _sample(values: Array) -> Array:

@@ -9,8 +9,10 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.data.table_patterns import MAX_STEADY_ROWS, ColumnRole, SeriesPattern
+from fog_learning.data.name_words import split_words
+from fog_learning.data.recorded_tables import SERIES_COLUMN, is_recorded_table
+from fog_learning.data.series.timeline import HOUR_S, repeated_hours
 from fog_learning.data.stats.source import DatasetColumns
-from fog_learning.data.tables.counters import split_words
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 
 Array = np.ndarray[Any, Any]
@@ -22,6 +24,8 @@ MAX_GROUP_CANDIDATES: Final = 8
 MIN_SERIES_ROWS: Final = 16
 MIN_EVEN_SHARE: Final = 0.9
 MIN_NEIGHBOUR_CORRELATION: Final = 0.5
+MAX_SKIPPED_ROWS: Final = 5
+MIN_UNBROKEN_ROWS: Final = 128
 STRETCH_ROWS: Final = 32
 """A vibration is what varies within this many rows, apart from a straight line."""
 MIN_SWING_SHARE: Final = 0.3
@@ -43,9 +47,12 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
     if not time_names:
         return None
     time, times = _times(source, time_names)
+    if source.columns[time].kind == "time":  # reading the series will undo them too
+        times = times + HOUR_S * np.append(0, repeated_hours(times, float(np.median(np.diff(times)))).cumsum())
     layout = _long_layout(source, roles)
     quantity = source.columns[layout[0]].values if layout else np.zeros(source.rows, np.int32)
-    group = _find_group(source, roles, times, quantity, layout)
+    is_recorded = is_recorded_table(list(source.columns)) and source.label != SERIES_COLUMN
+    group = SERIES_COLUMN if is_recorded else _find_group(source, roles, times, quantity, layout)
     series = _joined(quantity, source.columns[group].values) if group else quantity
     has_usable_times = bool(layout) or not _has_repeats(times, series)
     order = np.lexsort((times, series)) if has_usable_times else np.arange(source.rows)
@@ -56,7 +63,8 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
     steps = np.diff(times[busiest])
     is_same_series = np.diff(series[busiest]) == 0
     forward_steps = steps[is_same_series & (steps > 0)]
-    if not len(forward_steps) or len(busiest) < MIN_SERIES_ROWS * (1 + (~is_same_series).sum()):
+    has_short_series = len(busiest) < MIN_SERIES_ROWS * (1 + (~is_same_series).sum())
+    if not len(forward_steps) or (has_short_series and not is_recorded):
         return None
     period = float(np.median(forward_steps))
     is_even = bool((np.abs(forward_steps - period) <= 0.25 * period).mean() >= MIN_EVEN_SHARE)
@@ -65,6 +73,8 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
     is_smooth = any(_correlation(signal[1:], signal[:-1]) > MIN_NEIGHBOUR_CORRELATION for signal in signals)
     if not (layout or is_smooth or (is_even and has_usable_times)):
         return None
+    if is_even and not layout and _skips_readings(steps / period, is_same_series):
+        is_even = False  # so that the rows are resampled
     is_break = ~is_same_series | (steps > (1.5 if is_even and not layout else 30) * period)
     if roles.get(source.label) == "category":
         is_break |= np.diff(source.columns[source.label].values[busiest]) != 0
@@ -76,7 +86,7 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
         is_even=is_even or not has_usable_times,
         quantities=len(source.columns[layout[0]].words) if layout else 0,
         layout=layout,
-        steady_rows=_usual_run(is_break),
+        steady_rows=_usual_run(is_break, by_rows=is_recorded),
         vibrates=2 * sum(_vibrates(signal, is_fast) for signal in signals) > len(signals),
     )
 
@@ -172,7 +182,17 @@ def _vibrates(signal: Array, is_fast: bool) -> bool:
     return is_fast or min(_correlation(swings[:, lag:], swings[:, :-lag]) for lag in lags) < MAX_SWING_CORRELATION
 
 
-def _usual_run(is_break: Array) -> int:
-    """Return the median number of rows between two breaks, rounded down to a power of two."""
+def _skips_readings(periods: Array, is_same_series: Array) -> bool:
+    """Whether so many single rows are missing that a good part of the windows would be lost at these gaps."""
+    unbroken_rows = _usual_run(~is_same_series | (periods > 1.5))
+    bridged_rows = _usual_run(~is_same_series | (periods > MAX_SKIPPED_ROWS + 1.5))
+    return unbroken_rows < min(MIN_UNBROKEN_ROWS, bridged_rows)
+
+
+def _usual_run(is_break: Array, by_rows: bool = False) -> int:
+    """Return the median number of rows between two breaks, rounded down to a power of two.
+
+    With `by_rows`, a run counts once for each of its rows, so that stray readings of other machines do not decide.
+    """
     lengths = np.diff(np.concatenate([[-1], np.flatnonzero(is_break), [len(is_break)]]))
-    return min(MAX_STEADY_ROWS, 1 << int(np.log2(np.median(lengths))))
+    return min(MAX_STEADY_ROWS, 1 << int(np.log2(np.median(np.repeat(lengths, lengths) if by_rows else lengths))))

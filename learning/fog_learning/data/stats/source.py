@@ -7,7 +7,8 @@ columns in the answer to that command.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -21,6 +22,7 @@ from fog_learning.data.box_targets import label_classes, photos_by_class
 from fog_learning.data.contents import load_if_boxes, load_without_job, with_default_image_size
 from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.data.loading import innermost_folder, load_dataset
+from fog_learning.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_learning.data.sounds.folders import holds_mostly_recordings, holds_recordings
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
 from fog_learning.data.tables.files import TrainTestFiles, find_table_files
@@ -109,6 +111,11 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) 
             raise
         table = table_source.read(kinds | {positions[value_name]: "word"})
     columns = {name: table.columns[positions[name]] for name in kept_names}
+    if is_recorded_table(kept_names):  # the id of a machine is a part of its messages, so it stays on the node
+        series = columns[SERIES_COLUMN]
+        columns[SERIES_COLUMN] = replace(
+            series, words=tuple(re.sub(r"^(r\d+-\d+) .*", r"\1", word) for word in series.words)
+        )
     if _header_may_be_data(columns, format):
         columns = {f"column {positions[name] + 1}": column for name, column in columns.items()}
         label_name = label

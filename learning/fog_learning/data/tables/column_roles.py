@@ -60,6 +60,10 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
         DataError: A column is missing.
         AmbiguousDataError: The label column cannot be inferred, so the job must name it.
     """
+    notes = []
+    if not any(header) and (not options.labelled or options.label in all_column_positions(header)):
+        header = tuple(all_column_positions(header))
+        notes.append(f"{file} has no header, so its {len(header)} columns are numbered")
     if not any(header):
         raise DataError(
             f"{file} has no header; "
@@ -68,7 +72,6 @@ def select_columns(file: Path, header: tuple[str, ...], options: LoadOptions) ->
             "its first line must be the names of the columns (data.format.skip_rows skips a title)",
         )
     positions = named_column_positions(file, header)
-    notes = []
     if options.use_all_columns:
         return _select_all_columns(file, header, options.label)
     if len(positions) < len(header):

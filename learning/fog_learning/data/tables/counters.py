@@ -12,11 +12,14 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_learning.data.name_words import split_words, suggests_measurement
+
 Array = np.ndarray[Any, Any]
 
 _MIN_ROWS: Final = 12
 _SCREENED_ROWS: Final = 128
 _EXAMINED_ROWS: Final = 4096
+_MAX_DRIFT: Final = 0.05
 _COLUMNS_AT_ONCE: Final = 512
 _MAX_DEVICES: Final = 16
 """How many devices may take turns in writing rows, each with its own counter."""
@@ -29,11 +32,9 @@ _COUNTER_NAME: Final = re.compile(
 """Matches a whole name that leaves little doubt, whatever the order of the rows."""
 _COUNTING_WORD: Final = re.compile(
     r"total|count|cumul|energ|meter\b|z(ä|ae)hler|time|zeit|elapsed|epoch|consum|verbrauch|mileage|pulses|cycles|bytes"
-    r"|\b([kmg]?(wh|varh|vah)|m3|m³|sum|cum|acc|cnt|odo|seq|ticks?|t|ts|ms|s|secs?|seconds|hours|volume|lit(re|er)s)\b"
+    r"|\b([kmg]?(wh|varh|vah)|m3|m³|sum|cum|acc|cnt|odo|seq|ticks?|t$|ts|ms|s|secs?|seconds|hours|volume|lit(re|er)s)\b"
 )
 """Matches a part of a name that suggests a counter, if the values also move in one direction."""
-_MEASUREMENT_WORD: Final = re.compile(r"temp|speed|rpm|pressure|humid|level|volt|freq|setpoint|angle|weight|\bage\b")
-"""Matches a part of a name that suggests a measurement, which may have been ramped in even steps."""
 
 
 def find_counters(columns: Mapping[str, Array]) -> list[str]:
@@ -50,11 +51,6 @@ def find_counters(columns: Mapping[str, Array]) -> list[str]:
                 if _is_counter(split_words(name), columns[name], directed, distinct):
                     counters.append(name)
     return counters
-
-
-def split_words(name: str) -> str:
-    """Return a name as lower-case words, so that `SeqNo` and `seq_no` both become `seq no`."""
-    return " ".join(re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z]{2})(?=[A-Z])", " ", name).lower()))
 
 
 def _middle(values: Array, rows: int) -> Array:
@@ -92,7 +88,7 @@ def _is_counter(words: str, values: Array, is_directed: bool, may_number_rows: b
     if not (is_directed or may_number_rows or has_counter_name) or _CALENDAR_NAME.fullmatch(words):
         return False
     has_hint = has_counter_name or _COUNTING_WORD.search(words) is not None
-    if not has_hint and _MEASUREMENT_WORD.search(words):
+    if not has_hint and suggests_measurement(words):
         return False
     spread_sample = _finite(values[:: max(1, len(values) // _EXAMINED_ROWS) | 1])
     distinct_count = len(np.unique(spread_sample))
@@ -153,7 +149,9 @@ def _are_ticks(steps: Array, sample: Array) -> bool:
     if usual_step <= 0 or (np.abs(steps - usual_step) <= 0.1 * usual_step).mean() < 0.7:
         return False
     starts_at_zero = 0 <= sample.min() <= 1.1 * usual_step and abs(usual_step - round(usual_step, 3)) < 1e-9
-    return bool((sample == np.floor(sample)).all() or starts_at_zero or sample.min() > 1e9)
+    # A historian draws straight lines between the readings of a pressure, which moves little against its level.
+    is_slow_drift = usual_step != 1 and np.ptp(sample) < _MAX_DRIFT * abs(sample).max() and np.ptp(steps) > 0
+    return bool(((sample == np.floor(sample)).all() and not is_slow_drift) or starts_at_zero or sample.min() > 1e9)
 
 
 def _are_amounts(steps: Array | None) -> bool:

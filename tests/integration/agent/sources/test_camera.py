@@ -20,7 +20,7 @@ import pytest
 
 from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources import camera as camera_module
-from fog_agent.sources.camera import Camera, rtsp_address
+from fog_agent.sources.camera import Camera, address_with_login
 from fog_common.errors import ConfigError
 from fog_common.system import child_process
 from fog_learning.serving.inference.media import file_rows
@@ -137,7 +137,7 @@ def test_the_login_is_quoted_and_replaces_that_in_the_address(tmp_path):
         ({"rtsp": "rtsp://u:p%40@cam/x", "username": "v"}, "rtsp://v:p%40@cam/x"),
         ({"rtsp": "rtsp://u@[::1]:8554/x?a=b@c", "password_file": file}, "rtsp://u:a%40b:%2F%25@[::1]:8554/x?a=b@c"),
     ):
-        assert rtsp_address("belt", SourceConfig(**keys)) == expected
+        assert address_with_login("belt", SourceConfig(**keys)) == expected
 
 
 def test_what_is_missing_is_named_before_the_start(tmp_path, monkeypatch):

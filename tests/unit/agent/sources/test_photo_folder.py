@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import threading
 from io import BytesIO
 
 import numpy as np
@@ -45,7 +46,7 @@ class Watched:
         return self.source.examples(signature or image_signature(), 0, 100)
 
     def files(self, **polling):
-        return [example.details["file"] for example in self.examples(**polling)]
+        return [example.details["file"] for example in self.examples(**polling) if example.inputs]
 
 
 def test_new_photos_are_answered_once_in_the_order_of_arrival(tmp_path):
@@ -200,7 +201,7 @@ def test_the_region_is_a_part_of_the_upright_photo_and_without_one_the_file_is_k
     (photo,) = for_file.source.read(0)
     assert (photo.suffix, photo.size) == (".jpg", (64, 48))
     assert has_colour(file_rows([photo.content], image_signature())[0], BLUE)
-    assert whole.source.read(0)[0][1:] == (content, ".png", (128, 48))
+    assert whole.source.read(0)[0][1:] == (content, ".png", (128, 48), "")
 
 
 def test_a_started_folder_finds_photos_by_itself_until_it_is_closed(tmp_path):
@@ -210,3 +211,73 @@ def test_a_started_folder_finds_photos_by_itself_until_it_is_closed(tmp_path):
         (tmp_path / "a.jpg").write_bytes(encoded())
         assert source.read(TIMEOUT_S)[0].size == (160, 120)
     assert source.read(3600) == []
+
+
+@pytest.mark.parametrize("target", ["done", "#recycle", "$RECYCLE.BIN"])
+def test_a_photo_that_moves_is_answered_only_if_it_was_not_yet(tmp_path, target):
+    (tmp_path / "day").mkdir()
+    folder = Watched(tmp_path)
+    for name in ("a.jpg", "day/b.jpg"):
+        (tmp_path / name).write_bytes(encoded())
+    assert len(folder.files()) == 2
+    (tmp_path / "upload.jpg").write_bytes(encoded())
+    folder.poll(times=1)
+    (tmp_path / target).mkdir()
+    for name in ("a.jpg", "day"):
+        (tmp_path / name).rename(tmp_path / target / name)
+    (tmp_path / "upload.jpg").rename(tmp_path / "c.jpg")
+    assert folder.files() == ["c.jpg"]
+
+
+def test_old_photos_are_not_answered_if_the_clock_is_behind(tmp_path, monkeypatch):
+    (tmp_path / "old.jpg").write_bytes(encoded())
+    monkeypatch.setattr(folder_index.time, "time_ns", lambda: 0)
+    folder = Watched(tmp_path)
+    (tmp_path / "new.jpg").write_bytes(encoded())
+    assert folder.files() == ["new.jpg"]
+
+
+def test_unusable_photos_are_reported_and_several_in_a_row_fail_the_source(tmp_path):
+    folder = Watched(tmp_path)
+    for name, state in (("a.jpg", "live"), ("b.jpg", "live"), ("c.jpg", "failed")):
+        (tmp_path / name).touch()
+        (example,) = folder.examples(step_s=UNFINISHED_WAIT_S)
+        assert example.problem.startswith(f"{name} is empty") and folder.source.health().state == state
+    (tmp_path / "d.jpg").write_bytes(encoded())
+    assert folder.files() == ["d.jpg"] and folder.source.health().state == "live"
+
+
+def test_a_folder_that_hangs_has_failed(tmp_path, monkeypatch):
+    answers = threading.Event()
+    monkeypatch.setattr(folder_index.FolderIndex, "poll", lambda *_: answers.wait(TIMEOUT_S) and [])
+    monkeypatch.setattr(photo_folder, "OVERDUE_POLL_S", 0.0)
+    with contextlib.closing(PhotoFolder("drop", SourceConfig(folder=str(tmp_path)))) as source:
+        source.start()
+        assert "file server" in wait_for_health(source, lambda health: health.state == "failed").problem
+    answers.set()
+
+
+def with_patch(pixels, rows, columns):
+    pixels[rows, columns] = 255
+    return pixels
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [
+        (encoded(NOISE // 12, "PNG"), "all black"),
+        (encoded(with_patch(NOISE // 30, slice(2, 10), slice(5, 70))), "all black"),
+        (encoded(120 + NOISE // 50), "all grey"),
+        (encoded(255 - NOISE // 100), "all white"),
+        (encoded(NOISE, "BMP")[:-20_000] + bytes(20_000), "only in part"),
+        (encoded(with_patch(NOISE * 0, slice(40, 44), slice(20, 24)), "BMP"), ""),
+        (encoded(100 + NOISE // 5, "PNG"), ""),
+        (encoded(plain_image(RED)), ""),
+    ],
+    ids=["dark noise", "caption", "grey", "white", "half copied", "small part", "fine texture", "lamp"],
+)
+def test_a_photo_without_a_picture_says_so_whatever_its_region_shows(tmp_path, content, problem):
+    folder = Watched(tmp_path, region=(0.5, 0, 1, 1))
+    (tmp_path / "a.jpg").write_bytes(content)
+    (example,) = folder.examples()
+    assert problem in example.problem and bool(problem) == bool(example.problem)

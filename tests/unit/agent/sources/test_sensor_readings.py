@@ -46,7 +46,7 @@ TASMOTA = {"Time": "2026-03-14T01:00:00", "ENERGY": {"Power": [12, 7], "Voltage"
 def test_a_message_gives_named_values(filters, topic, payload, expected):
     sensor = FakeSensor(topic=filters)
     sensor.send(topic, payload)
-    assert sensor.readings == [(START, expected)]
+    assert sensor.timed_values == [(START, expected)]
     assert (sensor.faults, sensor.status) == ({}, "live")
 
 
@@ -95,7 +95,7 @@ def test_chatter_is_no_reading_and_no_fault(topic, payload):
         (b"\xff\xd8\xff4711", "unreadable"),
         ("4711 " * 50, "unreadable"),
         (b"4711" * 100_000, "too_large"),
-        ({"spectrum": [4711] * 100}, "too_large"),
+        ({"log": ["line 4711"] * 100}, "too_large"),
         ({"a.b": 4711, "a": {"b": 2.5}}, "name_collision"),
     ],
     ids=range(7),
@@ -162,7 +162,7 @@ def test_a_retained_value_waits_for_a_new_reading():
     assert (sensor.readings, sensor.status, sensor.faults) == ([], "connecting", {"stale_retained": 2})
     assert "only retained values" in sensor.problem
     sensor.send("p/flow", 2, after_s=5)
-    assert sensor.readings == [(START + 5, {"valve": 1.0, "flow": 2.0})]
+    assert sensor.timed_values == [(START + 5, {"valve": 1.0, "flow": 2.0})]
 
 
 @pytest.mark.parametrize(
@@ -178,13 +178,13 @@ def test_a_retained_value_waits_for_a_new_reading():
 def test_a_timestamp_is_the_time_of_its_reading(stamp):
     sensor = FakeSensor(time="meta.at")
     sensor.send("p", {"meta": {"at": stamp}, "flow": 1}, after_s=100)
-    assert sensor.readings == [(pytest.approx(START + 0.5, abs=1e-5), {"flow": 1.0})]
+    assert sensor.timed_values == [(pytest.approx(START + 0.5, abs=1e-5), {"flow": 1.0})]
 
 
 def test_a_batch_keeps_its_times_and_loses_only_its_bad_readings():
     sensor = FakeSensor(time="t")
     sensor.send("p", [{"t": START + 60, "a": 2}, {"a": 5}, {"t": "noon", "a": 6}, {"t": START, "a": 1}])
-    assert sensor.readings == [(START, {"a": 1.0}), (START + 60, {"a": 2.0})]
+    assert sensor.timed_values == [(START, {"a": 1.0}), (START + 60, {"a": 2.0})]
     assert sensor.faults == {"missing_field": 1, "bad_time": 1}
 
 

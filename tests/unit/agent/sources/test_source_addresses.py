@@ -22,7 +22,9 @@ def test_only_the_host_is_shown(address, shown):
     assert SourceConfig(rtsp=address).text == shown
 
 
-@pytest.mark.parametrize("address", ["http://cam", "rtsp://", "rtsp://cam:0", "rtsp://cam:70000", "rtsp://u:hu/sh@cam"])
+@pytest.mark.parametrize("address", ["ftp://cam", "rtsp://", "rtsp://cam:0", "rtsp://cam:70000", "rtsp://u:hu/sh@cam"])
 def test_a_bad_address_is_refused_without_being_quoted(address):
-    with pytest.raises(ValueError, match=r"^rtsp: expected an address such as rtsp://10.0.0.9/main; give a login"):
+    with pytest.raises(
+        ValueError, match=r"^rtsp: expected an address such as rtsp://10.0.0.9/main or .*; give a login"
+    ):
         SourceConfig(rtsp=address)

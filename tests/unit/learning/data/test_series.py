@@ -60,10 +60,10 @@ def test_the_newest_row_may_come_first(tmp_path: Path):
 @pytest.mark.parametrize(
     "rows",
     [
-        local_time_rows(AUTUMN + timedelta(days=2), 15),
+        local_time_rows(AUTUMN + timedelta(days=2), 15)[6:],
         local_time_rows(AUTUMN, 15)[5:] + local_time_rows(AUTUMN, 15)[:5],
     ],
-    ids=["Tuesday", "unsorted"],
+    ids=["two logs of one hour", "unsorted"],
 )
 def test_duplicate_times_that_no_clock_change_explains_are_refused(tmp_path: Path, rows: list[str]):
     with pytest.raises(DataError, match=r"but the values differ; .*if the clock was put back"):

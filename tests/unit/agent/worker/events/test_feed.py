@@ -20,6 +20,7 @@ from fog_common.wire.serving.sources import EventDelivery, SourceHealth
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal
+from support.cameras import image_signature
 
 INPUT = TensorSpec("input", "FP32", (-1, 1))
 OUTPUT = TensorSpec("scores", "FP32", (-1, 2))
@@ -241,3 +242,13 @@ def test_a_single_refusal_is_counted_but_leaves_the_source_live(monkeypatch):
         source.values.put(-1.0)
         _, problem = collector.status_where(lambda health, problem: "model_deadline" in feed.state().faults)
         assert (problem, feed.state().state) == (None, "live")
+
+
+def test_an_example_that_cannot_be_decoded_becomes_a_warning_without_a_request():
+    source, model = ScriptedSource(), HeatModel()
+    waiting, scripted = [Example(1, 0, (), {"file": "a.jpg"}, problem="it is empty")], source.examples
+    source.examples = lambda *arguments: [waiting.pop()] if waiting else scripted(*arguments)
+    model.served_versions = ServedVersions("oven", 3, {3: image_signature()})
+    with running_feed(lambda: source, model, "folder") as (_, collector):
+        event = collector.answers.get(timeout=WAIT_S)
+    assert (event.fields, event.is_blind, model.request_ids) == ({"file": "a.jpg", "warning": "it is empty"}, True, [])

@@ -62,7 +62,7 @@ def test_among_several_series_the_status_shows_an_anomaly() -> None:
     status = json.loads(status_payload(TOPICS, ALIVE, 0.0, current))
     assert (status["series"], status["anomaly"]) == ("b", True)
     assert status["all_series"] == {
-        name: {"time": "2023-11-14T22:13:21.000Z", "anomaly": name == "b"} for name in "abc"
+        name: {"alive": True, "time": "2023-11-14T22:13:21.000Z", "anomaly": name == "b"} for name in "abc"
     }
 
 

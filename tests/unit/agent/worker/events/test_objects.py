@@ -153,11 +153,15 @@ def test_a_feed_reports_the_counts_unless_the_node_withholds_them():
     ("withhold", "budgets", "expected"),
     [((), {}, True), (("class_counts",), {}, False), ((), {"door": PrivacyBudget(epsilon=8)}, False)],
 )
-def test_a_privacy_budget_keeps_the_counts_on_the_node_as_withholding_does(monkeypatch, withhold, budgets, expected):
+def test_a_privacy_budget_keeps_the_counts_on_the_node_as_withholding_does(
+    tmp_path, monkeypatch, withhold, budgets, expected
+):
     allowed = []
-    monkeypatch.setattr(feeds, "Feed", lambda *_, reports_counts: allowed.append(reports_counts))
-    sources = {"door": SimpleNamespace(kind="rtsp")}
-    setup = SimpleNamespace(sources=sources, brokers={}, withhold=withhold, privacy_budgets=budgets)
+    monkeypatch.setattr(feeds, "Feed", lambda *_, reports_counts, machines: allowed.append(reports_counts))
+    sources = {"door": SimpleNamespace(kind="rtsp", names_machines=False)}
+    setup = SimpleNamespace(
+        sources=sources, brokers={}, withhold=withhold, privacy_budgets=budgets, state_dir=tmp_path, job="j"
+    )
     feeds.Feeds(None, setup, "pets", SimpleNamespace(sources=("door",), events=None))
     assert allowed == [expected]
 

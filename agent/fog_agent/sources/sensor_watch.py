@@ -1,0 +1,236 @@
+"""Follows the readings of one machine: makes its inputs, and knows whether it is alive. Does no I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from math import inf, isnan
+from typing import Any, Final
+
+from fog_agent.sources.sensor_messages import Faults, MessageReader, RawReading
+from fog_agent.sources.sensor_series import Cells, EvenSeries, Made, Series
+from fog_agent.sources.sensor_times import MAX_LATENESS_S, Rhythm, SensorClock, format_seconds
+from fog_agent.sources.sensor_values import BAD_QUALITY, Value
+from fog_common.wire.data.windows import MAX_PERIOD_RATIO, Windowing
+from fog_common.wire.serving.deployment import ServedColumn
+from fog_common.wire.text import printable
+from fog_learning.data.requests.served_columns import format_names
+
+SLACK_S: Final = 5.0
+"""How much later than expected an input may be made before the source counts as silent."""
+QUIET_PAUSES: Final = 10
+"""A quantity is quiet after this many of its usual pauses, once it has had as many readings."""
+BACKLOG_PAUSES: Final = 3
+"""Old readings are a backlog if a live one follows within this many usual pauses. Otherwise the clock was set back."""
+
+
+@dataclass(slots=True)
+class _Quantity:
+    value: Any
+    topic: str
+    rhythm: Rhythm = field(default_factory=Rhythm)
+    repeats: int = 0
+    """How often it has sent the same value twice, which a sensor that reports only changes does not."""
+    is_quiet: bool = False
+
+
+class MachineWatch:
+    """`columns` are those of the model that the readings must give. `now` is always monotonic."""
+
+    def __init__(
+        self,
+        new_series: Callable[[], Series],
+        windowing: Windowing | None,
+        columns: Mapping[str, ServedColumn],
+        has_timestamps: bool,
+        reader: MessageReader,
+        faults: Faults,
+    ) -> None:
+        self.readings = Rhythm()
+        self.inputs = Rhythm()
+        self._new_series = new_series
+        self._windowing = windowing
+        self._columns = columns
+        self._has_timestamps = has_timestamps
+        self._reader = reader
+        self._faults = faults
+        self._series = new_series()
+        self._clock = SensorClock()
+        self._quantities: dict[str, _Quantity] = {}
+        self._dead_reason = ""
+        """Why the values that are held cannot be believed, in which case there are no inputs."""
+        self._bad_since: dict[str, float] = {}
+        """The columns whose latest value has bad quality."""
+        self._old: deque[tuple[str, float, Cells, Cells]] = deque()
+        """The readings from the past that have come since the last live one."""
+        self._old_until = inf
+
+    def hold(self, topic: str, cells: Cells) -> None:
+        """Take values of unknown age."""
+        for column, value in cells.items():
+            self._quantities.setdefault(column, _Quantity(value, topic)).value = value
+        self._series.hold(cells)
+
+    def add(self, reading: RawReading, cells: Cells, absent: Cells, max_old: int) -> list[Made]:
+        """Return the inputs that a reading completes. `absent` has a missing value for each column that it lacks."""
+        if self._windowing and reading.time < self._clock.newest - MAX_LATENESS_S:
+            self._old_until = min(self._old_until, reading.arrived_at + BACKLOG_PAUSES * self.readings.known_pause_s)
+            self._old.append((reading.topic, reading.time, cells, absent))
+            self._drop_old(keep=max_old)
+            return []
+        self._drop_old(keep=0)
+        self._old_until = inf
+        return self._add(reading.topic, reading.time, cells, absent, reading.arrived_at)
+
+    def advance(self, now: float) -> list[Made]:
+        """Return the inputs that are due although no reading has come."""
+        if now >= self._old_until:
+            old, self._old, self._old_until = self._old, deque(), inf
+            return [item for reading in old for item in self._add(*reading, now)]
+        if self._old or not self.readings.count:
+            return []
+        self._check_quantities(now)
+        time = self._clock.settled_time(now) if self._has_timestamps else self._reader.clock.time_at(now)
+        return self._believed(self._series.advance(time, now), now if self._windowing else self.readings.last_at)
+
+    def skip_outage(self, now: float) -> None:
+        if isinstance(self._series, EvenSeries):
+            self._series.interrupt()
+        elif not self._has_timestamps:
+            self._series.advance(self._reader.clock.time_at(now), now)
+
+    def restart(self) -> None:
+        self._series = self._new_series()
+        self._series.hold({column: quantity.value for column, quantity in self._quantities.items()})
+
+    def is_live(self, now: float) -> bool:
+        """Whether the model has got an input as recently as it should."""
+        if self._dead_reason or self._series.problem or now - min(self._bad_since.values(), default=now) > SLACK_S:
+            return False
+        windowing = self._windowing
+        if windowing is None or not (windowing.time and windowing.longest_row_distance):
+            return now - self.inputs.last_at <= self.inputs.patience_s
+        if windowing.resampled and now - self.readings.last_at > self._with_batches(
+            windowing.longest_silence + SLACK_S
+        ):
+            return False
+        expected_s = (windowing.step * MAX_PERIOD_RATIO + 1) * (windowing.period or windowing.gap) * self._series.unit_s
+        return now - self.inputs.last_at <= self._with_batches(expected_s + SLACK_S)
+
+    def problem(self, now: float) -> str:
+        """Say why the model gets no inputs."""
+        if not self.readings.count:
+            return "the model's quantities have only retained values, which may be old; waiting for a new reading"
+        if self._bad_since:
+            return f"the quality of {few_names(list(self._bad_since))} is bad; check the sensor and its gateway"
+        if reason := self._dead_reason or self._series.problem:
+            return reason
+        patience_s = min(quantity.rhythm.patience_s for quantity in self._quantities.values())
+        if self._windowing and self._windowing.period and not self._has_timestamps:
+            patience_s = min(patience_s, self._windowing.longest_silence + SLACK_S)
+        if (quiet_s := now - self.readings.last_at) > patience_s:
+            return f"no reading has come for {format_seconds(quiet_s)}; check the sensor"
+        last_fault = f"; the last fault: {self._faults.last}" if self._faults.last else ""
+        missing = [
+            name
+            for name, column in self._columns.items()
+            if name not in self._quantities or lacks(column, self._quantities[name].value)
+        ]
+        if missing:
+            return f"the sensor gives no number for {few_names(missing)}; check the sensor{last_fault}"
+        if self._windowing is None:
+            return f"the readings make no complete row{last_fault}"
+        duration_s = self._windowing.length * self._windowing.period
+        duration = f", which takes {format_seconds(duration_s)}" if duration_s else ""
+        return f"waiting for a window of {self._windowing.length} rows without a gap{duration}{last_fault}"
+
+    def _with_batches(self, patience_s: float) -> float:
+        """Extend a waiting time if the readings have timestamps, since they may then come in batches."""
+        return max(patience_s + SLACK_S, self.inputs.patience_s) if self._has_timestamps else patience_s
+
+    def _drop_old(self, keep: int) -> None:
+        while len(self._old) > keep:
+            topic, *_ = self._old.popleft()
+            self._faults.add("late_reading", f"old readings come among the live ones on {topic}, and get no answer")
+
+    def _add(self, topic: str, time: float, cells: Cells, absent: Cells, arrived_at: float) -> list[Made]:
+        if self._has_timestamps and self._clock.has_jumped(time, arrived_at):
+            self._faults.add("clock_jump", f"the clock of the sensor on {topic} has jumped")
+            self.restart()
+        # A row is made when the next reading comes, so the first good one completes a row of held values.
+        completes_bad_row = bool(self._bad_since and self._windowing)
+        self._record_arrival(topic, cells, arrived_at)
+        made = self._series.add(time, arrived_at, cells | absent if absent else cells)
+        return self._believed([item for item in made if item.time >= time or not completes_bad_row], arrived_at)
+
+    def _believed(self, made: list[Made], arrived_at: float) -> list[Made]:
+        if not made or self._dead_reason or self._bad_since:
+            return []
+        self.inputs.record(arrived_at)
+        return made
+
+    def _record_arrival(self, topic: str, cells: Cells, arrived_at: float) -> None:
+        self.readings.record(arrived_at)
+        for column, value in cells.items():
+            quantity = self._quantities.get(column)
+            if quantity is None:
+                quantity = self._quantities[column] = _Quantity(None, topic)
+            quantity.repeats += value == quantity.value
+            quantity.value = value
+            quantity.is_quiet = False
+            quantity.rhythm.record(arrived_at)
+            if value is BAD_QUALITY:
+                self._bad_since.setdefault(column, arrived_at)
+            elif self._bad_since:
+                self._bad_since.pop(column, None)
+        if self._dead_reason or self._reader.offline_devices:
+            self._check_quantities(arrived_at)
+
+    def _check_quantities(self, now: float) -> None:
+        """Name the quantities that have become quiet, and decide whether one of them is known to be dead."""
+        reason = ""
+        for column, quantity in self._quantities.items():
+            rhythm = quantity.rhythm
+            quiet_s = now - rhythm.last_at
+            if rhythm.count >= QUIET_PAUSES and quiet_s > QUIET_PAUSES * rhythm.usual_pause_s:
+                text = f"{column} on {quantity.topic} has been quiet for {format_seconds(quiet_s)}"
+                if not quantity.is_quiet:
+                    quantity.is_quiet = True
+                    self._faults.add("quiet_quantity", f"{text}, which is far longer than usual")
+                if self._is_dead(quantity, quiet_s):
+                    reason = reason or f"{text}, although it used to report regularly; check the sensor"
+            if (device := self._reader.offline_device(quantity.topic)) is not None:
+                reason = f"the device {device} is reported as offline; check its power and its network"
+        if self._dead_reason and not reason and not isinstance(self._series, EvenSeries):
+            self.restart()  # its rows hold a value that was not measured
+        self._dead_reason = reason
+
+    def _is_dead(self, quantity: _Quantity, quiet_s: float) -> bool:
+        """Whether a quiet quantity has stopped, rather than having no change to report.
+
+        A timer and repeated values are both signs that it reports even without a change. One alone may deceive, since
+        a value can change steadily, and a device can send all its values when one of them changes. Then the quantity
+        may be quiet for as long as the model allows for the whole sensor.
+        """
+        has_timer = quantity.rhythm.is_regular
+        repeats_values = quantity.repeats >= QUIET_PAUSES
+        if has_timer and repeats_values:
+            return True
+        if quantity.value == 0 and not repeats_values:
+            return False  # a machine that has stopped has no change to report, and the model must see that
+        allowed_s = self._windowing.longest_silence if self._windowing and self._windowing.resampled else 0.0
+        return (has_timer or repeats_values) and quiet_s > allowed_s
+
+
+def lacks(column: ServedColumn, value: Value) -> bool:
+    return isinstance(value, float) and isnan(value) and not column.optional
+
+
+def few_names(names: list[str]) -> str:
+    """List names so briefly that two lists and a remedy fit into one problem."""
+    count = len(names)
+    while count > 1 and len(", ".join(names[: min(count, 33)])) > 160:
+        count = min(count - 1, 32)
+    more = f" and {len(names) - count} more" if count < len(names) else ""
+    return printable(format_names(names[:count]), 170) + more

@@ -1,0 +1,65 @@
+"""Decides when each machine of a source needs a new retained status of its own. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from fog_agent.sources.base import MachineHealth
+from fog_agent.worker.events.changes import model_outputs, verdict
+from fog_agent.worker.events.messages import Answer, Topics
+from fog_agent.worker.events.status import REPEAT_STATUS_S, Condition, status_payload
+
+
+@dataclass(slots=True)
+class MachineStatus:
+    topics: Topics
+    published: object = None
+    """The essentials of the last status on this connection."""
+    published_at: float = 0.0
+    awaits_puback: bool = False
+
+
+class MachineStatuses:
+    """With `are_named`, a placeholder names the machines. Otherwise they are series of the source."""
+
+    def __init__(self, topics: Topics, are_named: bool) -> None:
+        self.health: Mapping[str, MachineHealth] = {}
+        self.by_name: dict[str, MachineStatus] = {}
+        self._topics = topics
+        self._key = "machine" if are_named else "series"
+
+    def update(self, health: Mapping[str, MachineHealth]) -> list[str]:
+        """Take the present machines, and return the topics of those that have given way to others."""
+        self.health = health
+        for name in health.keys() - self.by_name.keys():
+            self.by_name[name] = MachineStatus(replace(self._topics, **{self._key: name}))
+        return [self.by_name.pop(name).topics.status for name in self.by_name.keys() - health.keys()]
+
+    def on_disconnected(self) -> None:
+        self.by_name = {name: MachineStatus(status.topics) for name, status in self.by_name.items()}
+
+    def take_due(
+        self,
+        source: Condition,
+        current: Mapping[str, Answer],
+        unsettled: Collection[str],
+        now: float,
+        wall_time: float,
+        catching_up: bool,
+    ) -> Iterator[tuple[MachineStatus, bytes]]:
+        """Yield the statuses that have changed or must be repeated."""
+        for name, status in self.by_name.items():
+            health, answer = self.health[name], current.get(name)
+            has_own_state = source.is_alive or (source.state in ("connecting", "silent") and health.state != "live")
+            condition = Condition(*health, source.version) if has_own_state else source
+            state = answer and (model_outputs(answer) if verdict(answer) is None else verdict(answer))
+            essentials = (condition.without_numbers, state, name in unsettled, catching_up)
+            if status.awaits_puback or (essentials == status.published and now < status.published_at + REPEAT_STATUS_S):
+                continue
+            status.published, status.published_at = essentials, now
+            answers = {name: answer} if answer else {}
+            payload = status_payload(
+                status.topics, condition, wall_time, answers, unsettled=name in unsettled, catching_up=catching_up
+            )
+            yield status, payload

@@ -1,0 +1,30 @@
+"""What the words in the name of a column or a quantity suggest. It needs no numpy."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_MEASUREMENT: Final = re.compile(
+    r"temp|speed|rpm|pressure|humid|level|volt|freq|setpoint|angle|weight|flow|current|power|torque|vibr|moist|druck"
+    r"|\b(age|heat|wear|rms|peak|m?bar|psi|[hkm]?pa|dp|deg ?[cf]?|celsius|ph|co2)\b"
+    r"|^[pt]\d*\b|\b(pd|[ptlf])(t|i|e|it|ic) ?\d+"  # a symbol, or the tag of an instrument, such as PT-101
+)
+_FAULT_MARK: Final = re.compile(
+    r"((is|has|machine) )?(anomal(y|ies|ous|ie)|abnormal|fault|faulty|failure|failed|attack|outlier|change ?point)"
+    r"( (label|flag|class|type|number|id))?|ground truth"
+)
+
+
+def split_words(name: str) -> str:
+    """Return a name as lower-case words, so that `SeqNo` and `seq_no` both become `seq no`."""
+    return " ".join(re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z]{2})(?=[A-Z])", " ", name).lower()))
+
+
+def suggests_measurement(words: str) -> bool:
+    """Whether the words name something that may drift in one direction without being a counter."""
+    return _MEASUREMENT.search(words) is not None
+
+
+def is_fault_mark(words: str) -> bool:
+    return _FAULT_MARK.fullmatch(words) is not None
