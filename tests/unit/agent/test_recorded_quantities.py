@@ -76,6 +76,7 @@ KINDS = {
     "counter": lambda n: {
         "E_in": 100 + n / 7,
         "Hübe": 500 + n // 70,
+        "power_outage_count": 3 + n // 280,
         "refills": 17 + n // 200,
         "shift": n % 100 / 3,
         "kWh": 5 + n // 250 / 10,

@@ -32,7 +32,7 @@ _RADIO: Final = re.compile(
     r"|tx ?power|signal ?(strength|quality)|wi ?fi|(free)?heap|load ?avg|(ram|fs|mem) free|free (ram|mem|memory)|vcc|vdd)\b"
 )
 _BESIDE_RADIO: Final = re.compile(r"channel|chan|dr|adr|port|bandwidth")
-_ELECTRIC_LOAD: Final = re.compile(r"current|power|\bamps?\b")
+_ELECTRIC_LOAD: Final = re.compile(r"current|power(?! (outage|on|source|mode))|\bamps?\b")
 # These match any part of a name.
 _RADIO_PART: Final = re.compile(r"wi ?fi|radio|[rt]x ?(info|metadata)|gateways|gws|hotspots")
 _BATTERY: Final = re.compile(r"\b(batter(y|ie)\w*|[uv]?batt?(m?v|level|volt\w*)?)\b")

@@ -22,11 +22,11 @@ def wait_until(condition):
 
 
 @contextmanager
-def listening(broker):
+def listening(broker, topic="p/#"):
     """Start a sensor, and wait for its subscription, which a retained message proves."""
     with publishing(broker.port) as publisher:
         publisher.publish("p/valve", "ON", retain=True)
-        with closing(Sensor("pump", SensorTopics("plant", "p/#"), SiteBroker(broker.host, broker.port))) as sensor:
+        with closing(Sensor("pump", SensorTopics("plant", topic), SiteBroker(broker.host, broker.port))) as sensor:
             sensor.start()
             wait_until(lambda: not sensor.read(0.02) and sensor.health().faults)
             yield sensor, publisher
@@ -69,3 +69,13 @@ def test_close_wakes_a_waiting_thread(broker):
         waiting = pool.submit(sensor.read, 120)
         sensor.close()
         assert waiting.result(60) == []
+
+
+def test_a_machine_is_live_once_it_is_answered_and_overlapping_filters_give_its_reading_once(broker):
+    with listening(broker, ("{machine}/#", "{machine}/flow")) as (sensor, publisher):
+        model, examples = signature_of("flow"), []
+        for machine in "ab":
+            publisher.publish(f"{machine}/flow", 1)
+            examples += sensor.examples(model, 60, 10)
+            assert sensor.health().machines[machine].state == "live"
+        assert [example.details["machine"] for example in examples] == ["a", "b"]
