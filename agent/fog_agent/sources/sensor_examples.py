@@ -17,9 +17,9 @@ from fog_agent.sources.sensor_names import ColumnMatcher
 from fog_agent.sources.sensor_series import Cells, EvenSeries, Made, ResampledSeries, Series, TableSeries
 from fog_agent.sources.sensor_values import BAD_QUALITY, MISSING_WORDS, Fields, Value, to_number, to_time
 from fog_agent.sources.sensor_watch import MachineWatch, few_names, lacks
+from fog_common.wire.data.recorded_tables import is_recorded_table
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.serving.sources import MAX_MACHINES
-from fog_learning.data.recorded_tables import is_recorded_table
 from fog_learning.data.requests.served_columns import column_inputs, convert_cells
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.serving.inference.checks import DTYPES

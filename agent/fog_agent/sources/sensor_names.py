@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from fog_agent.shared.source_config import MACHINE_LEVEL
 from fog_agent.sources.sensor_filters import matches
-from fog_learning.data.recorded_tables import recorded_name
+from fog_common.wire.data.recorded_tables import recorded_name
 
 _COMMAND_LEVELS: Final = frozenset(["set", "get", "cmd", "cmnd", "command"])
 _CHATTER_ENDINGS: Final = frozenset(["debug", "logging", "config", "info1", "info2", "info3"])

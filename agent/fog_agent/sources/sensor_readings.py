@@ -11,7 +11,7 @@ from fog_agent.sources.sensor_messages import MAX_LATEST_VALUES, MAX_NAMES, Faul
 from fog_agent.sources.sensor_objects import METADATA_KEYS, id_kind, plain_key
 from fog_agent.sources.sensor_times import Rhythm, SensorClock
 from fog_agent.sources.sensor_values import BAD_QUALITY, Fields, Value, is_timestamp, to_number
-from fog_learning.data.recorded_tables import recorded_name
+from fog_common.wire.data.recorded_tables import recorded_name
 
 _TIME_NAMES: Final = frozenset(["time", "timestamp", "ts", "datetime", "last_seen"])
 

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_common.wire.data.name_words import is_fault_mark, split_words
 from fog_common.wire.text import printable
-from fog_learning.data.name_words import is_fault_mark, split_words
 from fog_learning.job.table_format import TableFormat
 from foglearn.choosing.choice import Answer, Draft, Question, Survey, Task, default_model, names_text
 from foglearn.choosing.examples import NO_TUNING, few_normal_examples, recorded_classes, table_random_features

@@ -360,7 +360,7 @@ REVIEWED = {
     *("TABLE_SUFFIXES_HINT", "needed_by", "advice", "REMEDY"),
     *("title", "problem.public", "kind.plural", "MASK_HINT", "MIN_VERSION_FOR_NEW_DATA_RULES"),
     *("self._job.data.name", "feature_count", "MIN_EXAMPLES", "MSE_HINT", "effect"),
-    *("predicate", "MAX_BOXES_PER_PHOTO"),
+    *("predicate", "MAX_BOXES_PER_PHOTO", "format_name"),
     # Names of classes. Only a job with a model from sums has this warning, and it cannot have DP.
     "_what_is_left_out(small_classes, class_names)",
 }

@@ -14,10 +14,10 @@ from fog_agent.daemon.recording.writers import TableWriter
 from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.sensor_state import SensorState
 from fog_common.errors import ConfigError
+from fog_common.wire.data.recorded_tables import recorded_name
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import LoadOptions
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.recorded_tables import recorded_name
 from fog_learning.data.stats.source import read_dataset_columns
 from fog_learning.data.tables.reader.field_values import MISSING_MARKERS
 from fog_learning.job.table_format import TableFormat

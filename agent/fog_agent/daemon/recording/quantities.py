@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from fog_agent.daemon.recording.store import Recording, Steps
+from fog_common.wire.data.name_words import is_fault_mark, split_words, suggests_measurement
 from fog_common.wire.data.recordings import HEX_SUFFIX
-from fog_learning.data.name_words import is_fault_mark, split_words, suggests_measurement
 
 _VALUE_ENDING: Final = re.compile(r"(?i)(\.(v|val|value|state|hex|\d+))+$")
 # These match the words of a name's last part.

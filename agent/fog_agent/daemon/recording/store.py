@@ -27,8 +27,8 @@ from fog_common.compat.formats import check_format
 from fog_common.ids import Id, is_id
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.system.durable_files import sync_folder, write_durably
+from fog_common.wire.data.recorded_tables import aliases_file
 from fog_common.wire.data.recordings import RecordingKind
-from fog_learning.data.recorded_tables import aliases_file
 
 log = logging.getLogger(__name__)
 

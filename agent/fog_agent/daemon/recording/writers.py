@@ -19,9 +19,9 @@ from fog_agent.daemon.recording.store import TABLE_FILE, Recording, Steps
 from fog_agent.sources.base import Photo, Reading
 from fog_agent.sources.sensor_times import MAX_LATENESS_S
 from fog_common.system.durable_files import sync_folder, write_durably
+from fog_common.wire.data.recorded_tables import COLUMNS
 from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_common.wire.types import MAX_ITEMS
-from fog_learning.data.recorded_tables import COLUMNS
 
 MAX_PHOTOS: Final = 2000
 """The most frames that one recording takes from a camera. They are spread over its duration."""

@@ -39,12 +39,14 @@ class ForeignLabels(NamedTuple):
     @property
     def error(self) -> DataError:
         format_name = f"{self.tool}'s own format" if self.tool else "an unknown format"
-        text = (
-            f"seems to label photos in {format_name}, which foglearn does not read; export the labels as COCO JSON, "
-            "YOLO or Pascal VOC, or sort the photos into a folder for each class. If all photos are normal, move "
-            "the label files out of the folder"
+        advice = (
+            "export the labels as COCO JSON, YOLO or Pascal VOC, or sort the photos into a folder for each class. "
+            "If all photos are normal, move the label files out of the folder"
         )
-        return DataError(f"{self.file} {text}", f"a file {text}")
+        return DataError(
+            f"{self.file} seems to label photos in {format_name}, which foglearn does not read; {advice}",
+            f"a file seems to label photos in {format_name}, which foglearn does not read; {advice}",
+        )
 
 
 def find_foreign_labels(folder: BoxFolder, photos: Iterable[Path]) -> ForeignLabels | None:

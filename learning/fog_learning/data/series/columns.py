@@ -18,10 +18,10 @@ from msgspec.structs import replace as replace_in_struct
 from fog_common.disclosure import Problem, problem_of, public
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
+from fog_common.wire.data.recorded_tables import resolve_names
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.labels import natural_sort_key, normalise_label
-from fog_learning.data.recorded_tables import resolve_names
 from fog_learning.data.series import long_table
 from fog_learning.data.series.long_table import LongLayout, MixedValues, Readings
 from fog_learning.data.series.resampled_table import resample_table

@@ -12,9 +12,9 @@ from typing import Final
 import numpy as np
 
 from fog_common.disclosure import Problem
+from fog_common.wire.data.recorded_tables import SERIES_COLUMN
 from fog_learning.data.base import DataError
 from fog_learning.data.labels import merged_labels_note
-from fog_learning.data.recorded_tables import SERIES_COLUMN
 from fog_learning.data.series.columns import SeriesColumns
 from fog_learning.data.series.timeline import DOCS_HINT, format_duration, round_period
 from fog_learning.data.tables.column_roles import format_column_names

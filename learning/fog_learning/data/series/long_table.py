@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_common.wire.data.recorded_tables import is_recorded_table, resolve_names
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN
-from fog_learning.data.recorded_tables import is_recorded_table, resolve_names
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS, format_column_names
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles

@@ -9,8 +9,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT
+from fog_common.wire.data.name_words import split_words
 from fog_common.wire.data.table_patterns import ColumnRole, TablePatterns
-from fog_learning.data.name_words import split_words
 from fog_learning.data.stats.series_pattern import find_series
 from fog_learning.data.stats.source import DatasetColumns
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import numpy as np
 
+from fog_common.wire.data.name_words import split_words
+from fog_common.wire.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_common.wire.data.table_patterns import MAX_STEADY_ROWS, ColumnRole, SeriesPattern
-from fog_learning.data.name_words import split_words
-from fog_learning.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_learning.data.series.timeline import HOUR_S, repeated_hours
 from fog_learning.data.stats.source import DatasetColumns
 from fog_learning.data.tables.long_layout import quantity_columns, value_column

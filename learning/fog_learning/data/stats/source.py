@@ -16,13 +16,13 @@ from typing import Final
 import numpy as np
 
 from fog_common.wire.data.inputs import ColumnKind
+from fog_common.wire.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
 from fog_learning.data.box_targets import label_classes, photos_by_class
 from fog_learning.data.contents import load_if_boxes, load_without_job, with_default_image_size
 from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.data.loading import innermost_folder, load_dataset
-from fog_learning.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_learning.data.sounds.folders import holds_mostly_recordings, holds_recordings
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
 from fog_learning.data.tables.files import TrainTestFiles, find_table_files

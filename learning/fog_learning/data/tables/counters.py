@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_learning.data.name_words import split_words, suggests_measurement
+from fog_common.wire.data.name_words import split_words, suggests_measurement
 
 Array = np.ndarray[Any, Any]
 

@@ -1,4 +1,4 @@
-"""What the words in the name of a column or a quantity suggest. It needs no numpy."""
+"""What the words in the name of a column or a quantity suggest."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the recorder of a sensor and the readers of its table agree on. It needs no numpy."""
+"""What the recorder of a sensor and the readers of its table agree on."""
 
 from __future__ import annotations
 
