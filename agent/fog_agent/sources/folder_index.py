@@ -55,6 +55,8 @@ class FolderIndex:
         self._others: Iterator[str] = iter(())
         self._unread: set[str] = set()
         """The photos that were reported, but not yet marked as seen."""
+        self.queued: set[int | None] = set()
+        """The stamps of the photos that still wait for their turn, and so are new wherever they move."""
         self._gone: dict[int | None, float] = {}
         """When each photo that needs no answer has left its place, by its stamp, which a move keeps."""
 
@@ -128,8 +130,9 @@ class FolderIndex:
     def _remove(self, path: str, names: Iterable[str], now: float) -> None:
         for name in names:
             stamp, entry = self._folders[path].photos.pop(name), os.path.join(path, name)
-            if entry not in self._unread:
+            if entry not in self._unread and stamp not in self.queued:
                 self._gone[stamp] = now
+            self.queued.discard(stamp)
             self._unread.discard(entry)
 
     def _list(self, path: str, folder: _Folder, changed: dict[str, int], now: float) -> None:
@@ -157,6 +160,7 @@ class FolderIndex:
         except OSError:
             return
         if file_stamp(status) != folder.photos[name]:
+            self.queued.discard(folder.photos[name])
             folder.photos[name] = file_stamp(status)
             changed[path] = status.st_ctime_ns  # a copy may keep the time of modification, but not this one
 

@@ -172,11 +172,12 @@ class PhotoFolder:
 
     def _queue(self, arrival: _Arrival) -> None:
         self._index.mark_seen(arrival.path, arrival.stamp)
+        self._index.queued.add(arrival.stamp)
         with self._changed:
             self._received += 1
             self._backlog.append(arrival)
             if len(self._backlog) > MAX_BACKLOG:
-                self._backlog.popleft()
+                self._index.queued.discard(self._backlog.popleft().stamp)
                 self._dropped += 1
             self._changed.notify_all()
 
@@ -201,6 +202,7 @@ class PhotoFolder:
                 if arrival.error is not None:
                     raise arrival.error
                 content = self._content(arrival.path, arrival.stamp)
+                self._index.queued.discard(arrival.stamp)
                 if content is not None:
                     results.append(convert(arrival, content))
                     self._unusable_in_a_row = 0

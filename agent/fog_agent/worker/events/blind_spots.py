@@ -84,4 +84,6 @@ class KnownMachines:
             problem = (
                 f"no answer for {len(absent)} of its {len(machines)} machines ({which}): {machines[absent[0]].problem}"
             )
+        elif health.state == "live" and "too_many_series" in health.faults:
+            problem = f"only {MAX_MACHINES} of its machines are watched; divide them among several sources"
         return SensorHealth(**asdict(health) | {"machines": machines, "problem": printable(problem, MAX_PROBLEM_CHARS)})

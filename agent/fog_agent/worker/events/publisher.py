@@ -190,7 +190,8 @@ class EventPublisher:
             if not self._condition.is_alive:
                 self._filter.forget()
             if isinstance(health, SensorHealth):
-                self._filter.forget(keep={name for name, each in health.machines.items() if each.state == "live"})
+                live = {name for name, each in health.machines.items() if each.state == "live"}
+                self._filter.forget(keep=live or {""})  # until a second id has come, the answers have no series
                 for topic in self._machines.update(health.machines):
                     if self._may_send:
                         self._publish_retained(topic, b"")

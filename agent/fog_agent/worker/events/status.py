@@ -77,7 +77,7 @@ def status_payload(
         "time": None if now is None else iso_time(now),
         **topics.names,
         "version": condition.version,
-        "unsettled": unsettled or (condition.is_alive and bool(absent)),
+        "unsettled": unsettled or (condition.is_alive and bool(absent or (machines and condition.reason))),
         "catching_up": catching_up,
         "queued": queued,
         "dropped": dropped,

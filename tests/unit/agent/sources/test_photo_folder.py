@@ -281,3 +281,11 @@ def test_a_photo_without_a_picture_says_so_whatever_its_region_shows(tmp_path, c
     (tmp_path / "a.jpg").write_bytes(content)
     (example,) = folder.examples()
     assert problem in example.problem and bool(problem) == bool(example.problem)
+
+
+def test_a_photo_that_moves_while_it_waits_for_the_model_is_answered(tmp_path):
+    folder = Watched(tmp_path)
+    (tmp_path / "a.jpg").write_bytes(encoded())
+    folder.poll()
+    (tmp_path / "a.jpg").rename(tmp_path / "b.jpg")
+    assert folder.files() == ["b.jpg"]

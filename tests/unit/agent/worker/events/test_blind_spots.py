@@ -5,7 +5,7 @@ import pytest
 from fog_agent.sources.base import Example, MachineHealth, SensorHealth
 from fog_agent.worker.events.blind_spots import BlindRun, KnownMachines
 from fog_agent.worker.events.changes import ChangeFilter
-from support.events import LIVE, answer
+from support.events import DETECTOR, LIVE, answer, open_publisher
 
 
 @pytest.mark.parametrize(("is_video", "live_frames"), [(False, 2), (True, 4)])
@@ -43,3 +43,18 @@ def test_a_machine_is_missed_after_a_restart_and_named_to_the_fleet_only_by_its_
     problem = known.added_to(health("saw")).problem
     assert "1 of its 2 machines" in problem and ("drill" in problem) == are_named
     assert not known.added_to(health("saw", "drill")).problem
+
+
+def test_machines_past_the_limit_are_a_problem():
+    health = SensorHealth(state="live", faults={"too_many_series": 1}, machines={"saw": MachineHealth("live")})
+    assert "only 256 of its machines" in KnownMachines().added_to(health).problem
+
+
+def test_the_only_machine_that_is_back_after_a_restart_raises_its_alarm(tmp_path):
+    publisher, events = open_publisher(1, tmp_path, hold_s=2), []  # it is never started
+    health = SensorHealth(state="live", machines=dict.fromkeys("ab", MachineHealth("connecting")))
+    for number in range(5):
+        publisher.set_status(health, None, 3, DETECTOR)
+        events += publisher.add([answer(number, anomaly=True)])
+    publisher.close()
+    assert [event.id for event in events] == ["a-2"]
