@@ -18,7 +18,9 @@ from fog_learning.data.known import find_known_dataset
 from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import pretrained_of
 from fog_learning.job.sections import NodeSelector
+from fog_learning.job.sums import UNSEEN_MACHINES_KEY
 from fog_learning.job.table_format import TableFormat
+from foglearn.choosing.baseline import wants_baseline
 from foglearn.choosing.choice import TASKS, Answer, ChosenJob, Draft, Holding, Question, Survey, Task
 from foglearn.choosing.examples import PHOTO_BASE, draft_for_examples, draft_for_private_photos, training_in_steps
 from foglearn.choosing.fleet_data import survey_fleet
@@ -150,6 +152,7 @@ def _choose(
     survey.features, survey.ignore = (
         config.convert(given_data.get(key) or [], list[str], key=f"data.{key}") for key in ("features", "ignore")
     )
+    survey.wants_baseline = wants_baseline(given)
     draft = _draft(survey, label, next((known for known in TASKS if known == task), None), format)
     if isinstance(draft, Question):
         return ChosenJob(dataset=survey.name, nodes=tuple(survey.nodes), question=draft)
@@ -159,14 +162,22 @@ def _choose(
         _use_model(draft, str(given_model))
     if draft.withholds_classes and traits_of(draft.model["name"]).sums_by_class:
         _hide_class_counts(survey, draft)
+    is_plain = not (
+        given.keys() & {"privacy", "loss", "retrain"} or draft.other_sections or survey.too_old_for_baseline
+    )
+    if draft.has_machines and is_plain and traits_of(draft.model["name"]).sums_by_class:
+        draft.model[UNSEEN_MACHINES_KEY] = True
     job = _with_changes(_job_of(survey, draft, name, select), changes)
     explain_recordings(survey, draft)
     if survey.ignore and "features" in draft.data:  # the chosen quantities of a recording are without them already
         job["data"]["features"] = draft.data["features"]
         del job["data"]["ignore"]
     reasons = [draft.finding, draft.model_reason, *draft.details, _evaluation_reason(survey, draft)]
-    if survey.nodes and traits_of(draft.model["name"]).is_from_sums:
+    traits = traits_of(draft.model["name"])
+    if survey.nodes and traits.is_from_sums:
         reasons.append(_SUMS_DISCLOSURE)
+    if survey.nodes and traits.learns_machines:
+        reasons.append("Whoever gets the model can read the usual values of each machine in it.")
     if changes:
         reasons.append(f"Your own values replace the chosen ones for {printable(', '.join(changes), 200)}.")
     reasons = [reason for reason in reasons if reason]
@@ -270,12 +281,14 @@ def _job_of(survey: Survey, draft: Draft, name: str, select: NodeSelector) -> di
     elif select != NodeSelector():
         keys = {"names": select.names, "tier": select.tier, "site": select.site, "labels": select.labels}
         job["nodes"] = {"select": {key: value for key, value in keys.items() if value}}
-    if _is_federated(survey, draft):
+    if _is_federated(survey, draft) and not traits_of(draft.model["name"]).learns_machines:
         job["evaluation"] = {"where": "federated"}
     return job
 
 
 def _evaluation_reason(survey: Survey, draft: Draft) -> str:
+    if traits_of(draft.model["name"]).learns_machines:
+        return "Each fifth of the recording is compared with the rest, and the threshold keeps a margin above that."
     part = "The latest fifth" if "windows" in draft.data else "A fifth"
     if draft.task == "anomalies":
         return f"{part} sets the threshold, so that 1 % of it raises an alarm; --set evaluation.false_alarms=… changes that."

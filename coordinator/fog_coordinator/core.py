@@ -39,7 +39,7 @@ from fog_coordinator.fleet.enrolment import Enrolments
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import admission, node_revocation, pausing
 from fog_coordinator.jobs.reconcile import Reconciler
-from fog_coordinator.jobs.result_checks import result_problem, sender_refusal
+from fog_coordinator.jobs.result_checks import record_baseline_report, result_problem, sender_refusal
 from fog_coordinator.jobs.watchdog import CANCELLED_BY_USER, Watchdog
 from fog_coordinator.registry.projects import project_digests
 from fog_coordinator.registry.registrar import Registrar
@@ -74,6 +74,8 @@ from fog_coordinator.telemetry.log_relay import LogRelay
 from fog_coordinator.telemetry.missing_updates import fail_if_quorum_missed
 from fog_coordinator.telemetry.recording_relay import RecordingRelay
 from fog_coordinator.telemetry.stats_relay import StatsRelay
+from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, THRESHOLD
+from fog_learning.models.baseline import THRESHOLD_SCORE
 
 
 class Core:
@@ -370,6 +372,8 @@ class Core:
         """
         entry = self.job_table[result.job]
         reason = reason or result_problem(now, entry, result.reason, result.metrics, result.history, models)
+        if not (reason or result.reason):
+            reason = record_baseline_report(entry, models.get(0))
         if reason:
             root = entry.job.assignment_of(result.task)
             self._fleet_state.end_job(
@@ -420,6 +424,8 @@ class Core:
                 now, finished_job, f"its history lacks {missing_rounds} rounds: {finished_job.root} could not read them"
             )
         finished_job.metrics = {name: value for name, value in metrics.items() if isfinite(value)}
+        if finished_job.report and finished_job.report.value is not None:
+            finished_job.metrics |= {MEAN_SCORE: finished_job.report.value, THRESHOLD: THRESHOLD_SCORE}
         finished_job.digest = digest
         finished_job.kept_digests = dict(kept_digests)
         self.registrar.on_result(now, entry, files)

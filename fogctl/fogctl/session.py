@@ -122,6 +122,13 @@ class Session:
 
         return load_settings(self.config or os.environ.get("FOGLEARN_CONFIG")).methods
 
+    @property
+    def names_fleet(self) -> bool:
+        """Whether an option, the environment or a configuration file names a fleet."""
+        from foglearn.settings import config_home
+
+        return bool(self.broker or self.fleet or self.config) or (config_home() / "fogctl.yaml").exists()
+
     def client(self, watching: bool = False) -> Client:
         """Return a client to use as a context manager. Entering it raises Unreachable if the broker does not answer.
 

@@ -25,6 +25,7 @@ from fog_common.wire.api.states import ENDED_STATES, RUNNING
 from fog_common.wire.control.personalised_models import MissingModelReason
 from fog_common.wire.data.consent import SharingNode
 from fog_common.wire.serving.deployment import StoredFile
+from fog_coordinator.jobs.result_checks import record_baseline_report
 from fog_coordinator.registry.result_files import ResultFiles
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_warnings import record_warnings
@@ -170,6 +171,7 @@ def submit_result(world: Simulation, job: JobFile, run: LocalRun) -> None:
     coordinator.kept_models[job.name] = {
         round_number: bytes(coordinator.files.contents[digest]) for round_number, digest in kept_digests.items()
     }
+    record_baseline_report(coordinator.core.job_table[job.name], coordinator.results[job.name])
     # The "" after the digest is the failure reason, which is empty for a job that has succeeded.
     coordinator.core.on_result(
         world.kernel.now, job.name, run.numbers, weights.digest if weights else "", "", run.history, kept_digests, files

@@ -20,6 +20,7 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import DesiredJob, WorkerState
+from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.consent import RowPolicies, Statistic
 from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 
@@ -92,6 +93,11 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     """The site's own brokers, by name."""
     ledger_names: dict[str, str] = {}
     """The source of each recorded data set, whose privacy ledger it shares."""
+
+    def machine_place(self, source: str, is_only_source: bool = True) -> MachinePlace:
+        config = self.sources.get(source)
+        machine, names_machines = (config.machine, config.names_machines) if config else ("", False)
+        return MachinePlace(self.node, self.site, source, machine, names_machines, is_only_source)
 
 
 class Assign(Struct, frozen=True, tag="assign"):

@@ -6,10 +6,15 @@ from collections.abc import Mapping
 
 from fog_agent.shared.source_config import SiteBroker, SourceConfig
 from fog_agent.sources.base import Source
+from fog_common.wire.data.baselines import MachinePlace
 
 
 def open_source(
-    name: str, config: SourceConfig, brokers: Mapping[str, SiteBroker], by_position: bool = False
+    name: str,
+    config: SourceConfig,
+    brokers: Mapping[str, SiteBroker],
+    by_position: bool = False,
+    place: MachinePlace = MachinePlace(),
 ) -> Source:
     """Return the source's reader, which has not been started yet.
 
@@ -22,7 +27,12 @@ def open_source(
         from fog_agent.sources.sensor import Sensor
 
         return Sensor(
-            name, config.mqtt, brokers[config.mqtt.broker], is_one_machine=bool(config.machine), by_position=by_position
+            name,
+            config.mqtt,
+            brokers[config.mqtt.broker],
+            is_one_machine=bool(config.machine),
+            by_position=by_position,
+            place=place,
         )
     if config.folder:
         from fog_agent.sources.photo_folder import PhotoFolder

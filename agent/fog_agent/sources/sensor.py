@@ -23,6 +23,7 @@ from fog_agent.sources.sensor_state import TICK_S, SensorState
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
+from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceStatus
 from fog_common.wire.text import printable
@@ -53,10 +54,11 @@ class Sensor:
         *,
         is_one_machine: bool = False,
         by_position: bool = False,
+        place: MachinePlace = MachinePlace(),
     ) -> None:
         self._name = name
         self._broker_name = topics.broker
-        self._state = SensorState(topics, is_one_machine, by_position)
+        self._state = SensorState(topics, is_one_machine, by_position, place)
         self._filters = SensorFilters(topics.filters)
         self._status = self._state.status(time.monotonic())
         self._next_status_at = 0.0

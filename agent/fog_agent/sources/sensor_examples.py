@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from functools import lru_cache
+from collections.abc import Collection, Sequence
+from functools import lru_cache, partial
 from math import isfinite, isnan, nan
 from typing import Any, Final, NamedTuple
 
@@ -13,14 +13,14 @@ from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.base import Example, MachineHealth
 from fog_agent.sources.sensor_hexadecimal import HexText
 from fog_agent.sources.sensor_messages import MACHINE_NAME, MAX_TOPICS, Faults, MessageReader, RawReading
-from fog_agent.sources.sensor_names import ColumnMatcher
 from fog_agent.sources.sensor_series import Cells, EvenSeries, Made, ResampledSeries, Series, TableSeries
 from fog_agent.sources.sensor_values import BAD_QUALITY, MISSING_WORDS, Fields, Value, to_number, to_time
 from fog_agent.sources.sensor_watch import MachineWatch, few_names, lacks
-from fog_common.wire.data.recorded_tables import is_recorded_table
+from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT, UNLEARNED, LearnedMachine, MachinePlace
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_learning.data.requests.served_columns import column_inputs, convert_cells
+from fog_learning.data.series.column_matching import ColumnMatcher
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import InferTensor, pack_texts
@@ -41,12 +41,16 @@ class Pending(NamedTuple):
     made: Made
     arrived_at: float
     series: str
+    watch: MachineWatch
 
 
 class ExampleMaker:
     """Makes the inputs of one model, and of its later versions as long as `can_serve` says so."""
 
-    def __init__(self, signature: Signature, topics: SensorTopics, reader: MessageReader, faults: Faults) -> None:
+    def __init__(
+        self, signature: Signature, topics: SensorTopics, reader: MessageReader, faults: Faults, place: MachinePlace
+    ) -> None:
+        self._place = place
         reader.set_model(signature)
         self._splits_by_id = MACHINE_NAME in topics.names.values()
         self._first_ids: dict[str, str] = {}
@@ -86,6 +90,7 @@ class ExampleMaker:
             and set(signature.features) == set(first.features)
             and set(signature.columns or ()) == set(first.columns or ())
             and signature.missing_numbers == first.missing_numbers
+            and bool(signature.baselines) == bool(first.baselines)
         )
 
     def use(self, signature: Signature) -> None:
@@ -94,9 +99,15 @@ class ExampleMaker:
         self._inputs = column_inputs(signature)
         positions = {name: index for index, name in enumerate(self._features)}
         self._feature_order = [positions[name] for name in signature.features]
+        self._learned: dict[str, LearnedMachine] = {}
+        self._optional = self._names_of(signature.baselines.optional if signature.baselines else ())
+        self._splits_by_id |= bool(signature.baselines and self._place.has_learned_ids(signature.baselines))
 
     def example(self, pending: Pending) -> Example:
         time, content = pending.made
+        if self._windowing and len(content) < len(self._features):
+            content = np.full((len(self._features), self._windowing.length), nan)
+            content[[name in pending.watch.columns for name in self._features]] = pending.made.content
         tensors = []
         for spec, columns in self._inputs:
             if self._windowing:
@@ -107,6 +118,8 @@ class ExampleMaker:
                 tensors.append(InferTensor(spec.name, "BYTES", (1, len(row)), pack_texts(row)))
             else:
                 tensors.append(_number_tensor(spec, row))
+        if self.signature.baselines:
+            tensors += self._machine_tensors(pending, content)
         keys = ("machine", "series") if self._names_machines else ("series",)
         details = dict.fromkeys(keys, pending.series) if pending.series else {}
         return Example(time, pending.arrived_at, tuple(tensors), details)
@@ -128,8 +141,13 @@ class ExampleMaker:
         name = self._series_name(reading.machine, group_name, cells)
         lacking = [] if is_long or reading.retained else self._lacking_columns(reading.topic, name, cells)
         is_stray = self._splits_by_id and not name and any(self._watches)
-        if not cells or is_stray or (watch := self._watch(name, reading)) is None:
+        if not cells or is_stray or (watch := self._watch(name, reading, cells)) is None:
             return []
+        if self._optional:
+            cells = {column: value for column, value in cells.items() if column in watch.columns}
+            lacking = [column for column in lacking if column in watch.columns]
+            if not cells:
+                return []
         if reading.retained:
             watch.hold(reading.topic, cells)
             return []
@@ -137,12 +155,12 @@ class ExampleMaker:
         if lacking and not (self._windowing and self._windowing.resampled):
             absent = {column: "" if self._columns[column].kind == "word" else nan for column in lacking}
         max_old = 1 + MAX_HELD_VALUES // (len(self._watches) * len(self._columns))
-        return [Pending(made, reading.arrived_at, name) for made in watch.add(reading, cells, absent, max_old)]
+        return [Pending(made, reading.arrived_at, name, watch) for made in watch.add(reading, cells, absent, max_old)]
 
     def advance(self, now: float) -> list[Pending]:
         """Return the inputs that are due although no reading has come. All readings before `now` must be added."""
         return [
-            Pending(made, watch.inputs.last_at, name)
+            Pending(made, watch.inputs.last_at, name, watch)
             for name, watch in self._watches.items()
             for made in watch.advance(now)
         ]
@@ -164,7 +182,7 @@ class ExampleMaker:
         """Say why the model gets no inputs, given that readings have arrived."""
         matched = {*self._matcher.columns_by_name.values(), self._time_column}
         unmatched = [name for name in self._features if name not in matched]
-        if unmatched or not self._watches:
+        if not self._optional.issuperset(unmatched) or not self._watches:
             return (
                 f"the model needs {few_names(unmatched)}, but the readings have {few_names(self._reader.names)}; "
                 "if they are the same under other names, map them with `names` in the agent's configuration"
@@ -196,8 +214,7 @@ class ExampleMaker:
                 others = reading.values if len(reading.aliases) > 1 or name in reading.values else {}
                 return group_name, others | {name: values[value_field]}, True
         # The recorder has made up the groups of its table, so a field of that name is only a quantity.
-        is_recorded = is_recorded_table((windowing.time, windowing.group, *windowing.quantity, windowing.value))
-        return "" if is_recorded else group_name, values, is_long
+        return "" if windowing.is_recorded else group_name, values, is_long
 
     def _series_name(self, machine: str, group_name: str, cells: Cells) -> str:
         if self._names_machines:
@@ -243,8 +260,45 @@ class ExampleMaker:
         self._faults.add("missing_field", f"a message on {topic} lacks {few_names(lacking)}")
         return lacking
 
-    def _watch(self, name: str, reading: RawReading) -> MachineWatch | None:
+    def _names_of(self, columns: Collection[int]) -> set[str]:
+        return {name for column, name in enumerate(self.signature.features) if column in columns}
+
+    def _machine(self, series: str) -> LearnedMachine:
+        """Return what a version of `baseline` knows of a series."""
+        assert self.signature.baselines
+        if series not in self._learned:
+            if len(self._learned) > MAX_SERIES:
+                self._learned.clear()
+            self._learned[series] = self.signature.baselines.machine(
+                self._place.number_in(self.signature.baselines, series)
+            )
+        return self._learned[series]
+
+    def _machine_tensors(self, pending: Pending, window: Any) -> list[InferTensor]:
+        machine = self._machine(pending.series)
+        history = pending.watch.history(machine.long_rows, pending.made.time, window)
+        return [
+            InferTensor(MACHINE_INPUT, "BYTES", (1,), pack_texts([machine.name])),
+            InferTensor(
+                HISTORY_INPUT, "FP64", (1, len(history)), history.reshape(2, -1).take(self._feature_order, 1).tobytes()
+            ),
+        ]
+
+    def _unneeded_columns(self, series: str, cells: Cells) -> set[str]:
+        """A learned machine needs the quantities that it was learned with, and any other those that it has shown."""
+        if not self._optional:
+            return {self._time_column} if self._time_column else set()
+        if (machine := self._machine(series)).name != UNLEARNED:
+            return self._names_of(machine.lacks)
+        shown = (column for column, value in cells.items() if not lacks(self._columns[column], value))
+        return self._optional.difference(shown, self._watches[series].columns if series in self._watches else ())
+
+    def _watch(self, name: str, reading: RawReading, cells: Cells) -> MachineWatch | None:
         watches = self._watches
+        unneeded = self._unneeded_columns(name, cells)
+        replaced = None
+        if self.signature.baselines and name in watches and self._columns.keys() - watches[name].columns != unneeded:
+            replaced = watches.pop(name)
         if name not in watches:
             if len(watches) >= MAX_SERIES:
                 idlest = min(watches, key=lambda name: watches[name].readings.last_at)
@@ -253,18 +307,25 @@ class ExampleMaker:
                     self._faults.add("too_many_series", text)
                     return None
                 del watches[idlest]
-            columns = {name: column for name, column in self._columns.items() if name != self._time_column}
+            columns = {name: column for name, column in self._columns.items() if name not in unneeded}
             watches[name] = MachineWatch(
-                self._new_series, self._windowing, columns, self._has_timestamps, self._reader, self._faults
+                partial(self._new_series, tuple(columns)),
+                self._windowing,
+                columns,
+                self._has_timestamps,
+                self._reader,
+                self._faults,
             )
+            if replaced is not None:
+                watches[name].take_values_of(replaced)
         return watches[name]
 
-    def _new_series(self) -> Series:
+    def _new_series(self, features: Sequence[str]) -> Series:
         if self._windowing is None:
             return TableSeries(len(self._columns) - bool(self._time_column), self._has_timestamps, self._is_complete)
         if self._windowing.resampled:
-            return ResampledSeries(self._windowing, self._features, self._faults)
-        return EvenSeries(self._windowing, self._features, self._has_timestamps, self._faults)
+            return ResampledSeries(self._windowing, features, self._faults)
+        return EvenSeries(self._windowing, features, self._has_timestamps, self._faults)
 
     def _is_complete(self, cells: Cells) -> bool:
         """Whether a row can be answered. Even an optional column must have come once, or its name may be wrong."""

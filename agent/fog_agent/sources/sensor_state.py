@@ -11,6 +11,7 @@ from fog_agent.sources.base import Example, MachineHealth, Reading
 from fog_agent.sources.sensor_messages import Faults, Message, MessageReader
 from fog_agent.sources.sensor_readings import PlainReadings
 from fog_agent.sources.sensor_times import format_seconds
+from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import SourceStatus
 from fog_learning.data.requests.served_columns import format_names
@@ -29,7 +30,14 @@ TICK_S: Final = 0.1
 class SensorState:
     """Gives readings until it is told a model, and the inputs of that model afterwards. `now` is always monotonic."""
 
-    def __init__(self, topics: SensorTopics, is_one_machine: bool = False, by_position: bool = False) -> None:
+    def __init__(
+        self,
+        topics: SensorTopics,
+        is_one_machine: bool = False,
+        by_position: bool = False,
+        place: MachinePlace = MachinePlace(),
+    ) -> None:
+        self._place = place
         self.faults = Faults()
         self.dropped = 0
         self._topics = topics
@@ -50,7 +58,7 @@ class SensorState:
             return
         from fog_agent.sources.sensor_examples import ExampleMaker  # it loads numpy, which recording does without
 
-        self._maker = ExampleMaker(signature, self._topics, self._reader, self.faults)
+        self._maker = ExampleMaker(signature, self._topics, self._reader, self.faults, self._place)
         self._pending.clear()
         values = len(signature.features) * (signature.windows.length if signature.windows else 8)
         self._max_pending = max(1, min(MAX_PENDING, MAX_PENDING_VALUES // values))

@@ -16,6 +16,7 @@ from fog_common.wire.data.windows import MAX_PERIOD_RATIO, Windowing
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import format_names
+from fog_learning.models.baseline_outputs import Array, LongWindow
 
 SLACK_S: Final = 5.0
 """How much later than expected an input may be made before the source counts as silent."""
@@ -51,7 +52,7 @@ class MachineWatch:
         self.inputs = Rhythm()
         self._new_series = new_series
         self._windowing = windowing
-        self._columns = columns
+        self.columns = columns
         self._has_timestamps = has_timestamps
         self._reader = reader
         self._faults = faults
@@ -65,12 +66,25 @@ class MachineWatch:
         self._old: deque[tuple[str, float, Cells, Cells]] = deque()
         """The readings from the past that have come since the last live one."""
         self._old_until = inf
+        self._long_window: LongWindow | None = None
 
     def hold(self, topic: str, cells: Cells) -> None:
         """Take values of unknown age."""
         for column, value in cells.items():
             self._quantities.setdefault(column, _Quantity(value, topic)).value = value
         self._series.hold(cells)
+
+    def take_values_of(self, earlier: MachineWatch) -> None:
+        for column, quantity in earlier._quantities.items():
+            if column in self.columns:
+                self.hold(quantity.topic, {column: quantity.value})
+
+    def history(self, long_rows: int, time: float, window: Array) -> Array:
+        """Take the next window that the model is asked about, and return the features of the long window."""
+        assert self._windowing is not None
+        if self._long_window is None or self._long_window.rows != long_rows:
+            self._long_window = LongWindow(long_rows, self._windowing, len(window))
+        return self._long_window.add(time / self._series.unit_s, window)
 
     def add(self, reading: RawReading, cells: Cells, absent: Cells, max_old: int) -> list[Made]:
         """Return the inputs that a reading completes. `absent` has a missing value for each column that it lacks."""
@@ -134,7 +148,7 @@ class MachineWatch:
         last_fault = f"; the last fault: {self._faults.last}" if self._faults.last else ""
         missing = [
             name
-            for name, column in self._columns.items()
+            for name, column in self.columns.items()
             if name not in self._quantities or lacks(column, self._quantities[name].value)
         ]
         if missing:

@@ -132,6 +132,11 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
         needs_dry_run = desired.inputs is None  # the model's inputs are known once the job has begun
         return open_backend("learner", job, local_slots, slot_count, roles=roles, trial=needs_dry_run, **options)
+    if job.learns_machines and setup.backend == "torch":
+        place = setup.machine_place(setup.ledger_names.get(job.data.name, ""))
+        return open_backend(
+            "baseline", job, local_slots, slot_count, paths=setup.datasets, place=place, withhold=setup.withhold
+        )
     if job.trains_with_numpy and setup.backend == "torch":
         if is_pretrained(job.model):
             options |= _frozen_base_options(setup, job, desired)

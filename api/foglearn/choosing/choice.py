@@ -88,6 +88,10 @@ class Survey:
     features: Sequence[str] = ()
     ignore: Sequence[str] = ()
     """The user's own `data.features` and `data.ignore`."""
+    wants_baseline: bool | None = None
+    """Whether the user's keys ask for the model `baseline`, or rule it out. It is None if they leave that open."""
+    too_old_for_baseline: Sequence[str] = ()
+    """The nodes that would take part, and do not know that model."""
 
     @property
     def is_recorded(self) -> bool:
@@ -134,6 +138,8 @@ class Draft:
     """The sections that suit only this model, such as `train`."""
     details: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    has_machines: bool = False
+    """Whether a classifier learns from several machines, and is small enough to be tested on each."""
     withholds_classes: bool = False
     """Whether a node's policy keeps the number of examples in each class secret."""
 

@@ -15,7 +15,7 @@ from fog_common.wire.api.states import ONLINE
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.recordings import RecordedDataset
 from fog_common.wire.text import format_list, group_nodes_by_text, printable
-from fog_common.wire.versions import MIN_VERSION_FOR_SUMS, is_before
+from fog_common.wire.versions import MIN_VERSION_FOR_BASELINES, MIN_VERSION_FOR_SUMS, is_before
 from fog_learning.job.sections import Nodes, NodeSelector
 from foglearn.choosing.choice import Holding, Survey
 from foglearn.choosing.local_data import BUILT_IN_LABELS, built_in_contents
@@ -52,6 +52,9 @@ def survey_fleet(client: Client, name: str, select: NodeSelector, log: Callable[
     survey = Survey(name, name, holdings, read_table)
     survey.leave_out(lambda holding: _unavailable(holders[holding.node]))
     survey.leave_out(lambda holding: None if _contents(details[holding.node], name) else "it still reads the files")
+    old = {node.node for node in all_nodes if is_before(node.version, MIN_VERSION_FOR_BASELINES)}
+    servers = {node.node for node in all_nodes if node.tier in ("cloud", "fog") and node.state == ONLINE}
+    survey.too_old_for_baseline = sorted(old.intersection(survey.nodes) or (servers if servers <= old else ()))
     return survey
 
 

@@ -66,12 +66,10 @@ def survey_this_machine(data: str) -> Survey:
         contents = replace(contents, problem=describe_dataset(name, str(path)).problem or contents.problem)
 
     def read_table(nodes: Sequence[str], label: str, format: TableFormat) -> dict[str, DatasetSummary]:
-        from fog_learning.data.stats.measure import measure_dataset
-        from fog_learning.data.stats.source import read_dataset_columns
+        from fog_learning.data.stats.measure import survey_dataset
 
         assert path is not None
-        columns = read_dataset_columns(name, path, label, format)
-        return {THIS_MACHINE: measure_dataset(columns, MIN_ROWS, {}, with_patterns=True)}
+        return {THIS_MACHINE: survey_dataset(name, path, label, format, MIN_ROWS)}
 
     holding = Holding(
         node=THIS_MACHINE,

@@ -17,7 +17,8 @@ _KINDS: Final = {
     "device": "as describing the sensor's radio, processor or battery",
     "label": "as marks of faults",
     "hexadecimal": "as hexadecimal text that packs several values (see `fogctl docs gateways`)",
-    "incomplete": "as missing from some recordings or machines",
+    "incomplete": "as missing from some recordings",
+    "rare": "as missing from some machines",
     "constant": "as constant",
     "text": "as giving no numbers",
     "ignored": "as you have asked",
@@ -35,13 +36,34 @@ def _all_names(survey: Survey) -> list[str]:
     )
 
 
-def recorded_quantities(survey: Survey) -> list[str]:
-    """Return the quantities that are worth training on at every node, unless the user has chosen others."""
+def quantities_of_any_machine(dataset: RecordedDataset) -> list[str]:
+    return [*dataset.quantities, *(name for name, kind in dataset.quantity_kinds.items() if kind == "rare")]
+
+
+def _measured_anywhere(survey: Survey) -> list[str]:
+    """Return what some machine measures, unless another node has seen that it is no measurement."""
+    kinds = [pair for each in _datasets(survey) for pair in each.quantity_kinds.items()]
+    doubted = {name for name, kind in kinds if kind not in ("rare", "constant", "incomplete")}
+    measured = {
+        name
+        for each in _datasets(survey)
+        for name in quantities_of_any_machine(each)
+        if each.quantity_kinds.get(name) != "constant"
+    }
+    return [name for name in _all_names(survey) if name in measured - doubted]
+
+
+def recorded_quantities(survey: Survey, may_lack: bool = False) -> list[str]:
+    """Return the user's quantities, or those that are worth training on at every node, or with `may_lack` at any."""
     names = _all_names(survey)
     if unknown := [name for name in survey.ignore if name not in (*names, *survey.features)]:
         hint = config.unknown_name_message(unknown[0], [printable(name) for name in names], "quantity")
         raise ConfigError(f"data.ignore: {printable(unknown[0], 128)}: {hint}")
-    common = survey.features or [name for name in names if all(name in each.quantities for each in _datasets(survey))]
+    common = (
+        survey.features
+        or (may_lack and _measured_anywhere(survey))
+        or [name for name in names if all(name in each.quantities for each in _datasets(survey))]
+    )
     if not common:
         raise ConfigError(
             f"the recordings of {survey.title} have no changing quantity in common; record for longer, give the "
@@ -70,7 +92,8 @@ def explain_recordings(survey: Survey, draft: Draft) -> None:
         draft.details.append(f"Read as hexadecimal: {names_text(hexadecimal)}.")
     if survey.features:
         return
-    if doubtful := {name: kinds[name] for name in features if name in kinds}:
+    measured = _measured_anywhere(survey)
+    if doubtful := {name: kinds[name] for name in features if name in kinds and name not in measured}:
         draft.warnings.append(
             f"no measurement has changed, so the model learns what is usually left out {_by_kind(doubtful)}. "
             "Expect false alarms, and record a measurement or record for longer"

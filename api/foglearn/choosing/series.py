@@ -6,10 +6,12 @@ from math import ceil
 from statistics import median
 from typing import Any, Final
 
+from fog_common.wire.data.name_words import names_recordings, split_words
 from fog_common.wire.data.windows import is_same_rate
 from fog_common.wire.text import printable
 from fog_learning.models.spectral_layout import MIN_LENGTH, spectral_width
 from fog_learning.models.sums import MAX_FEATURES
+from foglearn.choosing.baseline import old_agents_warnings, suits_baseline, use_baseline
 from foglearn.choosing.choice import Draft, Survey, Task, default_model, names_text, power_of_two_below
 from foglearn.choosing.examples import NO_TUNING, few_normal_examples
 from foglearn.choosing.recorded import recorded_quantities
@@ -41,8 +43,9 @@ def draft_for_series(survey: Survey, facts: TableFacts, label: str, task: Task, 
     quantities = max((series.quantities for series in facts.series), default=0)
     channels = quantities or len(columns) + (task == "forecast")
     signals = f"{quantities} quantities" if quantities else names_text([*columns, *[label] * (task == "forecast")])
+    is_baseline = task == "anomalies" and suits_baseline(survey, facts)
     if survey.is_recorded:
-        data["features"] = recorded_quantities(survey)
+        data["features"] = recorded_quantities(survey, may_lack=is_baseline)
         channels, signals = len(data["features"]), names_text(data["features"])
     rows = [count // max(1, quantities) for count in facts.rows_by_node.values()]
     subject = f"{survey.place} is a time series of {signals}"
@@ -58,13 +61,24 @@ def draft_for_series(survey: Survey, facts: TableFacts, label: str, task: Task, 
             draft.warnings.append(
                 f"with {max(rows)} rows the recording is short, and so are the windows; record for longer"
             )
-        if task == "anomalies":
-            draft.warnings += few_normal_examples(sum(rows) // windows["step"], "windows")
+        if task == "anomalies" and not is_baseline:
+            draft.warnings += few_normal_examples(sum(rows) // windows["step"], "windows") + old_agents_warnings(survey)
     data["windows"] = windows | _ordering_keys(facts)
     if not quantities and facts.has_missing([*columns, label]):
         data["missing"] = "drop"
         details.append("A row that lacks a value leaves a gap.")
     draft.data = data
+    if task == "classes" and spectral_width(channels, MAX_SPECTRAL_ROWS) <= MAX_WINDOW_VALUES:
+        groups = [each.group for each in facts.series if each.group and not names_recordings(split_words(each.group))]
+        recorded_machines = sum(each.recorded.machines for each in survey.holdings if each.recorded)
+        has_groups = any(facts.roles.get(group) != "constant" for group in groups)
+        draft.has_machines = len(survey.holdings) > 1 or recorded_machines > 1 or has_groups
+    if is_baseline:
+        use_baseline(draft, median(series.period for series in facts.series))
+    if task != "forecast":
+        draft.details.append(
+            f"A window has {data['windows']['length']} readings; --set data.windows.length=… changes that."
+        )
     draft.details += details
     return draft
 
@@ -119,7 +133,6 @@ def _window_model(
     draft = Draft(
         task, {"name": name, "features": features}, finding, f"It is `{name}` on {reason} of each window, {NO_TUNING}."
     )
-    draft.details.append(f"A window has {length} readings; --set data.windows.length=… changes that.")
     if task == "anomalies" and vibrates == is_spectral:
         kind, other = ("vibrate or come quickly", "values") if vibrates else ("change slowly", "spectral")
         draft.model_reason += (

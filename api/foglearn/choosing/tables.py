@@ -9,6 +9,7 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.name_words import is_fault_mark, split_words
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
+from foglearn.choosing.baseline import suits_baseline, use_baseline
 from foglearn.choosing.choice import Answer, Draft, Question, Survey, Task, default_model, names_text
 from foglearn.choosing.examples import NO_TUNING, few_normal_examples, recorded_classes, table_random_features
 from foglearn.choosing.recorded import recorded_quantities
@@ -65,6 +66,13 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
     has_steady_rows = bool(facts.series) and all(series.steady_rows >= MIN_STEADY_ROWS for series in facts.series)
     uses_windows = task == "forecast" or is_long or (has_steady_rows and task != "numbers")
     left_out = _left_out_columns(facts, label, task, uses_windows)
+    is_baseline = task == "anomalies" and uses_windows and suits_baseline(survey, facts)
+    if is_baseline:
+        left_out = {
+            name: reason
+            for name, reason in left_out.items()
+            if reason != "empty" or not _some_machines_measure(facts, name)
+        }
     ordering = _ordering_columns(facts) if uses_windows else set()
     features = [name for name in facts.names if name not in (label, *left_out, *ordering)]
     if not features and task != "forecast" and not is_long:
@@ -82,7 +90,22 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
     if left_out and not survey.is_recorded:
         draft.data["ignore"] = list(left_out)
         draft.details.append(f"Left out: {_left_out_text(left_out)}. --set data.ignore=[…] changes that.")
+    if is_baseline and not is_long and any(name not in each.roles for each in facts.patterns for name in features):
+        draft.data.pop("ignore", None)
+        draft.data["features"] = [name for name in survey.features or features if name not in survey.ignore]
     return draft
+
+
+def _some_machines_measure(facts: TableFacts, name: str) -> bool:
+    """Whether a column that is mostly empty holds the readings of some machines."""
+    if facts.is_text(name) or is_fault_mark(split_words(name)):
+        return False
+    if roles := {patterns.roles.get(name, "empty") for patterns in facts.patterns} - {"empty"}:
+        return roles <= {"measurement", "category", "constant"} and roles != {"constant"}
+    columns = [summary.columns[name] for summary in facts.summaries.values() if name in summary.columns]
+    return any(series.group for series in facts.series) and any(
+        each.kind == "number" and each.moments for each in columns
+    )
 
 
 def _lacks_label(facts: TableFacts, node: str, label: str) -> str | None:
@@ -105,13 +128,16 @@ def _draft_without_statistics(survey: Survey, label: str, task: Task | None) -> 
     model = {"name": default_model(task)}
     if label:
         data["label"] = label
+    is_baseline = survey.is_recorded and task == "anomalies" and suits_baseline(survey, TableFacts({}))
     if survey.is_recorded:
-        data["features"] = recorded_quantities(survey)
+        data["features"] = recorded_quantities(survey, may_lack=is_baseline)
         length = max(1, min(WINDOW_ROWS, MAX_WINDOW_VALUES // len(data["features"])))
         data["windows"] = {"length": length, "step": min(length, MIN_STEP), "time": "time", "group": "recording"}
         model |= {} if task == "classes" else {"features": "values"}
     reason = f"It is `{model['name']}`, {NO_TUNING}."
     draft = Draft(task, model, f"{finding}. The model learns {task}; --task changes that.", reason, data)
+    if is_baseline:
+        use_baseline(draft, period=0.0)
     if not survey.is_recorded:
         draft.warnings.append("all other columns are features, so leave out ids and times with --set data.ignore=[…]")
     return draft

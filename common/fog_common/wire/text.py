@@ -50,3 +50,11 @@ def group_nodes_by_text(node_texts: Iterable[tuple[str, str]], max_names: int = 
     for node, text in node_texts:
         nodes_by_text.setdefault(text, []).append(node)
     return [f"{format_list(names, max_names)}: {text}" for text, names in nodes_by_text.items()]
+
+
+def duration_words(seconds: float) -> str:
+    """Say a length of time roughly, as in '24 seconds' or '1.5 days'."""
+    units = ((86_400, "day"), (3600, "hour"), (60, "minute"))
+    unit_s, unit = next((each for each in units if seconds >= 0.97 * each[0]), (1, "second"))
+    count = round(seconds / unit_s, 0 if seconds >= 10 * unit_s else 1)
+    return f"{count:g} {unit}{'' if count == 1 else 's'}"

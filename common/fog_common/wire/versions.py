@@ -39,6 +39,8 @@ MIN_VERSION_FOR_AGENT_LOG: Final = "0.3.0"
 """The oldest agent that keeps its own log, and sends it."""
 MIN_VERSION_FOR_CA_CHANGE: Final = "0.3.0"
 """The oldest agent that can move to a new certificate authority."""
+MIN_VERSION_FOR_BASELINES: Final = "0.4.0"
+"""The oldest agent that knows the model `baseline`. An older one would serve it without its machines."""
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
 
 
@@ -97,6 +99,16 @@ def sums_refusal(agent_version: str) -> str | None:
         return (
             f"{_describe_versions(agent_version)}; ridge and kmeans need {MIN_VERSION_FOR_SUMS} or later: "
             "upgrade the node"
+        )
+    return None
+
+
+def baseline_refusal(agent_version: str) -> str | None:
+    """Return why an agent of that version cannot fit or serve the model `baseline`, or None if it can."""
+    if is_before(agent_version, MIN_VERSION_FOR_BASELINES):
+        return (
+            f"{_describe_versions(agent_version)}; the model baseline needs {MIN_VERSION_FOR_BASELINES} or later: "
+            "upgrade the node, or train with --set model.name=kmeans"
         )
     return None
 

@@ -9,7 +9,7 @@ To *promote* a rollout is to go on to all nodes, which the job's `roster` lists.
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
@@ -28,6 +28,10 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.serving.rollout import FORWARD_PHASES, Rollout
 from fog_coordinator.state.serving.rollout_gates import gate_results, label_gate_results
 from fog_coordinator.state.serving.served import ServingJobState
+from fog_learning.job.model_traits import traits_of
+
+BASELINE_SLOWDOWN: Final = 20.0
+"""The default for the model `baseline`, which takes microseconds, but more for its causes and for each further state."""
 
 
 def read_rollout(core: Core, now: float, request: ReadRollout) -> RolloutStatus:
@@ -134,6 +138,9 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
         )
     if version.number != serving.active.version:
         validate_candidate(job, version, policy, core.models, core.node_table)
+        is_baseline = version.card is not None and traits_of(version.card.model.get("name")).learns_machines
+        if is_baseline and policy.max_slowdown == RolloutPolicy().max_slowdown:
+            policy = replace(policy, max_slowdown=BASELINE_SLOWDOWN)
         core.rollout_controller.start(
             now, job, Rollout(serving.active.version, version.number, policy, now, request_id=request_id), user
         )

@@ -11,11 +11,13 @@ from collections.abc import Iterable, Mapping
 from math import isfinite
 from typing import Final
 
-from fog_common.errors import WireError
+from fog_common.errors import FogError, WireError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.states import ENDED_STATES
 from fog_common.wire.tensors import Buffer, layout_of
+from fog_coordinator.registry.baseline_report import baseline_report
 from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_learning.models.baseline import read_baselines
 
 DEFAULT_ROUNDS_PER_S: Final = 20.0
 """The speed that is assumed for a job that has not reported any round."""
@@ -64,6 +66,20 @@ def result_problem(
     if problem := _metrics_problem(entry, [metrics, *(record.numbers for record in records)]):
         return problem
     return None if has_failed else _models_problem(entry, models)
+
+
+def record_baseline_report(entry: JobEntry, content: Buffer | None) -> str | None:
+    """Keep the report that a result of the model `baseline` holds. Return why the result is refused, if it is."""
+    job = entry.job
+    if job.inputs is None or not entry.file.learns_machines:
+        return None
+    try:
+        job.report = baseline_report(
+            read_baselines("the model", content or b"", job.inputs), job.inputs.features, job.rounds
+        )
+    except FogError as error:
+        return None if job.stop_reason else str(error)
+    return None
 
 
 def _rounds_problem(now: float, entry: JobEntry, reported_rounds: set[int], ran_all_rounds: bool) -> str | None:

@@ -22,7 +22,15 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.access_control import Right
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED_STATES
 from fog_common.wire.control.messages import Profile, WorkerState
-from fog_common.wire.versions import detector_refusal, sealing_refusal, string_serving_refusal, sums_refusal
+from fog_common.wire.versions import (
+    MIN_VERSION_FOR_BASELINES,
+    baseline_refusal,
+    detector_refusal,
+    is_before,
+    sealing_refusal,
+    string_serving_refusal,
+    sums_refusal,
+)
 from fog_coordinator.placement.disk_space import free_disk_bytes, root_disk_bytes
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import worker_bytes
@@ -39,9 +47,10 @@ from fog_learning.core.costs.demands import TORCH_FREE_WORKER_BYTES, WORKER_BYTE
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
 from fog_learning.job.detector import is_detector
+from fog_learning.job.model_traits import traits_of
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, NodeConstraints, Nodes, PlacementSection
-from fog_learning.job.sums import is_from_sums
+from fog_learning.job.sums import UNSEEN_MACHINES_KEY, is_from_sums
 from fog_learning.models.groups import job_for_group
 
 
@@ -247,6 +256,12 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
         return incompatibility
     if not node.profile.torch and role not in job.torch_free_roles:
         return Refusal("torch", f"has no torch, which {role} needs")
+    if traits_of(job.spec.get("model", {}).get("name")).learns_machines and (
+        reason := baseline_refusal(node.profile.version)
+    ):
+        return Refusal("record", reason)
+    if UNSEEN_MACHINES_KEY in job.spec.get("model", {}) and is_before(node.profile.version, MIN_VERSION_FOR_BASELINES):
+        return Refusal("record", f"is too old for model.{UNSEEN_MACHINES_KEY}: upgrade the node, or remove the key")
     if is_from_sums(job.spec.get("model", {})) and (reason := sums_refusal(node.profile.version)):
         return Refusal("record", reason)
     if is_detector(job.spec.get("model", {})) and (reason := detector_refusal(node.profile.version)):
@@ -285,6 +300,8 @@ def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | No
 
 def _compatibility_refusal(node: Node, served: ServedVersion) -> Refusal | None:
     if served.export.signature.has_strings and (reason := string_serving_refusal(node.profile.version)):
+        return Refusal("onnx", reason)
+    if served.export.signature.baselines and (reason := baseline_refusal(node.profile.version)):
         return Refusal("onnx", reason)
     detector = served.export.signature.detector
     if detector and (detector.suppresses or served.export.parts) and (reason := detector_refusal(node.profile.version)):

@@ -22,6 +22,7 @@ from fog_learning.core.model_card import job_card
 from fog_learning.core.registry import personalised_model_policy
 from fog_learning.data.scaling import scale_from_moments
 from fog_learning.job.views import FULL_VIEW
+from fog_learning.models.baseline import THRESHOLD_SCORE
 
 
 def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterable[RoundRecord] = ()) -> ModelCard:
@@ -68,6 +69,10 @@ def _anomaly_threshold(entry: JobEntry, kept_round: int, final_records: Iterable
 
     The threshold also states the share of false alarms for which it was chosen.
     """
+    if report := entry.job.report:
+        return Threshold(
+            THRESHOLD_SCORE, min(1.0, (report.false_alarms or 0) / (report.examples or 1)), entry.job.rounds
+        )
     stored_records = (closed_round.record for closed_round in entry.history.rounds.values())
     records = {record.round: record for record in (*stored_records, *final_records)}
     for round_number in sorted(records, reverse=True):

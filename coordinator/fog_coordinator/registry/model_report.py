@@ -36,9 +36,11 @@ from fog_learning.core.evaluation.report_counts import (
     REPORT_ROUND,
     SLOT_EXAMPLES_PREFIX,
     valid_answer_counts,
+    valid_unseen_counts,
 )
 from fog_learning.core.evaluation.source_contributions import MAX_REPORTED_SLOTS
 from fog_learning.core.method import LOSS, PrimaryMetric, evaluation_metrics_of
+from fog_learning.job.sums import UNSEEN_MACHINES_KEY
 from fog_learning.protocols.rounds.result_origin import decode_peer_parts
 
 MAX_CONFUSED_PAIRS: Final = 10
@@ -53,6 +55,8 @@ def job_report(entry: JobEntry, kept_round: int = 0) -> ModelReport | UnsetType:
     It is UNSET for a job that does not train, or whose file this release cannot read.
     """
     job = entry.job
+    if job.report:
+        return job.report
     try:
         file = entry.file
         judged_by = _test_metrics(entry)
@@ -90,6 +94,9 @@ def job_report(entry: JobEntry, kept_round: int = 0) -> ModelReport | UnsetType:
     )
     if report.kind == "classes":
         report = _with_accuracy(report, metrics)
+    if unseen := valid_unseen_counts(counts):
+        asked, right = unseen.values()
+        report = replace(report, unseen_accuracy=right / asked)
     return with_sentences(replace(report, notes=tuple(_notes(entry, report, metrics, kept_round))), wording)
 
 
@@ -231,6 +238,8 @@ def _why_untested(entry: JobEntry) -> str:
     file = entry.file
     if not entry.method.rates_model:
         return f"The method {entry.job.method} evaluates no model."
+    if file.learns_machines:
+        return "Its job ended before the last round, so train it again."
     if file.evaluation.where == "none":
         remedy = "set it to `federated`, and the nodes hold some examples out for a test"
         return f"Its job has `evaluation.where: none`. For a report, {remedy}."
@@ -253,6 +262,8 @@ def _notes(entry: JobEntry, report: ModelReport, metrics: Metrics, kept_round: i
         yield f"These figures are from round {report.round}. The model is that of round {last_round}, which was not tested."
     if report.kind == "anomalies" and THRESHOLD in metrics:
         yield "The threshold was set on these examples. No fault was among them, so try one with `fogctl predict`."
+    if file.model.get(UNSEEN_MACHINES_KEY) and report.unseen_accuracy is UNSET:
+        yield "It could not be tested on a machine left out. That takes two classes that each occur on several machines."
     if is_federated and file.privacy.dp:
         yield (
             "Differential privacy adds noise to the count, and withholds the baseline, the confusion matrix and the "

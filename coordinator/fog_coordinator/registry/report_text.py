@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import sqrt
 from typing import Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.wire.api.baselines import Baseline
@@ -17,6 +17,7 @@ from fog_learning.core.evaluation.noisy_accuracy import Z_95
 MIN_TELLING_EXAMPLES: Final = 30
 MAX_TELLING_INTERVAL: Final = 0.2
 """A result on fewer examples, or an accuracy with a wider interval, is said to mean little."""
+MAX_UNSEEN_LOSS: Final = 0.05
 MAX_NAMED_MISTAKES: Final = 3
 MAX_NAMED_NODES: Final = 4
 NOT_BEATEN_REMEDY: Final = "The model is no better than that; try another model or more data."
@@ -44,7 +45,12 @@ def wilson_interval(share: float, examples: int, z: float = Z_95) -> tuple[float
 def with_sentences(report: ModelReport, wording: Wording) -> ModelReport:
     """Return the report with its summary and findings, and with a first note if it rests on too few examples."""
     report = replace(report, nodes=tuple(replace(node, text=_node_text(report, node)) for node in report.nodes))
-    findings = (_baseline_sentence(report.baseline), _mistakes_sentence(report), _nodes_sentence(report))
+    findings = (
+        _unseen_sentence(report),
+        _baseline_sentence(report.baseline),
+        _mistakes_sentence(report),
+        _nodes_sentence(report),
+    )
     return replace(
         report,
         summary=_summary(report, wording),
@@ -106,6 +112,15 @@ def _detector_summary(detection: DetectionMetrics, tested: str) -> str:
     return (
         f"{hits} of {objects} objects found{share} in {tested}, with {wrong} wrong {'box' if wrong == 1 else 'boxes'}."
     )
+
+
+def _unseen_sentence(report: ModelReport) -> str | None:
+    if report.unseen_accuracy is UNSET:
+        return None
+    sentence = f"On machines that were left out of training, {_percent(report.unseen_accuracy)} % are right."
+    if report.unseen_accuracy < (report.accuracy or 0.0) - MAX_UNSEEN_LOSS:
+        sentence += " Expect that on a new machine, or record its classes too."
+    return sentence
 
 
 def _baseline_sentence(baseline: Baseline | None) -> str | None:

@@ -27,6 +27,7 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
 from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_learning.serving.inference.checks import labelling_problem
+from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 
 
 def validate_candidate(
@@ -102,6 +103,7 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
 
     Class and feature names are compared only if both versions know them.
     """
+    new = _as_old_clients_see_it(old, new)
     if (old.accepted_image and not new.accepted_image) or (old.text and not new.text) or (old.sound and not new.sound):
         if old.accepted_image:
             yield "it takes no image files"
@@ -140,6 +142,18 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
             yield f"its column {column.name!r} takes a {column.kind}, not a {old_column.kind}"
         elif old_column.optional and not column.optional:
             yield f"its column {column.name!r} may not be missing"
+
+
+def _as_old_clients_see_it(old: Signature, new: Signature) -> Signature:
+    """`baseline` takes the longer windows of an earlier anomaly model, and has its outputs among its own."""
+    if not (new.baselines and old.windows and new.windows and is_anomaly_detector(old)):
+        return new
+    if new.outputs[: len(old.outputs)] == old.outputs:
+        new = replace(new, outputs=old.outputs)
+    assert new.windows
+    if old.windows.length < new.windows.length or old.inputs[0].name != new.inputs[0].name:
+        return new
+    return replace(new, inputs=old.inputs, windows=replace(new.windows, length=old.windows.length))
 
 
 def _input_units(signature: Signature) -> str:

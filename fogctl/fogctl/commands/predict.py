@@ -1,4 +1,4 @@
-"""`fogctl predict` runs a trained model on this machine, without connecting to a coordinator.
+"""`fogctl predict` runs a trained model on this machine. Only a model's name makes it ask the fleet.
 
 The model is an ONNX file or a "result", the .safetensors file that a job has produced. A result is normally run with
 torch. If it was trained by a Learner, the user's own training class, that code exports it to ONNX first. A model from
@@ -9,7 +9,10 @@ supply what results of format version 1 did not store: the training data set, th
 
 from __future__ import annotations
 
+import atexit
+import shutil
 import string
+import tempfile
 from collections.abc import Sequence
 from contextlib import closing
 from importlib.util import find_spec
@@ -24,6 +27,7 @@ from fog_common.ids import is_id
 from fog_common.wire.api.jobs import ModelCard
 from fogctl.commands.v1_result_options import ModelOption, ScaleOption, TrainedOnOption, parse_v1_options
 from fogctl.prediction.box_options import BoxOptions, CsvOption, DrawOption, MinScoreOption
+from fogctl.prediction.log_options import AlarmsOption, LogOptions, MachineOption
 from fogctl.session import Session
 from fogctl.show.answers import print_answers
 
@@ -46,7 +50,10 @@ def predict(
     session: Session,
     result: Annotated[
         Path,
-        typer.Argument(metavar="RESULT", help="JOB.safetensors, as `fogctl job result` wrote it, or an ONNX file."),
+        typer.Argument(
+            metavar="RESULT",
+            help="JOB.safetensors, as `fogctl job result` wrote it, an ONNX file, or the name of a model.",
+        ),
     ],
     # A model has several sources if it joins features that different nodes hold about the same example.
     files: Annotated[
@@ -124,6 +131,8 @@ def predict(
         list[str] | None, typer.Option(metavar="KEY=VALUE", help="For an ONNX file: as for `fogctl model push`.")
     ] = None,
     classes: Annotated[str, typer.Option(metavar="A,B,…", help="For an ONNX file: as for `fogctl model push`.")] = "",
+    machine: MachineOption = "",
+    alarms: AlarmsOption = False,
 ) -> None:
     """Run the model of a finished job on the samples in a file, or on a video or a camera, on this machine."""
     from fog_learning.serving.results.result_file import read_learner_card
@@ -139,13 +148,15 @@ def predict(
         raise ConfigError("--rate, --for and --password-file apply only to a video or a camera; leave them out")
     box_options = BoxOptions(draw, min_score, csv)
     box_options.check_output(session.out.json)
+    log_options = LogOptions(machine, alarms)
     if video is not None:
+        log_options.refuse_without_log()
         if draw:
             raise ConfigError("--draw applies only to photos, not to a video or a camera; leave it out")
         if format:
             raise ConfigError("--format applies only to tables; leave it out")
         require_extra("video", "av", purpose="reading a video or a camera")
-    path = result.expanduser()
+    path = _model_file(session, result.expanduser())
     declaration = parse_declaration(image, None, classes, boxes)
     declaration.check_file(path)
     learner_card = None if path.suffix == ".onnx" else read_learner_card(path)
@@ -178,10 +189,11 @@ def predict(
             box_options.check_model(local_model.signature)
             _predict_frames(session, path, onnx_frame_model(local_model), video, rate, duration_s, csv)
             return
-        predictions = _predict_as_served(path, local_model, files, format or (), box_options)
+        predictions = _predict_as_served(path, local_model, files, format or (), box_options, log_options)
     else:
         if path.exists():
             box_options.check_model(None)
+            log_options.refuse_without_log()
         elif not path.with_suffix(".nodes").is_dir():  # a job may leave only its personalised models
             missing = f"{path} cannot be read: No such file or directory"
             if is_id(str(path)):
@@ -210,6 +222,24 @@ def predict(
     print_answers(session.out, predictions, csv)
 
 
+def _model_file(session: Session, given: Path) -> Path:
+    """Return the file of a model. A name means the fleet's model, or without a fleet the file that training has written."""
+    if not is_id(str(given).partition(":")[0]) or given.exists() or given.with_suffix(".nodes").is_dir():
+        return given
+    if not session.names_fleet:
+        return trained if (trained := given.with_suffix(".safetensors")).exists() else given
+    from foglearn import registry
+
+    folder = tempfile.mkdtemp(prefix="foglearn-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    with session.client() as client:
+        version, (file,) = registry.pull(
+            client, str(given), Path(folder), onnx=False, precision="", blocks=False, node=""
+        )
+    session.out.note(f"This is the fleet's {version}.")
+    return file
+
+
 def _parse_duration_s(text: str) -> float:
     """Parse a time such as `10m`. A number alone is in seconds."""
     number = text.rstrip(string.ascii_letters)
@@ -223,13 +253,16 @@ def _parse_duration_s(text: str) -> float:
 
 
 def _numpy_card_for_onnx(path: Path) -> ModelCard | None:
-    """Return the card of a result that runs through its export, because of its frozen base or for lack of torch."""
+    """Return the card of a result that runs through its export, and not through torch."""
+    from fog_learning.job.model_traits import traits_of
     from fog_learning.job.pretrained import is_pretrained
     from fog_learning.serving.results.result_file import read_detector_card, read_sums_card
 
     if (card := read_detector_card(path)) is not None:
         return card
     card = read_sums_card(path)
+    if card is not None and traits_of(card.model.get("name")).learns_machines:
+        return card
     return card if card is not None and (is_pretrained(card.model) or find_spec("torch") is None) else None
 
 
@@ -267,7 +300,12 @@ def _load_result(path: Path, card: ModelCard, project: Path | None, allow_models
 
 
 def _predict_as_served(
-    path: Path, local_model: LocalModel, files: Sequence[str], format: Sequence[str], box_options: BoxOptions
+    path: Path,
+    local_model: LocalModel,
+    files: Sequence[str],
+    format: Sequence[str],
+    box_options: BoxOptions,
+    log_options: LogOptions,
 ) -> dict[str, Any]:
     """Return the data for --json."""
     from fogctl.prediction.request_rows import parse_table_format, predict_with_stdin
@@ -286,6 +324,7 @@ def _predict_as_served(
             format=table_format,
             label=local_model.label,
             box_options=box_options,
+            log_options=log_options,
         )
         return source_info | answers
 

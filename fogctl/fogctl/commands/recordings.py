@@ -15,11 +15,12 @@ from fog_common.errors import ConfigError, FogError, Refused, Unreachable
 from fog_common.ids import validate_id
 from fog_common.wire.api.recordings import RecordingReport
 from fog_common.wire.api.requests import ChangeRecording, ReadRecordings
-from fog_common.wire.data.recordings import MAX_DURATION_S, class_name_problem
-from fog_common.wire.text import format_list
+from fog_common.wire.data.recordings import ENDS_EARLY, MAX_DURATION_S, class_name_problem
+from fog_common.wire.text import format_list, group_nodes_by_text, printable
 from fogctl.selection import parse_duration_s, parse_node_selector
 from fogctl.session import Session
 from fogctl.show import recordings as show
+from fogctl.show.output import write_note
 from foglearn.long_work import long_work
 
 if TYPE_CHECKING:
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.2
 MAX_WAIT_POLL_S: Final = 30.0
+MAX_UNCHECKED_S: Final = 6 * 3600
+MEASURING_S: Final = 10.0
+"""A longer recording of a sensor is followed for so long, by when its node knows whether the room will last."""
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the recorded data set.")]
 OnOption = Annotated[
@@ -81,6 +85,8 @@ def record(
         if on and report.skipped:
             session.out.note(f"not on {format_list(report.skipped)}: no source {source}, or an agent too old for it")
         _raise_unless_all_did_it(report, "recording has started")
+        if not wait and request.duration_s > MAX_UNCHECKED_S:
+            report = _warn_of_early_end(session, client, name, report)
         if wait:
             nodes = tuple(node.node for node in report.nodes)
             session.out.note(f"recording {source} as {name} on {format_list(nodes)}")
@@ -148,10 +154,29 @@ def _ask(client: Client, request: ChangeRecording | ReadRecordings) -> Recording
     return report
 
 
+def _warn_of_early_end(session: Session, client: Client, name: str, report: RecordingReport) -> RecordingReport:
+    if not any(dataset.kind == "sensor" for node in report.nodes for dataset in node.datasets):
+        return report
+    session.out.note("recording; measuring for a few seconds whether it will fit on the disk")
+    nodes = tuple(node.node for node in report.nodes)
+    give_up_at = client.now() + 2 * MEASURING_S
+    while True:
+        time.sleep(1)
+        report = replace(_ask(client, ReadRecordings(_new_token(), name, nodes)), skipped=report.skipped)
+        latest = {node.node: one for node in report.nodes for each in node.datasets for one in each.recordings[-1:]}
+        if client.now() > give_up_at or all(one.duration_s - one.left_s >= MEASURING_S for one in latest.values()):
+            break
+    for line in group_nodes_by_text(
+        (node, one.reason) for node, one in latest.items() if one.reason.startswith(ENDS_EARLY)
+    ):
+        write_note(f"warning: {printable(line)}")
+    return report
+
+
 def _wait(session: Session, client: Client, request: ReadRecordings) -> RecordingReport:
     """Ask until no recording is under way. That outlasts a node's power cut, but not the time that it had left."""
     ends_at: dict[str, float] = {}
-    noted: set[str] = set()
+    noted: set[tuple[str, str]] = set()
     started_at = client.now()
     with long_work("recording", "seconds") as report_progress:
         while True:
@@ -165,9 +190,11 @@ def _wait(session: Session, client: Client, request: ReadRecordings) -> Recordin
                     for recording in dataset.recordings:
                         if recording.state in ("recording", "waiting"):
                             ends_at[node.node] = max(ends_at.get(node.node, now), now + recording.left_s)
-                            if recording.reason and (note := f"{node.node}: {recording.reason}") not in noted:
-                                noted.add(note)
-                                session.out.note(note)
+                            # The estimate of an early end keeps changing.
+                            kind = ENDS_EARLY if recording.reason.startswith(ENDS_EARLY) else recording.reason
+                            if kind and (node.node, kind) not in noted:
+                                noted.add((node.node, kind))
+                                session.out.note(f"{node.node}: {recording.reason}")
             absent = {node.node for node in report.nodes if node.absent}
             left_s = [end - now for node, end in ends_at.items() if node not in absent or end > now]
             if not left_s:

@@ -83,7 +83,7 @@ def train(
     }
     is_here = find_local_path(data) is not None
     is_name = is_id(data)
-    if is_name and (on or _has_fleet(session) or not (is_here or data in BUILT_IN_LABELS)):
+    if is_name and (on or session.names_fleet or not (is_here or data in BUILT_IN_LABELS)):
         select = _selector(on)
         try:
             with session.client() as client:
@@ -109,13 +109,6 @@ def train(
         _write_job(session, chosen, write, ["fogctl", "train", data, "--job", str(write)])
     else:
         _train_here(session, data, _explained_spec(session, chosen), details)
-
-
-def _has_fleet(session: Session) -> bool:
-    """Whether an option, the environment or a configuration file names a fleet."""
-    from foglearn.settings import config_home
-
-    return bool(session.broker or session.fleet or session.config) or (config_home() / "fogctl.yaml").exists()
 
 
 def _selector(selectors: list[str] | None) -> NodeSelector:

@@ -7,12 +7,16 @@ from typing import Annotated, NamedTuple
 
 import typer
 
+from fog_common.cli.extras import require_extra
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Signature
 
 DrawOption = Annotated[
     Path | None,
-    typer.Option(metavar="FOLDER", help="Write copies of the photos there, with the objects or defects marked."),
+    typer.Option(
+        metavar="FOLDER",
+        help="Write copies of the photos there, with the objects or defects marked, or charts of a log.",
+    ),
 ]
 MinScoreOption = Annotated[
     float | None,
@@ -43,6 +47,8 @@ class BoxOptions(NamedTuple):
         elif self.csv or self.min_score is not None:
             option = "--csv" if self.csv else "--min-score"
             raise ConfigError(f"{option} applies only to a model that finds objects; see `fogctl docs detectors`")
+        elif self.draw and signature and signature.baselines:
+            require_extra("plot", "matplotlib", purpose="drawing a log")
         elif self.draw and not (signature and locates_anomalies(signature)):
             raise ConfigError(
                 "--draw applies only to a model that finds objects or the place of a defect; "

@@ -24,13 +24,17 @@ from fog_learning.data import LoadOptions
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
 from fog_learning.data.requests.prediction_inputs import PredictionInputs, align_sources
 from fog_learning.data.requests.served_columns import column_inputs, inputs_are_columns
+from fog_learning.data.series.windows import series_files
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.baseline_answers import baseline_answers
 from fog_learning.serving.inference.checks import HOW_TO_DECLARE, is_media, request_problem
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector, locates_anomalies
 from fog_learning.serving.inference.messages import InferRequest, unpack_bytes, unpack_texts
 from fogctl.prediction.box_answers import above_score, detector_answers, with_drawings
 from fogctl.prediction.box_options import BoxOptions
+from fogctl.prediction.log_answers import log_answers
+from fogctl.prediction.log_options import LogOptions
 from fogctl.prediction.media_rows import load_media_samples, load_photos
 from fogctl.prediction.raw_rows import load_raw_rows, load_rows_by_input, takes_raw_rows
 from fogctl.prediction.request_rows import (
@@ -88,6 +92,7 @@ def served_answers(
     format: TableFormat = TableFormat(),
     label: str | None = None,
     box_options: BoxOptions = BoxOptions(),
+    log_options: LogOptions = LogOptions(),
 ) -> dict[str, Any]:
     """Query a model with the rows of these files, and return the data for --json.
 
@@ -97,7 +102,12 @@ def served_answers(
     and passes on the errors of the model's `infer`.
     """
     box_options.check_model(model.signature)
+    if model.signature.baselines:
+        path = parse_source_files(file_args, ())[ALL_SOURCES]
+        if path.exists() and read_request_file(path, model.signature) is None and (files := series_files(path, format)):
+            return log_answers(model, files, format, log_options, box_options.draw, id, deadline_s)
     samples, arrays = _load_inputs(file_args, model.signature, format, label)
+    log_options.refuse_without_log()
     if arrays[0].dtype != object:
         box_options.refuse_without_photos()
     with long_work("predicting", "samples") as report:
@@ -157,6 +167,11 @@ def _tensor_answers(samples: PredictionInputs, prediction: Prediction) -> dict[s
         outputs = prediction.outputs
         boxes = outputs[BOX_OUTPUT] if locates_anomalies(prediction.signature) else None
         answers = anomaly_answers(samples, outputs[SCORE_OUTPUT], outputs[ANOMALY_OUTPUT], boxes)
+        if prediction.signature.baselines:
+            explained = baseline_answers(
+                prediction.signature, {name: array.tobytes() for name, array in outputs.items()}
+            )
+            answers["answers"] = [answer | fields for answer, fields in zip(answers["answers"], explained, strict=True)]
     else:
         answers = row_answers(samples, first_output, classes if model_classification else (), model_classification)
     if is_ragged:
@@ -178,7 +193,7 @@ def _load_inputs(
     finds_boxes = signature.detector or locates_anomalies(signature)
     if finds_boxes and signature.accepted_image and (photos := load_photos(file_args, signature.accepted_image)):
         return photos, [photos.x]
-    specs = signature.inputs
+    specs = signature.request_inputs if signature.baselines else signature.inputs
     has_raw_rows = takes_raw_rows(signature)
     takes_file_per_input = len(specs) > 1 and not has_raw_rows
     paths = parse_source_files(file_args, [spec.name for spec in specs] if takes_file_per_input else ())
@@ -292,6 +307,10 @@ def _load_request_file(file: Path, signature: Signature) -> tuple[PredictionInpu
     arrays = [
         tensor_array(tensor) for spec in signature.inputs for tensor in request.inputs if tensor.name == spec.name
     ]
+    if signature.baselines:
+        if len(request.inputs) > 1:
+            raise ConfigError(f"{file}: only HTTP takes a request that names machines; give a log here")
+        arrays = [arrays[0].astype(np.float64)]
     order: tuple[str, ...] = ()
     if not request.has_named_columns:
         order = tuple(column.name for _, columns in column_inputs(signature) for column in columns)

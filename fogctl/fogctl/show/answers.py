@@ -26,7 +26,7 @@ def print_answers(out: Output, predictions: dict[str, Any], as_csv: bool, footer
     if as_csv:
         out.result(predictions, box_csv(predictions["answers"]), wrap=False)
     else:
-        out.result(predictions, [*answer_lines(predictions), *footer])
+        out.result(predictions, [] if out.json else [*answer_lines(predictions), *footer])
 
 
 def answer_lines(predictions: dict[str, Any]) -> list[Any]:
@@ -47,6 +47,10 @@ def answer_lines(predictions: dict[str, Any]) -> list[Any]:
         footer_lines.append(f"{predictions['anomalies']} of {predictions['rows']} samples are anomalies")
     if order := predictions["column_order"]:
         footer_lines.append(printable(f"the values have no names, and were taken in the order {', '.join(order)}"))
+    if "alarms" in predictions or any("causes" in answer for answer in predictions["answers"][:1]):
+        from fogctl.show.alarms import alarm_lines, explained_answer_lines
+
+        return [*explained_answer_lines(predictions["answers"]), *footer_lines, *alarm_lines(predictions)]
     score_columns: tuple[str, ...] = ()
     if "accuracy" in predictions:
         score_columns = ("probability",)

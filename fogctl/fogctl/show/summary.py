@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.privacy.error_bar import ERROR_BAR
@@ -52,6 +53,8 @@ def brief_result_lines(status: JobStatus) -> list[str]:
     assert status.report
     is_covered = status.report.kind in SERVED_KINDS
     covered = {*REPORTED_METRICS, ERROR_BAR} if is_covered else set()
+    if status.report.machines is not UNSET:  # its threshold is always 1
+        covered.add("threshold")
     other_metrics = {name: value for name, value in status.metrics.items() if name not in covered}
     rows = model_quality_rows(replace(status, metrics=other_metrics, by_node=None), details=False)
     if status.privacy:

@@ -158,6 +158,9 @@ def _column_facts(signature: Signature) -> Iterator[tuple[str, str]]:
     """Yield the facts about a model that takes a table. `windows` says how a time series is cut into examples."""
     yield "columns", describe_column_order(signature)
     yield "windows", str(signature.windows or "")
+    machines = signature.baselines.machines if signature.baselines else ()
+    yield "own baseline", format_names([machine.name for machine in machines if machine.has_own])
+    yield "fleet's baseline", format_names([machine.name for machine in machines if not machine.has_own])
     columns = signature.columns or ()
     for kind in ("boolean", "time"):
         yield f"{kind}s", format_names([column.name for column in columns if column.kind == kind])
@@ -170,6 +173,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     A job trains either a built-in model or a Learner, the user's own training code, which may be a client written for
     the Flower framework.
     """
+    from fog_learning.job.model_traits import traits_of
     from fog_learning.job.sums import is_from_sums
     from fog_learning.models import model_name
 
@@ -192,7 +196,7 @@ def _card_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     if not classes_text and card.outputs and card.loss == "cross_entropy":
         classes_text = f"0 to {card.outputs - 1}"
     yield "classes", classes_text
-    if (threshold := card.threshold) is not UNSET:  # the score above which an anomaly detector raises an alarm
+    if (threshold := card.threshold) is not UNSET and not traits_of(card.model.get("name")).learns_machines:
         false_alarms_text = f"{100 * threshold.false_alarms:g} % false alarms"
         yield "threshold", f"{format_score(threshold.score)}, for {false_alarms_text}, from round {threshold.round}"
     # `scale` says how the inputs were normalised. If each node did that separately, `scales` has the values by node.

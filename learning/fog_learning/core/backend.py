@@ -31,6 +31,7 @@ BACKENDS: Final = {
     "plain": ("fog_learning.training.backends.numpy", "PlainBackend"),
     "learner": ("fog_learning.training.backends.learner", "LearnerBackend"),
     "sums": ("fog_learning.training.backends.sums", "SumsBackend"),
+    "baseline": ("fog_learning.training.backends.baseline", "BaselineBackend"),
     "detector": ("fog_learning.training.backends.detector", "DetectorBackend"),
     "onnx": ("fog_learning.serving.runtime.onnx_backend", "OnnxBackend"),
     "exports": ("fog_learning.serving.export.backend", "ExportBackend"),
@@ -41,7 +42,7 @@ BACKENDS: Final = {
 """The module and class of each backend. A module is imported only when its backend is opened.
 
 `plain` needs only numpy, `learner` runs a user's own training code, `sums` fits `ridge` and `kmeans`, and
-`detector` trains that model. `onnx` serves models, and `exports` converts them to ONNX. The last three imitate ops for
+`baseline` and `detector` train those models. `onnx` serves models, and `exports` converts them to ONNX. The last three imitate ops for
 tests and simulations.
 """
 

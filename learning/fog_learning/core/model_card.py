@@ -40,6 +40,7 @@ from fog_learning.job.flower import describe_strategy
 from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import is_numpy_model, pretrained_of
 from fog_learning.job.sections import JobFile
+from fog_learning.job.sums import UNSEEN_MACHINES_KEY
 from fog_learning.job.views import View
 from fog_learning.models import resolve_model
 from fog_learning.models.layers import Shape
@@ -128,9 +129,10 @@ def job_card(
     ):
         return model_card_v1.job_card(name, job.model, outputs, Version1Data(job.data.name, job.data.local, classes))
     method, method_settings = plan_of(job)
+    model = {key: value for key, value in job.model.items() if key != UNSEEN_MACHINES_KEY}  # it only adds a test
     return ModelCard(
         job=name,
-        model=with_encoded_input_shape(job.model, inputs),
+        model=with_encoded_input_shape(model, inputs),
         outputs=outputs,
         inputs=inputs and job.data.view(job.data.default_view_slot).inputs(inputs),
         scale=job.data.scale if isinstance(job.data.scale, str) else "given",  # the job file states the numbers

@@ -140,6 +140,8 @@ class Dataset:
     """
     windows: Windowing | None = None
     """How the rows of a time series were cut into windows. If None, each row is one example."""
+    group_machines: tuple[int, ...] = field(default=(), kw_only=True)
+    """The number of the machine to which each group in `train_spans` belongs."""
     train_spans: Array | None = None
     """The table rows that each training window covers, as int64 (training examples, 3).
 

@@ -160,6 +160,8 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
         if (files := find_table_files(path)) is None:
             return ()
         source = open_table(files.train)
+        if is_large := source.is_large():
+            source = next(source.parts())
         # Read each named column. The value None asks the reader to infer its kind.
         table = source.read(dict.fromkeys(index for index, name in enumerate(source.names) if name))
     except (DataError, OSError):
@@ -170,7 +172,7 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
     non_numeric_columns = [
         f"{names[index][:30]} ({column.kind})" for index, column in table.columns.items() if column.kind != "number"
     ]
-    summary = f"{table.rows} rows"
+    summary = f"{'more than ' if is_large else ''}{table.rows} rows"
     if non_numeric_columns:
         summary += f", with numbers in all columns but {format_column_names(non_numeric_columns, MAX_NAMES_SHOWN)}"
     return (*files.notes, *table.notes, summary)

@@ -63,7 +63,11 @@ FEATURE: Final = Feature(
         Conflict("model.exits", "early exit needs class probabilities; remove the key"),
         Conflict("method.layers", f"{_ONE_MODEL_REASON}; remove the key", has_personalised_blocks),
         Conflict("adaptation", f"{_ONE_MODEL_REASON}; remove the section"),
-        Conflict("evaluation.where: none", "the threshold comes from held-out examples; set federated or central"),
+        Conflict(
+            "evaluation.where: none",
+            "the threshold comes from held-out examples; set federated or central",
+            lambda job: job.evaluation.where == "none" and not job.learns_machines,
+        ),
         conflict_unless_default(
             "data.label", "`loss: reconstruction` learns without labels; to leave a column out, list it in data.ignore"
         ),

@@ -15,7 +15,7 @@ from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Fe
 from fog_learning.job.model_traits import KMEANS, RIDGE, models_where, traits_of
 from fog_learning.job.privacy import SecureAggregation
 from fog_learning.job.sections import JobFile, Train
-from fog_learning.job.sums import is_from_sums
+from fog_learning.job.sums import UNSEEN_MACHINES_KEY, is_from_sums
 from fog_learning.models.groups import model_sections
 
 _MODELS: Final = models_where(lambda traits: traits.is_from_sums)
@@ -135,6 +135,19 @@ FEATURE: Final = Feature(
             "model.features",
             "the pretrained model in model.source computes the features; remove one of the two",
             lambda job: job.model.get("source") and job.model.get("features", "auto") != "auto",
+        ),
+        Conflict(
+            f"model.{UNSEEN_MACHINES_KEY}",
+            "it needs a classifier, without secure aggregation or retraining; remove the key",
+            lambda job: (
+                job.model.get(UNSEEN_MACHINES_KEY)
+                and (
+                    job.loss != "cross_entropy"
+                    or job.privacy.secure
+                    or job.retrain
+                    or (job.data.windows and job.data.windows.forecast)
+                )
+            ),
         ),
         *map(_key_without_source, ("precision", "max_tokens")),
         _with_implied_keys,

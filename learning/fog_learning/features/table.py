@@ -17,6 +17,7 @@ from fog_learning.features import (
     anomalies,
     asynchrony,
     auto_steps,
+    baseline,
     basics,
     checkpoints,
     compression,
@@ -92,7 +93,13 @@ SECTIONS_STEP: Final[ValidationStep] = (
 """Checks that the job's sections fit each other, whatever its method and model are."""
 
 VALIDATION_STEPS: Final[tuple[ValidationStep, ...]] = (
-    (sums.check_other_models, sums.FEATURE, detector.check_other_models, detector.FEATURE),  # these fill in the loss
+    (
+        sums.check_other_models,
+        sums.FEATURE,
+        baseline.FEATURE,
+        detector.check_other_models,
+        detector.FEATURE,
+    ),  # these fill in the loss
     # Views give nodes different inputs for the same examples, and windows cut a time series into examples.
     (views.with_slot_per_view, windows.FEATURE, images.AUGMENTATION, images.with_input_shape),
     (_check_refused_features,),

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 AUTOENCODER: Final = "autoencoder"
+BASELINE: Final = "baseline"
 DETECTOR: Final = "detector"
 KMEANS: Final = "kmeans"
 PRETRAINED: Final = "pretrained"
@@ -34,6 +35,8 @@ class ModelTraits(NamedTuple):
     reads_patches: bool = False
     """It reads a base's features for each patch of a photo, so it can say where something is."""
     finds_objects: bool = False
+    learns_machines: bool = False
+    """It holds a baseline for each machine, so its size is known only after training, and it tests itself."""
 
     @property
     def is_from_sums(self) -> bool:
@@ -51,6 +54,7 @@ TRAITS: Final = {
         takes_base=True,
         reads_patches=True,
     ),
+    BASELINE: ModelTraits(finds_anomalies=True, sums_rounds=2, needs_torch=False, learns_machines=True),
     DETECTOR: ModelTraits(needs_torch=False, takes_base=True, reads_patches=True, finds_objects=True),
     PRETRAINED: ModelTraits(takes_base=True),
 }

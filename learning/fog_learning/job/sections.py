@@ -34,6 +34,7 @@ from fog_learning.job.contributions import ContributionRule, Contributions
 from fog_learning.job.images import ImageSection
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.lr_schedule import Schedule, ScheduleKind
+from fog_learning.job.model_traits import traits_of
 from fog_learning.job.objectives import DEFAULT_OBJECTIVE, OBJECTIVES, Prices
 from fog_learning.job.participation import Participation
 from fog_learning.job.pretrained import is_numpy_model, is_pretrained
@@ -862,6 +863,10 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     def trains_with_numpy(self) -> bool:
         """Whether no node needs torch for the job's built-in model."""
         return is_numpy_model(self.model)
+
+    @property
+    def learns_machines(self) -> bool:
+        return traits_of(self.model.get("name")).learns_machines
 
     @property
     def fits_from_sums(self) -> bool:

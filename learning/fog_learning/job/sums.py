@@ -17,6 +17,7 @@ from fog_learning.job.pretrained import PinnedBase
 
 MIN_EXAMPLES: Final = 5
 """The fewest examples of one class, or around one centre, whose sum a node sends without a mask."""
+UNSEEN_MACHINES_KEY: Final = "test_unseen_machines"
 MORE_EXAMPLES_REMEDY: Final = "add examples, use fewer nodes, or set `privacy: {secure_aggregation: true}`"
 
 
@@ -42,6 +43,10 @@ class RidgeParameters(SumsParameters, frozen=True, forbid_unknown_fields=True):
     random_features: Annotated[int, Meta(ge=0)] = 0
     """The number of fixed, random combinations of the values that the model sees too. With them it can learn what is
     not linear, such as a tolerance band or the shape of a digit. It uses them only if they clearly lower its error.
+    """
+    test_unseen_machines: bool = False
+    """Also tests a classifier on machines that are left out of its training, a third of them at a time. A machine is a
+    group of `data.windows`, or else a node. It makes an update four times as large, and needs agents of 0.4.0.
     """
 
 

@@ -26,9 +26,10 @@ from fog_common.ids import is_id
 from fog_common.wire.api.models import ModelReference
 from fog_common.wire.files.modules import pinned_module
 from fog_learning.job.detector import DetectorParameters
-from fog_learning.job.model_traits import AUTOENCODER, DETECTOR, KMEANS, PRETRAINED, RIDGE, traits_of
+from fog_learning.job.model_traits import AUTOENCODER, BASELINE, DETECTOR, KMEANS, PRETRAINED, RIDGE, traits_of
 from fog_learning.job.pretrained import Pretrained, is_numpy_model, is_pretrained, pretrained_of
 from fog_learning.job.sums import RidgeParameters, SumsParameters
+from fog_learning.models.baseline import baseline_spec
 from fog_learning.models.detector import detector_spec
 from fog_learning.models.exits import EXIT_KEYS, parse_exit_keys, with_exits
 from fog_learning.models.layers import Shape
@@ -78,6 +79,7 @@ MODELS: dict[str, ModelEntry] = {
 NON_ZOO_MODELS: dict[str, ModelEntry] = {
     RIDGE: ModelEntry("classes, numbers or forecasts in one round", RidgeParameters, ridge_spec, (9, 128)),
     KMEANS: ModelEntry("finds anomalies and defects", SumsParameters, kmeans_spec, (9, 128)),
+    BASELINE: ModelEntry("watches machines by their readings", NoParameters, baseline_spec, (8, 10)),
     DETECTOR: ModelEntry("finds and counts objects in photos", DetectorParameters, detector_spec),
     PRETRAINED: ModelEntry("a model of Hugging Face, for images or text", Pretrained, trained_spec),
 }
@@ -135,6 +137,8 @@ def resolve_model(
     outputs = declared_classes or classes
     if entry is not None and traits_of(model.get("name")).finds_anomalies:
         outputs = 1  # a placeholder, because such a model needs no classes
+    if entry is not None and traits_of(model.get("name")).learns_machines:
+        shape = shape or entry.example_shape  # it serves only for estimates
     if entry is not None and is_pretrained(model):
         if outputs is None:
             raise ConfigError("the number of classes is not known here; set model.classes in the job file")

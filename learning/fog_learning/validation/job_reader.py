@@ -85,12 +85,12 @@ def nodes_can_complete(job: JobFile) -> bool:
     # A job with a `learner` brings the user's own training code, which builds the model itself.
     if job.learner is not UNSET or "registry" in job.model or job.data.views or not method_of(job).reads_data:
         return False
-    return job.data.name not in BUILT_IN_NAMES
+    return job.data.name not in BUILT_IN_NAMES and not job.learns_machines
 
 
 def missing_shape_keys(job: JobFile) -> list[str]:
     """Return the keys that a node without the data set would need in order to build the model."""
-    if known_shape(job.data.name) is not None or "registry" in job.model:
+    if known_shape(job.data.name) is not None or "registry" in job.model or job.learns_machines:
         return []
     keys = []
     if "input_shape" not in job.model and not is_pretrained(job.model):

@@ -31,7 +31,9 @@ def _measure(config: AgentConfig, query: StatsQuery) -> StatsAnswer:
         identity = () if config.identity is None else msgspec.structs.astuple(config.identity)
         withholds_class_counts = "class_counts" in config.policy.withhold
         work_item = StatsWorkItem(config.node, query, path, withholds_class_counts, identity)
-        output, failure = run_module("fog_learning.data.stats.answer", stdin=msgspec.msgpack.encode(work_item))
+        output, failure = run_module(
+            "fog_learning.data.stats.answer", stdin=msgspec.msgpack.encode(work_item), memory_mb=config.memory_mb
+        )
         if failure:  # `unsealed` is the form of the error that quotes no data, and so may travel unencrypted
             raise ConfigError(f"its reader has ended: {failure.unsealed}")
         return msgspec.msgpack.decode(output, type=StatsAnswer)

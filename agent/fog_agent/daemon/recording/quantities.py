@@ -79,7 +79,7 @@ def quantity_kinds(recordings: Sequence[Recording], names: Sequence[str]) -> dic
     for name, quantity in numeric.items():
         if name not in kinds and (kind := "device" if name in device else _kind_of(quantity, numeric)):
             kinds[name] = kind
-    return kinds | dict.fromkeys(_rare_among_machines(recordings, numeric.keys() - kinds.keys()), "incomplete")
+    return kinds | dict.fromkeys(_rare_among_machines(recordings, numeric.keys() - kinds.keys()), "rare")
 
 
 def _kind_of(quantity: _Quantity, others: Mapping[str, _Quantity]) -> str:
@@ -145,7 +145,7 @@ def _suits_a_radio(quantity: _Quantity, has_load: bool) -> bool:
 
 
 def _rare_among_machines(recordings: Sequence[Recording], names: set[str]) -> set[str]:
-    """Return what to leave out so that most is learned, since a machine is learned only if it has all the rest."""
+    """Return what to leave out so that most is learned, by a model that needs all the rest of every machine."""
     layouts = Counter[frozenset[str]]()
     for recording in recordings:
         recorded = list(recording.ranges)

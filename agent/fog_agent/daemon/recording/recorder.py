@@ -25,7 +25,9 @@ from fog_agent.daemon.recording.writers import MAX_NAME_CHARS, NoRoom, PhotoWrit
 from fog_agent.shared.source_config import SiteBroker, SourceConfig
 from fog_agent.sources.base import Photo, Reading, Source
 from fog_common.errors import ConfigError
+from fog_common.wire.data.recordings import ENDS_EARLY
 from fog_common.wire.serving.sources import MAX_MACHINES
+from fog_common.wire.text import duration_words
 from fog_common.wire.types import MAX_ITEMS
 
 SAVE_INTERVAL_S: Final = 5.0
@@ -74,6 +76,7 @@ class Recorder:
         self._outage_s = setup.recording.outage_s
         self._outage_reason = setup.recording.outage_reason
         self._photo_problem = ""
+        self._first_save: Recording | None = None
         self._dropped_before = setup.recording.dropped
 
     def run(self, should_exit: Callable[[], bool]) -> None:
@@ -112,11 +115,30 @@ class Recorder:
         if is_full:
             recording = replace(recording, ended=True, reason=full_reason)
         elif left_s:
-            recording = replace(recording, reason=self._source.health().problem)
+            shortage = self._shortage(recording, max_size, is_disk="max_mb" not in full_reason)
+            recording = replace(recording, reason=self._source.health().problem or shortage)
         else:
             recording = replace(recording, ended=True, reason="" if recording.count else self._why_empty(recording))
         self._store.save(recording)
         self._recording = recording
+
+    def _shortage(self, recording: Recording, max_size: int, is_disk: bool) -> str:
+        """Say so if the room will end the recording early at its rate so far. A video's frames are spread to fit."""
+        # Counted from the first saved data, since a slow sensor's one message in the first seconds is no rate.
+        if self._first_save is None and recording.count:
+            self._first_save = recording
+        if self._spreads_photos or (first := self._first_save) is None or recording.elapsed_s <= first.elapsed_s:
+            return ""
+        rate = (recording.size_bytes - first.size_bytes) / (recording.elapsed_s - first.elapsed_s)
+        needed = recording.size_bytes + rate * (recording.duration_s - recording.elapsed_s)
+        if not rate or needed <= max_size:
+            return ""
+        lasts_s = recording.elapsed_s + (max_size - recording.size_bytes) / rate
+        remedy = (
+            "free that on the node's disk" if is_disk else "raise policy.record.max_mb by that, or delete a recording"
+        )
+        lacking_mb = float(f"{1.1 * (needed - max_size) / 1e6:.2g}")
+        return f"{ENDS_EARLY}, after about {duration_words(lasts_s)}, because it lacks {lacking_mb:g} MB; {remedy}"
 
     def _read(self) -> Sequence[Reading | Photo]:
         """Read the source, and count the time as an outage unless it is live and sees something."""

@@ -8,7 +8,13 @@ from typing import Final
 from fog_agent.daemon.recording.quantities import quantity_kinds
 from fog_agent.daemon.recording.store import Recording
 from fog_agent.sources.sensor_times import format_seconds
-from fog_common.wire.data.recordings import MAX_REASON_CHARS, RecordedDataset, RecordingState, RecordingStatus
+from fog_common.wire.data.recordings import (
+    ENDS_EARLY,
+    MAX_REASON_CHARS,
+    RecordedDataset,
+    RecordingState,
+    RecordingStatus,
+)
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS
 
@@ -38,6 +44,8 @@ def describe_dataset(
         hides_count = private or (withholds_class_counts and bool(recording.class_name))
         state = _state_of(recording)
         reason = waiting_reason if state == "waiting" else recording.reason
+        if hides_count and reason.startswith(ENDS_EARLY):
+            reason = f"{ENDS_EARLY}; raise policy.record.max_mb, or free some of the node's disk"
         losses = list(filter(None, _losses(recording, hides_count)))
         reason = "; ".join(filter(None, (reason, *losses)))
         states.append(

@@ -47,6 +47,7 @@ from fog_common.wire.serving.sources import (
     source_mismatch,
 )
 from fog_common.wire.text import printable
+from fog_learning.serving.inference.baseline_answers import Deadband
 from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.input_warnings import warning_texts
@@ -107,6 +108,7 @@ class Feed:
     ) -> None:
         self._machines = machines or KnownMachines()
         self._blind_run = BlindRun(SOURCE_KINDS[kind].is_video)
+        self._deadband = Deadband()
         self._name = name
         self._kind: SourceKind = kind
         self._plan = plan
@@ -268,7 +270,10 @@ class Feed:
                 self._record_refusal(reply, len(group))
             else:
                 self._failure = None
-                answers += _answers_of(request.id, group, reply, signatures[reply.version], self._plan)
+                new_answers = _answers_of(request.id, group, reply, signatures[reply.version], self._plan)
+                for answer in new_answers if signatures[reply.version].baselines else ():
+                    self._deadband.apply(answer.fields.get("series", ""), answer.fields)
+                answers += new_answers
         return answers
 
     def _next_request_id(self) -> str:

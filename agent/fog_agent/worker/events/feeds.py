@@ -24,13 +24,14 @@ class Feeds:
     """All feeds of one worker. The job's `plan` only names sources and brokers, and `setup` says where they are."""
 
     def __init__(self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: FeedPlan) -> None:
+        is_only_source = len(setup.sources.keys() & plan.sources) == 1
         self._feeds = [
             Feed(
                 name,
                 config.kind,
                 plan,
                 worker,
-                partial(open_source, name, config, setup.brokers),
+                partial(open_source, name, config, setup.brokers, place=setup.machine_place(name, is_only_source)),
                 partial(_open_publisher, setup, model, name, plan) if plan.events else None,
                 reports_counts="class_counts" not in setup.withhold and not setup.privacy_budgets,
                 machines=KnownMachines(

@@ -26,6 +26,7 @@ from msgspec import Meta, Raw, Struct, field
 from fog_agent.worker.http.json_tensors import binary_values, from_json, json_values, nan_as_null, struct_code
 from fog_agent.worker.http.plain_readings import PlainReadings, parse_plain_readings, reading_inputs
 from fog_agent.worker.request_errors import HttpError
+from fog_common.wire.data.baselines import MACHINE_INPUT
 from fog_common.wire.serving.deployment import Datatype, ServedColumn, Signature, TensorSpec
 from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER, Dims, NonNegativeInt, ShortStr
 from fog_learning.data.requests.served_columns import (
@@ -253,7 +254,7 @@ def parse_request(
             f"{JSON_LENGTH_HEADER} must be the length of the JSON with which the body of {len(body)} bytes begins"
         )
     offset = len(body) if json_length is None else int(json_length)
-    allows_missing = signature is not None and bool(signature.columns)
+    allows_missing = signature is not None and bool(signature.columns or signature.baselines)
     _check_string_count(body[:offset])
     try:
         request = _decode_request(body[:offset], allows_missing)
@@ -340,7 +341,7 @@ def _check_window_length(signature: Signature, columns: Iterable[RequestColumn])
         return
     length = signature.windows.length
     for column in columns:
-        if column.shape and length not in column.shape:
+        if column.shape and length not in column.shape and not (signature.baselines and column.shape[-1] > length):
             raise _bad_input_error(window_problem(length, column.shape[-1], [1, length]))
 
 
@@ -373,7 +374,7 @@ def _is_valid_length(header_value: bytes, body_bytes: int) -> bool:
 def _is_input_without_columns(name: str, signature: Signature) -> bool:
     """Whether the model has an input of this name after those that consist of named columns."""
     other_inputs = signature.inputs[len(column_inputs(signature)) :]
-    return any(spec.name == name for spec in other_inputs)
+    return any(spec.name == name for spec in other_inputs) or bool(signature.baselines and name == MACHINE_INPUT)
 
 
 def media_tensor(content: bytes, signature: Signature) -> InferTensor:

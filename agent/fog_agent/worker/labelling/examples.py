@@ -30,6 +30,7 @@ from fog_common.wire.data.examples import (
 )
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import printable
+from fog_learning.serving.inference.baseline_answers import cause_text
 from fog_learning.serving.inference.messages import InferTensors
 
 SMALL_PHOTO_SIDE: Final = 96
@@ -61,7 +62,15 @@ def shown_example(row: CapturedRow, tensors: InferTensors, signature: Signature)
 
 
 def shown_event(source: str, event: Answer) -> RecentEvent:
-    values = dict(_flat_fields(event.fields))
+    fields = event.fields
+    if (
+        fields.get("anomaly") is True
+        and isinstance(causes := fields.get("causes"), list)
+        and causes
+        and isinstance(causes[0], dict)
+    ):
+        fields = fields | {"causes": cause_text(causes[0])}
+    values = dict(_flat_fields(fields))
     shown = dict(list(values.items())[:MAX_EVENT_VALUES])
     return RecentEvent(source, _unix_time(event.time), event.version, shown)
 

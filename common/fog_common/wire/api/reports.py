@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.class_metrics import ClassMetrics, DetectionMetrics
@@ -34,6 +34,20 @@ class NodeResult(Struct, frozen=True, kw_only=True):
     examples: int | None = None
     text: str = ""
     """For a person, such as '30 of 32 (94 %)'."""
+
+
+class MachineResult(Struct, frozen=True, kw_only=True):
+    """What the model `baseline` has learned of one machine."""
+
+    machine: str
+    baseline: Literal["own", "fleet"]
+    rows: int
+    duration_s: float | None
+    """The time that the rows cover. It is null if they have no timestamps."""
+    cycles: int
+    """It is 0 if no cycle was found."""
+    long_rows: int
+    """The length of the long window, or 0 if it has none."""
 
 
 class ModelReport(Struct, frozen=True, kw_only=True):
@@ -70,6 +84,10 @@ class ModelReport(Struct, frozen=True, kw_only=True):
     """A detector's results by class."""
     nodes: tuple[NodeResult, ...] = ()
     """The worst first."""
+    unseen_accuracy: float | UnsetType = UNSET
+    """A classifier's accuracy on machines that were left out of its training, if the job has tested that."""
+    machines: tuple[MachineResult, ...] | UnsetType = UNSET
+    """Only the model `baseline` has this field."""
 
     def __str__(self) -> str:
         return "\n".join((self.summary, *self.findings, *self.notes))

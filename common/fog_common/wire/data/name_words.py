@@ -14,6 +14,14 @@ _FAULT_MARK: Final = re.compile(
     r"((is|has|machine) )?(anomal(y|ies|ous|ie)|abnormal|fault|faulty|failure|failed|attack|outlier|change ?point)"
     r"( (label|flag|class|type|number|id))?|ground truth"
 )
+_TIME_NAME: Final = re.compile(
+    r"(time|timestamp|datetime|date|epoch|unix ?time|zeit|zeitstempel|t|ts|millis|elapsed|seconds)"
+    r"( (s|sec|seconds|ms|us|ns|utc|stamp))?"
+)
+_MACHINE_NAME: Final = re.compile(
+    r"(machine|device|unit|person|subject|user|asset|station|pump|motor|engine|bearing)( (id|no|nr|name|number))?"
+)
+_RECORDING_NAME: Final = re.compile(r"(recording|run|session|series)( (id|no|nr|name|number))?")
 
 
 def split_words(name: str) -> str:
@@ -28,3 +36,16 @@ def suggests_measurement(words: str) -> bool:
 
 def is_fault_mark(words: str) -> bool:
     return _FAULT_MARK.fullmatch(words) is not None
+
+
+def names_time(words: str) -> bool:
+    return _TIME_NAME.fullmatch(words) is not None
+
+
+def names_recordings(words: str) -> bool:
+    """Whether a column of this name divides the rows of one machine, instead of telling machines apart."""
+    return _RECORDING_NAME.fullmatch(words) is not None
+
+
+def names_series(words: str) -> bool:
+    return names_recordings(words) or _MACHINE_NAME.fullmatch(words) is not None

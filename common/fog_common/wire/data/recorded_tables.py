@@ -9,7 +9,9 @@ from typing import Final
 
 import msgspec
 
-COLUMNS: Final = ("time", "recording", "quantity", "value")
+from fog_common.wire.data.windows import RECORDED_COLUMNS
+
+COLUMNS: Final = RECORDED_COLUMNS
 SERIES_COLUMN: Final = "recording"
 """Names an unbroken series of one machine, as `r1-2` or `r1-2 pump-7`. The first word alone is unique."""
 
@@ -19,6 +21,22 @@ _MISSING_NAMES: Final = frozenset(["n/a", "na", "<na>", "nan", "nat", "null", "(
 
 def is_recorded_table(columns: Sequence[str]) -> bool:
     return tuple(columns) in (COLUMNS, (*COLUMNS, "class"))
+
+
+def is_recording(tables: Sequence[Path]) -> bool:
+    """Whether all these files begin like the recorder's."""
+    header = ",".join(COLUMNS).encode()
+
+    def has_header(table: Path) -> bool:
+        with suppress(OSError), table.open("rb") as file:
+            return file.read(len(header)) == header
+        return False
+
+    return all(table.is_file() and has_header(table) for table in tables)
+
+
+def machine_of_series(series: str) -> str:
+    return series.partition(" ")[2]
 
 
 def recorded_name(name: str) -> str:

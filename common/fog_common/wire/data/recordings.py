@@ -20,6 +20,8 @@ MAX_DURATION_S: Final = 90 * 86_400
 MAX_REASON_CHARS: Final = 500
 UNUSABLE_CLASS_NAMES: Final = frozenset({"na", "nan", "nat", "null", "unavailable", "recycler", "trashbox"})
 """The readers of data sets take these for a missing value or for a folder of the system."""
+ENDS_EARLY: Final = "it will end early"
+"""Begins the reason of a recording that has too little room."""
 HEX_SUFFIX: Final = ".hex"
 """Ends the name of a quantity that is read from hexadecimal text."""
 _CLASS_NAME: Final = re.compile(r"[^\W\d_][\w-]{0,31}")
@@ -112,7 +114,7 @@ class RecordedDataset(Struct, frozen=True, kw_only=True):
     recordings: Annotated[tuple[RecordingState, ...], Meta(max_length=MAX_ITEMS)] = ()
     quantity_kinds: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = {}
     """Why a quantity is not worth training on: `counter`, `metadata`, `device`, `label`, `hexadecimal`, `text`,
-    `constant` or `incomplete`. Later releases may add more.
+    `constant`, `incomplete`, or `rare` if only some machines have it. Later releases may add more.
     """
     machines: NonNegativeInt = 0
     """The number of machines, if the source tells several apart."""

@@ -22,6 +22,7 @@ MAX_PERIOD_RATIO: Final = 1.25
 GAP_PERIODS: Final = 1.5
 """Rows more than this many periods apart have a gap, so that one missing row counts and jitter does not."""
 MIN_HELD_PERIODS: Final = 10
+RECORDED_COLUMNS: Final = ("time", "recording", "quantity", "value")
 QuantityColumns = Annotated[tuple[Text, ...], Meta(max_length=16)]
 
 
@@ -60,6 +61,11 @@ class Windowing(Struct, frozen=True, omit_defaults=True):
 
     def with_period(self, period: float) -> Windowing:
         return replace(self, period=period)
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the table was a sensor's recording, whose groups the recorder has made up."""
+        return (self.time, self.group, *self.quantity, self.value) == RECORDED_COLUMNS
 
     @property
     def longest_silence(self) -> float:

@@ -18,6 +18,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from fog_common.ids import Id
+from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.data.boxes import Detector
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, Scale
@@ -178,6 +179,8 @@ class Signature(Struct, frozen=True):
     """How the training tables wrote times and missing values, so that a client reads its tables in the same way."""
     detector: Detector | UnsetType = UNSET
     """A photo is answered with named boxes. A request with tensors still gets `outputs`, as the graph gives them."""
+    baselines: Baselines | UnsetType = UNSET
+    """Set for the model `baseline`. A request may then name its machines, and have longer windows."""
 
     @property
     def missing_numbers(self) -> tuple[float, ...]:
@@ -187,6 +190,8 @@ class Signature(Struct, frozen=True):
     @property
     def request_inputs(self) -> tuple[TensorSpec, ...]:
         """The inputs as a request may give them. It may have several rows even if the graph takes only one."""
+        if self.baselines:
+            return tuple(replace(spec, shape=(*spec.shape[:2], -1)) for spec in self.inputs)
         if not self.takes_single_rows:
             return self.inputs
         return tuple(replace(spec, shape=(-1, *spec.shape[1:])) for spec in self.inputs)

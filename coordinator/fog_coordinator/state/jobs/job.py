@@ -23,6 +23,7 @@ from fog_common.ids import Id
 from fog_common.runtime.machine import Blob
 from fog_common.telemetry.metrics import ENERGY_SOURCES, PREPARE_USE, TRAINING_USES
 from fog_common.wire.api.jobs import Energy
+from fog_common.wire.api.reports import ModelReport
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED, PLACED_STATES, WAITING
 from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import Placement
@@ -178,6 +179,8 @@ class Job(Struct, dict=True):
     """The digest of the file with the initial weights on the job's nodes."""
     layout: HashOrNone = ""
     """A digest of the names, types and shapes of the model's tensors as most workers built it, or '' if unknown."""
+    report: ModelReport | UnsetType = UNSET
+    """The report of a model that tests itself, which is read from its result."""
     adopted: bool = False
     """Whether the job's table was recovered from a node, in which case rounds may be missing from its history."""
     worker_refusals: Annotated[dict[Id, WorkerRefusal], Meta(max_length=MAX_FLEET_ITEMS)] = field(

@@ -13,6 +13,8 @@ from fog_learning.models.sums import CENTRES, feature_count, has_patches
 
 READER_BYTES: Final = 60_000_000
 """The memory of the libraries that read data, and of one batch."""
+SAMPLING_BYTES: Final = 80_000_000
+"""The memory of one part of a long recording, and of the samples that `baseline` keeps."""
 RUNTIME_BYTES: Final = 120_000_000
 """The memory of ONNX Runtime and of one example's activations in a pretrained base."""
 SUMMING_COPIES: Final = 5
@@ -23,6 +25,8 @@ FITTING_COPIES: Final = 11
 
 def exchanged_values(spec: ModelSpec) -> int:
     """Return about how many values a call or an update has: the weights, and the sums beside them."""
+    if traits_of(spec.name).learns_machines:
+        return 45 * spec.input_shape[0] ** 2 + 1000  # see `FleetSums.empty`
     width = feature_count(spec)
     groups = spec.classes if traits_of(spec.name).sums_by_class else spec.parameter_shapes()[CENTRES][0]
     products = 0 if has_patches(spec) else width * (width + 1) // 2
@@ -37,6 +41,8 @@ def working_bytes(job: JobFile, spec: ModelSpec, copies: float, reads_examples: 
 
 def reading_bytes(job: JobFile) -> int:
     """Return the memory in which a worker without torch reads examples, and runs the job's frozen base on them."""
+    if job.learns_machines:
+        return READER_BYTES + SAMPLING_BYTES
     pretrained = pretrained_of(job.model)
     if pretrained is None or pretrained.base is None:
         return READER_BYTES

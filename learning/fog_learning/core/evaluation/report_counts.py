@@ -31,6 +31,8 @@ REPORT_EXAMPLES: Final = "report/examples"
 REPORT_FALSE_ALARMS: Final = "report/false_alarms"
 REPORT_ROUND: Final = "report/round"
 """The metric of a job's result that says which round's evaluation gave these counts."""
+UNSEEN_COUNTS: Final = ("report/unseen_examples", "report/unseen_right")
+"""A classifier's examples and right answers on machines that were left out of its training."""
 SLOT_EXAMPLES_PREFIX: Final = "own/examples/"
 _PREFIXES: Final = (REPORT_PREFIX, SLOT_EXAMPLES_PREFIX)
 
@@ -57,9 +59,17 @@ def valid_answer_counts(metrics: Metrics, examples: float) -> dict[str, float]:
     return confusion_matrix_or_class_totals(counts) if counted_examples <= examples else {}
 
 
+def valid_unseen_counts(metrics: Metrics) -> Metrics:
+    examples, right = (metrics.get(name, -1.0) for name in UNSEEN_COUNTS)
+    is_valid = 0 <= right <= examples < 2**40 and examples >= 1
+    return {name: metrics[name] for name in UNSEEN_COUNTS} if is_valid else {}
+
+
 def pool_answer_counts(partial_results: Iterable[Metrics]) -> Metrics:
     """Add up the valid answers of these partial results (see `evaluation_sums`), under their full names."""
     total: Counter[str] = Counter()
+    unseen: Counter[str] = Counter()
     for partial_result in partial_results:
         total.update(valid_answer_counts(partial_result, partial_result.get("examples", 0.0)))
-    return with_report_prefix(confusion_matrix_or_class_totals(total))
+        unseen.update(valid_unseen_counts(partial_result))
+    return with_report_prefix(confusion_matrix_or_class_totals(total)) | dict(unseen)

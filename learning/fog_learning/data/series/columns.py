@@ -18,13 +18,15 @@ from msgspec.structs import replace as replace_in_struct
 from fog_common.disclosure import Problem, problem_of, public
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
+from fog_common.wire.data.name_words import names_series, names_time, split_words
 from fog_common.wire.data.recorded_tables import resolve_names
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.labels import natural_sort_key, normalise_label
 from fog_learning.data.series import long_table
+from fog_learning.data.series.column_matching import ColumnMatcher
 from fog_learning.data.series.long_table import LongLayout, MixedValues, Readings
-from fog_learning.data.series.resampled_table import resample_table
+from fog_learning.data.series.resampled_table import lost_row_warnings, resample_table
 from fog_learning.data.series.time_column import (
     check_not_ambiguous_digits,
     find_time_partner,
@@ -45,7 +47,9 @@ from fog_learning.data.tables.column_roles import (
 )
 from fog_learning.data.tables.column_warnings import column_warnings
 from fog_learning.data.tables.dataset import check_numeric_column
-from fog_learning.data.tables.reader import Column, Table, open_table
+from fog_learning.data.tables.long_layout import value_column
+from fog_learning.data.tables.reader import Column, Table, TableFiles, open_table
+from fog_learning.data.tables.reader.field_values import BOOLEANS
 
 Array = np.ndarray[Any, Any]
 Purpose = Literal["training", "testing", "prediction"]
@@ -78,29 +82,41 @@ def read_series(files: Sequence[Path], options: LoadOptions, windowing: Windowin
     Raises:
         DataError: The table lacks a column, or its values or times do not suit `windowing`.
     """
-    return _SeriesReader(files, options, windowing, purpose).read()
+    return read_open_series(open_series(files, options, windowing), options, windowing, purpose)
+
+
+def open_series(files: Sequence[Path], options: LoadOptions, windowing: Windowing) -> TableFiles:
+    return open_table(files, options.format, _expected_names(options, windowing))
+
+
+def read_open_series(
+    source: TableFiles, options: LoadOptions, windowing: Windowing, purpose: Purpose, keeps_missing: bool = False
+) -> SeriesColumns:
+    """Do as `read_series`. With `keeps_missing`, a missing value leaves no gap, and some features may be absent."""
+    return _SeriesReader(source, options, windowing, purpose, keeps_missing).read()
+
+
+def _expected_names(options: LoadOptions, windowing: Windowing) -> list[str]:
+    others = (options.label, windowing.label, windowing.time, windowing.time_partner, windowing.group, windowing.value)
+    return [name for name in (*options.features, *others, *windowing.quantity) if name]
 
 
 class _SeriesReader:
     """Reads one table. Its steps complete `windowing`, and collect the warnings and notes."""
 
-    def __init__(self, files: Sequence[Path], options: LoadOptions, windowing: Windowing, purpose: Purpose) -> None:
+    def __init__(
+        self, source: TableFiles, options: LoadOptions, windowing: Windowing, purpose: Purpose, keeps_missing: bool
+    ) -> None:
+        files = source.files
+        self.source = source
+        self.keeps_missing = keeps_missing
         self.options = options
         self.windowing = windowing
         self.purpose = purpose
         self.location = files[0] if len(files) == 1 else files[0].parent
         self.warnings: list[str] = []
         self.notes: list[str] = []
-        other_names = (
-            options.label,
-            windowing.label,
-            windowing.time,
-            windowing.time_partner,
-            windowing.group,
-            windowing.value,
-        )
-        expected_names = [name for name in (*options.features, *other_names, *windowing.quantity) if name]
-        self.source = open_table(files, options.format, expected_names)
+        expected_names = _expected_names(options, windowing)
         names = self.source.names
         if not any(names) and (not options.labelled or {*expected_names} & {*all_column_positions(names)}):
             names = tuple(all_column_positions(names))
@@ -110,6 +126,7 @@ class _SeriesReader:
         self.positions = named_column_positions(files[0], names)
         if purpose == "prediction":
             self.positions = _ignoring_case(self.positions, expected_names)
+            self.windowing = windowing = self._for_this_log(windowing)
         self._require("data.windows.time", [windowing.time], self.positions)
         self._require("data.windows.group", [windowing.group], self.positions)
         self.time_partner = find_time_partner(self.source, self.positions, windowing, options)
@@ -126,7 +143,47 @@ class _SeriesReader:
         layout = None
         if self.windowing.time:
             layout = long_table.find_long_layout(self.source, free_positions, self.options, self.windowing)
-        return self._read_wide(list(free_positions)) if layout is None else self._read_long(layout)
+        if layout is not None:
+            return self._read_long(layout)
+        self.positions |= {feature: free_positions[name] for name, feature in self._matches(free_positions).items()}
+        return self._read_wide(list(free_positions))
+
+    # -- logs from another program than the training data --------------------------------------
+
+    def _for_this_log(self, windowing: Windowing) -> Windowing:
+        """Find the time and the group by their usual names, for a model that learned a recording or machines."""
+        if not (self.keeps_missing or windowing.is_recorded):
+            return windowing
+        free = [name for name in self.positions if name not in self.options.features]
+        if windowing.time and windowing.time not in self.positions:
+            time = next((name for name in free if names_time(split_words(name))), windowing.time)
+            windowing = replace_in_struct(windowing, time=time, time_partner="")
+        if windowing.group not in self.positions:
+            measured = _matched_features(free, self.options.features)
+            groups = (name for name in free if names_series(split_words(name)) and name not in measured)
+            windowing = replace_in_struct(windowing, group=next(filter(self._may_name_series, groups), ""))
+        return windowing
+
+    def _may_name_series(self, name: str) -> bool:
+        """A column `pump` may also hold a speed or a state, and `unit` the unit of each reading."""
+        (texts,) = self.source.first_texts([self.positions[name]])
+        if name.lower() == "unit" and value_column(self.positions):
+            return False
+        return 2 * len({*texts}) <= len(texts) and not any(text.lower() in BOOLEANS for text in texts)
+
+    def _matches(self, names: Collection[str]) -> dict[str, str]:
+        """Return the model's feature for each name that stands for one in another spelling, as serving finds them."""
+        if self.purpose != "prediction":
+            return {}
+        matches = {
+            name: feature
+            for name, feature in _matched_features(names, self.options.features).items()
+            if name != feature
+        }
+        if matches:
+            pairs = format_column_names((f"{name} as {feature}" for name, feature in matches.items()), 4)
+            self.notes.append(f"{self.location}: the model takes {pairs}")
+        return matches
 
     # -- wide tables ---------------------------------------------------------------------------
 
@@ -167,13 +224,14 @@ class _SeriesReader:
         group = columns.get(self.windowing.group)
         rows_by_name = long_table.rows_by_quantity(table, [columns[name] for name in layout.quantity])
         rows_by_name = self._under_the_jobs_names(rows_by_name)
+        rows_by_name |= {feature: rows_by_name[name] for name, feature in self._matches(rows_by_name).items()}
         if quality := next((name for name in layout.tags if name.lower() == "quality"), None):
             columns[layout.value] = long_table.without_bad_readings(columns[layout.value], columns[quality])
             self.notes.append(f"{self.location}: readings whose {quality} is Bad count as missing")
         values = MixedValues(table, layout.value, columns[layout.value], self.options)
         numeric = [name for name, rows in rows_by_name.items() if values.are_numbers(rows)]
         absent = [repr(name) for name in self.options.features if name not in numeric and name not in rows_by_name]
-        if absent and self.purpose == "prediction":
+        if absent and self.purpose == "prediction" and not self.keeps_missing:
             raise DataError(
                 f"{self.location} has no readings of {format_column_names(absent)}, on which the model was trained; "
                 "export all its quantities, each from the last reading before the time that you ask about"
@@ -249,6 +307,8 @@ class _SeriesReader:
             features, label = self._select_for_training(candidates, all_names)
             skips_missing = self.options.missing == "drop"
             self.windowing = replace_in_struct(self.windowing, label=label, skips_missing=skips_missing)
+        if self.keeps_missing:
+            features = tuple(name for name in features if name in all_names) or features
         self._require("data.features", features, all_names)
         if self.purpose != "prediction":
             self._require("data.label", [self.windowing.label], all_names)
@@ -362,7 +422,8 @@ class _SeriesReader:
         resampled = resample_table(self.location, table, time, group, readings, len(features), self.windowing)
         self.windowing = self.windowing.with_period(resampled.period)
         if self.purpose != "prediction":
-            self.warnings += [*resampled.warnings, *self._reading_warnings(readings)]
+            lost_rows = [] if self.keeps_missing else lost_row_warnings(self.location, resampled.columns)
+            self.warnings += [*resampled.warnings, *lost_rows, *self._reading_warnings(readings)]
         self.notes += resampled.notes
         new_table = Table(
             len(resampled.time.values),
@@ -396,7 +457,7 @@ class _SeriesReader:
         for name, column in {**columns, **values}.items():
             _check_finite(table, name, column)
             is_optional = self.purpose == "prediction" and name == windowing.label and name not in features
-            if not is_optional:
+            if not (is_optional or (self.keeps_missing and name in features)):
                 usable &= ~self._missing_rows(table, name, column)
         if not usable.any():
             empty = format_column_names(repr(name) for name, column in values.items() if column.missing.all())
@@ -438,6 +499,12 @@ class _SeriesReader:
             raise DataError(f"{finding}; {remedy}", f"in column {name}, a value is missing; {remedy}")
         self.notes.append(f"{finding}; each such row leaves a gap")
         return is_missing
+
+
+def _matched_features(names: Collection[str], features: Sequence[str]) -> dict[str, str]:
+    matcher = ColumnMatcher(features)
+    matcher.learn(names)
+    return matcher.columns_by_name
 
 
 def _ignoring_case(positions: dict[str, int], wanted_names: Collection[str]) -> dict[str, int]:

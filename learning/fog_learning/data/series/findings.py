@@ -27,7 +27,7 @@ _MAX_SPREAD_RATIO: Final = 5
 """Groups may be different quantities if all values together spread this much further than those of one group."""
 
 
-def series_warnings(columns: SeriesColumns, width: int) -> list[str]:
+def series_warnings(columns: SeriesColumns, width: int, shares_scale: bool = True) -> list[str]:
     """Return the warnings about a training table, for windows of `width` rows."""
     ordered = (
         {}
@@ -37,7 +37,7 @@ def series_warnings(columns: SeriesColumns, width: int) -> list[str]:
         }
     )
     return [
-        *_mixed_quantity_warnings(columns),
+        *(_mixed_quantity_warnings(columns) if shares_scale else ()),
         *_lost_row_warnings(columns, width),
         *columns.warnings,
         *merged_labels_note(columns.location, columns.label.words if columns.label else ()),

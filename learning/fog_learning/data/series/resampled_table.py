@@ -6,8 +6,7 @@ A group is one series, such as one machine's. A column of kind `word` holds text
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -17,7 +16,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data.arrays import check_fits_in_memory
 from fog_learning.data.base import DataError
 from fog_learning.data.series.long_table import Readings
-from fog_learning.data.series.resampling import Resampler, Row
+from fog_learning.data.series.resampling import resample_series
 from fog_learning.data.series.timeline import format_duration, round_period
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.reader import Column, Table
@@ -25,8 +24,6 @@ from fog_learning.data.tables.reader import Column, Table
 Array = np.ndarray[Any, Any]
 
 MAX_RESAMPLED_ROWS: Final = 20_000_000
-_BLOCK_READINGS: Final = 65_536
-"""How many readings are Python objects at a time."""
 _STUCK_INTERVALS: Final = 100
 """A quantity that is held for this many of its usual intervals may come from a dead sensor."""
 
@@ -53,7 +50,7 @@ class _Timeline:
 
     def intervals(self, rows: Array) -> Array:
         """Return the times between consecutive readings of one group."""
-        rows = rows[np.argsort(self.ranks[rows])]
+        rows = rows[np.argsort(self.ranks[rows], kind="stable")]
         return np.diff(self.times[rows])[np.diff(self.groups[rows]) == 0]
 
 
@@ -93,7 +90,7 @@ def resample_table(
     columns = {name: _to_column(found.column, values[:, index]) for index, (name, found) in enumerate(readings.items())}
     chosen = "" if windowing.period else "; data.windows.period sets another"
     notes = [f"{location}: the readings are resampled to a row every {format_duration(period, time)}{chosen}"]
-    warnings = _stuck_warnings(location, timeline, feature_rows, intervals, gap) + _lost_row_warnings(location, columns)
+    warnings = _stuck_warnings(location, timeline, feature_rows, intervals, gap)
     repeats = max((found == 0 for found in intervals.values()), key=np.count_nonzero)
     if repeats.any():
         note = f"{location}: up to {repeats.sum()} readings of a quantity repeat a time, where only the last one counts"
@@ -149,30 +146,22 @@ def _resample(
     timeline: _Timeline, readings: list[Readings], features: int, period: float, gap: float
 ) -> tuple[Array, Array, Array]:
     """Return each new row's multiple of the period, its group, and its values."""
-    rows = np.concatenate([found.rows for found in readings])
-    order = np.argsort(timeline.ranks[rows], kind="stable")
-    rows = rows[order]
-    quantities = np.repeat(np.arange(len(readings), dtype=np.int32), [len(found.rows) for found in readings])[order]
-    values = np.concatenate([np.where(found.column.missing, np.nan, found.column.values) for found in readings])[order]
-
-    def resample_group(first: int, end: int) -> Iterator[Row]:
-        resampler = Resampler(period, gap, features, len(readings) - features)
-        for start in range(first, end, _BLOCK_READINGS):
-            block = slice(start, min(end, start + _BLOCK_READINGS))
-            times = timeline.times[rows[block]]
-            for reading in zip(times.tolist(), quantities[block].tolist(), values[block].tolist(), strict=True):
-                yield from resampler.add(*reading)
-        yield from resampler.finish()
-
-    ticks, groups, row_values = array("q"), array("q"), array("d")
-    group_starts = np.flatnonzero(np.diff(timeline.groups[rows], prepend=-1)).tolist()
-    for first, end in zip(group_starts, [*group_starts[1:], len(rows)], strict=False):
-        group = int(timeline.groups[rows[first]])
-        for row in resample_group(first, end):
-            ticks.append(row.tick)
-            groups.append(group)
-            row_values.extend(row.values)
-    return np.asarray(ticks), np.asarray(groups), np.asarray(row_values).reshape(len(ticks), len(readings))
+    ordered = []
+    for found in readings:
+        order = np.argsort(timeline.ranks[found.rows], kind="stable")
+        rows = found.rows[order]
+        values = np.where(found.column.missing, np.nan, found.column.values)[order]
+        ordered.append((timeline.groups[rows], timeline.times[rows], values))
+    parts = [(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros((0, len(readings))))]
+    for group in np.flatnonzero(np.bincount(np.concatenate([groups for groups, _, _ in ordered]))).tolist():
+        quantities = []
+        for groups, times, values in ordered:
+            of_group = slice(*np.searchsorted(groups, [group, group + 1]))
+            quantities.append((times[of_group], values[of_group]))
+        ticks, row_values = resample_series(quantities, features, period, gap)
+        parts.append((ticks, np.full(len(ticks), group), row_values))
+    ticks, groups, row_values = map(np.concatenate, zip(*parts, strict=True))
+    return ticks, groups, row_values
 
 
 def _to_column(original: Column, values: Array) -> Column:
@@ -201,7 +190,7 @@ def _stuck_warnings(
     ]
 
 
-def _lost_row_warnings(location: object, columns: Mapping[str, Column]) -> list[str]:
+def lost_row_warnings(location: object, columns: Mapping[str, Column]) -> list[str]:
     """Name the quantities that lack a value in more than a tenth of the rows."""
     sparse = [repr(name) for name, column in columns.items() if 10 * column.missing.sum() > len(column.values)]
     if not sparse:

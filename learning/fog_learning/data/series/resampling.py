@@ -1,7 +1,7 @@
-"""Turn readings that come at uneven times into rows at a fixed period, one reading at a time. Does no I/O.
+"""Turn readings that come at uneven times into rows at a fixed period. Does no I/O.
 
-A reading is the value of one quantity, such as a temperature, at one time. Files and live sensors both go through
-`Resampler`, so they give the same rows. The rules are these:
+A reading is the value of one quantity, such as a temperature, at one time. `Resampler` takes live readings one
+by one, and `resample_series` all those of a file at once. Both give the same rows, by these rules:
 
 - Rows lie at the multiples of the period. A row has the mean of each quantity's readings since the row before.
 - A quantity without a new reading keeps its last one, since many sensors report only changes.
@@ -12,8 +12,13 @@ A reading is the value of one quantity, such as a temperature, at one time. File
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import ceil, inf, isnan, nan
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+Array = np.ndarray[Any, Any]
 
 _TOLERANCE: Final = 1e-3
 """A time that is late by this share of a period still counts as punctual, since timestamps are rounded."""
@@ -102,3 +107,45 @@ class Resampler:
                     values[quantity] = nan
             rows.append(Row(tick, values))
         return rows
+
+
+def resample_series(
+    quantities: Sequence[tuple[Array, Array]], features: int, period: float, gap: float
+) -> tuple[Array, Array]:
+    """Return the ticks and the values of the rows. Each quantity comes as its sorted times and its values."""
+    gap = max(gap, period)
+    reading_times = np.concatenate([times[~np.isnan(values)] for times, values in quantities[:features]])
+    if not len(reading_times):
+        return np.zeros(0, np.int64), np.zeros((0, len(quantities)))
+    reading_times.sort(kind="stable")
+    last_tick = max(_ticks_of(times[-1:], period)[0] for times, _ in quantities if len(times))
+    # Each reading gives the rows from its own up to that of the next reading, for as long as `gap` allows.
+    first_ticks = _ticks_of(reading_times, period)
+    counts = np.minimum(np.diff(first_ticks, append=last_tick + 1), gap // period + 2).astype(np.int64)
+    ticks = np.repeat(first_ticks - (counts.cumsum() - counts), counts) + np.arange(counts.sum())
+    ticks = ticks[(ticks - _TOLERANCE) * period <= np.repeat(reading_times, counts) + gap]
+    rows = np.empty((len(ticks), len(quantities)))
+    for index, (times, values) in enumerate(quantities):
+        rows[:, index] = _values_at(ticks, times, values, period, gap, averages=index < features)
+    return ticks, rows
+
+
+def _ticks_of(times: Array, period: float) -> Array:
+    return np.asarray(np.ceil(times / period - _TOLERANCE), np.int64)
+
+
+def _values_at(ticks: Array, times: Array, values: Array, period: float, gap: float, averages: bool) -> Array:
+    is_missing = np.isnan(values)
+    expiry_times = np.append(np.where(is_missing, times + gap, inf)[1:], inf)[: len(times)][~is_missing]
+    times, values = times[~is_missing], values[~is_missing]
+    reading_ticks = _ticks_of(times, period)
+    latest = np.searchsorted(reading_ticks, ticks, "right") - 1
+    column = np.append(values, nan)[latest]
+    if averages:
+        is_last_of_time = np.diff(times, append=inf) > 0
+        rows = np.searchsorted(ticks, reading_ticks[is_last_of_time])
+        counts = np.bincount(rows, minlength=len(ticks))[: len(ticks)]
+        totals = np.bincount(rows, values[is_last_of_time], len(ticks))[: len(ticks)]
+        np.divide(totals, counts, out=column, where=counts > 0)
+    column[(ticks - _TOLERANCE) * period > np.append(expiry_times, inf)[latest]] = nan
+    return np.asarray(column)

@@ -30,9 +30,10 @@ from fog_learning.data.labels import Labels, encode_labels, normalise_label
 from fog_learning.data.series.columns import SeriesColumns, read_series
 from fog_learning.data.series.findings import series_warnings, summarise_windows
 from fog_learning.data.series.holdout import split_by_time
+from fog_learning.data.series.machines import machine_numbers
 from fog_learning.data.series.timeline import Series, format_time
 from fog_learning.data.tables.dataset import table_conventions
-from fog_learning.data.tables.files import find_table_files
+from fog_learning.data.tables.files import TrainTestFiles, find_table_files
 from fog_learning.data.tables.prediction import PredictionInputs
 from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
 from fog_learning.data.train_test import HOLDOUT_FRACTION, list_visible
@@ -57,14 +58,8 @@ def _folders_with_tables(path: Path, options: LoadOptions) -> list[str]:
     return names
 
 
-def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
-    """Load the table at `path` as windows. Without test files, the latest fifth is the test part.
-
-    Raises:
-        DataError: The path holds no table, the table does not suit `options.windows`, or it gives too few windows.
-    """
+def find_series_files(name: str, path: Path, options: LoadOptions) -> TrainTestFiles:
     files = find_table_files(path, LoadOptions(format=options.format, legacy_rules=options.legacy_rules))
-    assert options.windows is not None
     if files is None and path.is_dir() and (folders := _folders_with_tables(path, options)):
         remedy = "if each is one node's, name it under `datasets:` in that agent's configuration"
         raise DataError(
@@ -77,6 +72,17 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
             f"data set {name}: data.windows cuts the rows of a table, but {path} holds none; {remedy}",
             f"data.windows cuts the rows of a table, but the data set is none; {remedy}",
         )
+    return files
+
+
+def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
+    """Load the table at `path` as windows. Without test files, the latest fifth is the test part.
+
+    Raises:
+        DataError: The path holds no table, the table does not suit `options.windows`, or it gives too few windows.
+    """
+    assert options.windows is not None
+    files = find_series_files(name, path, options)
     series_columns = read_series(files.train, options, options.windows, "training")
     windowing = series_columns.windowing
     features = tuple(series_columns.features)
@@ -131,6 +137,7 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
         class_names=names,
         windows=windowing,
         train_spans=spans,
+        group_machines=machine_numbers(series_columns),
         origin=str(path),
         features=features,
         notes=(*series_warnings(series_columns, width), *files.notes, *notes),

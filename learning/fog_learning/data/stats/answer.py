@@ -72,7 +72,7 @@ def _decode_bin_limits(request: StatsRequest, user: str, keys: IdentityKeys | No
 
 def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, float]]) -> DatasetSummary:
     """Measure the data set. An error becomes a summary with only a `problem`, whose text quotes no data values."""
-    from fog_learning.data.stats.measure import measure_dataset
+    from fog_learning.data.stats.measure import measure_dataset, survey_dataset
     from fog_learning.data.stats.outline import outline_examples
     from fog_learning.data.stats.source import read_dataset_columns
 
@@ -82,11 +82,15 @@ def _summarise_dataset(order: StatsWorkItem, limits: dict[str, tuple[float, floa
             paths = {request.data: order.path}
             outline = outline_examples(request.outline, request.data, paths, {}, order.withhold_classes)
             return DatasetSummary(outline=outline)
-        source = read_dataset_columns(
-            request.data, Path(order.path), request.label, config.convert(request.format, TableFormat)
-        )
+        path, format = Path(order.path), config.convert(request.format, TableFormat)
         # Below `min_rows` no column is described. `withhold_classes` omits the number of rows in each class.
-        summary = measure_dataset(source, request.min_rows, limits, order.withhold_classes, bool(request.with_patterns))
+        if request.with_patterns:
+            summary = survey_dataset(
+                request.data, path, request.label, format, request.min_rows, order.withhold_classes
+            )
+        else:
+            source = read_dataset_columns(request.data, path, request.label, format)
+            summary = measure_dataset(source, request.min_rows, limits, order.withhold_classes)
         return msgspec.structs.replace(summary, notes=tuple(map(_without_values, summary.notes)))
     except ConfigError as error:
         # `unsealed` is the form of the error's text that may travel unencrypted.

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from math import sqrt
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -28,8 +29,9 @@ from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.lazy import BLOCK_VALUES
 from fog_learning.data.stats.patterns import find_patterns
-from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns
+from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns, read_dataset_columns
 from fog_learning.data.tables.reader import Column
+from fog_learning.job.table_format import TableFormat
 
 Array = np.ndarray[Any, Any]
 
@@ -37,6 +39,24 @@ MAX_LIKELY_CLASSES: Final = 100
 """An integer column with at most this many distinct values may hold classes."""
 MAX_MAGNITUDE: Final = 1e90
 """Larger numbers, infinity among them, count as missing."""
+
+
+def survey_dataset(
+    name: str, path: Path, label: str, format: TableFormat, min_rows: int, withhold_classes: bool = False
+) -> DatasetSummary:
+    """Describe a data set for the choice of a job. A long time series without a label is judged by a sample."""
+    source = read_dataset_columns(name, path, label, format, may_sample=True)
+    summary = measure_dataset(source, min_rows, {}, withhold_classes, with_patterns=True)
+    if not source.all_rows:
+        return summary
+    if summary.patterns is None or summary.patterns.series is None:
+        return measure_dataset(read_dataset_columns(name, path, label, format), min_rows, {}, withhold_classes, True)
+    # The other rows may lack a value, or change one.
+    columns = {name: replace(column, missing=None) for name, column in summary.columns.items()}
+    roles = summary.patterns.roles
+    constants = [name for name, role in roles.items() if role == "constant" and columns[name].kind != "word"]
+    patterns = replace(summary.patterns, roles=roles | dict.fromkeys(constants, "category"))
+    return replace(summary, rows=source.all_rows, columns=columns, patterns=patterns)
 
 
 def measure_dataset(

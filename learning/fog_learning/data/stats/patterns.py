@@ -9,7 +9,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT
-from fog_common.wire.data.name_words import split_words
+from fog_common.wire.data.name_words import names_time, split_words
 from fog_common.wire.data.table_patterns import ColumnRole, TablePatterns
 from fog_learning.data.stats.series_pattern import find_series
 from fog_learning.data.stats.source import DatasetColumns
@@ -30,10 +30,6 @@ MIN_CORRELATION: Final = 0.9999
 _IDENTIFIER_NAME: Final = re.compile(
     r"(.* )?(id|uuid|guid|serial)|(.* )?(serial|batch|lot|order|part|ticket) (no|nr|num|number)"
     r"|batch|lot|index|filename|person|subject|patient|participant"
-)
-_TIME_NAME: Final = re.compile(
-    r"(time|timestamp|datetime|date|epoch|unix ?time|zeit|zeitstempel|t|ts|millis|elapsed|seconds)"
-    r"( (s|sec|seconds|ms|us|ns|utc|stamp))?"
 )
 
 
@@ -77,7 +73,7 @@ def _role(name: str, column: Column, is_counter: bool) -> ColumnRole:
         return "constant"
     distinct = np.unique(values)
     words = split_words(name)
-    if column.kind == "number" and _TIME_NAME.fullmatch(words) and (is_counter or _mostly_rises(column.values)):
+    if column.kind == "number" and names_time(words) and (is_counter or _mostly_rises(column.values)):
         return "time"
     is_whole = bool((np.floor(distinct) == distinct).all())
     if is_counter or (is_whole and _IDENTIFIER_NAME.fullmatch(words)):

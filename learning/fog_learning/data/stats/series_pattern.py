@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any, Final
 
 import numpy as np
 
-from fog_common.wire.data.name_words import split_words
+from fog_common.wire.data.name_words import names_series, split_words
 from fog_common.wire.data.recorded_tables import SERIES_COLUMN, is_recorded_table
 from fog_common.wire.data.table_patterns import MAX_STEADY_ROWS, ColumnRole, SeriesPattern
 from fog_learning.data.series.timeline import HOUR_S, repeated_hours
@@ -35,10 +34,6 @@ MAX_SWING_CORRELATION: Final = -0.3
 MAX_HALF_SWING_ROWS: Final = 8
 MAX_FAST_PERIOD_S: Final = 0.05
 """At such rates, noise that makes up much of a signal counts as a vibration too."""
-_GROUP_NAME: Final = re.compile(
-    r"(recording|machine|device|unit|person|subject|user|asset|station|pump|motor|engine|run|session|series)"
-    r"( (id|no|nr|name|number))?"
-)
 
 
 def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> SeriesPattern | None:
@@ -121,11 +116,13 @@ def _find_group(
     free = [
         name for name, role in roles.items() if role not in ("time", "empty") and name not in (source.label, *layout)
     ]
-    named = [name for name in free if _GROUP_NAME.fullmatch(split_words(name))]
+    named = [name for name in free if names_series(split_words(name))]
     if _has_repeats(times, quantity):
         candidates = [name for name in free if name in named or roles[name] in ("category", "identifier")]
     else:  # a number in a column `pump` may be its speed
         candidates = [name for name in named if source.columns[name].kind == "word" or roles[name] == "identifier"]
+        if source.all_rows:  # a sample may lack the rows whose times repeat
+            candidates += [name for name in free if _changes_as_time_returns(source.columns[name].values, times)]
     # Words come first, because a whole number that differs between machines may be a reading.
     candidates.sort(key=lambda name: (name not in named, source.columns[name].kind != "word"))
     for name in candidates[:MAX_GROUP_CANDIDATES]:
@@ -134,6 +131,11 @@ def _find_group(
         if has_long_series and not _has_repeats(times, _joined(quantity, values)):
             return name
     return ""
+
+
+def _changes_as_time_returns(values: Array, times: Array) -> bool:
+    changes = np.diff(values) != 0
+    return bool(changes.any() and (np.diff(times)[changes] < 0).all())
 
 
 def _joined(quantity: Array, group: Array) -> Array:

@@ -53,10 +53,14 @@ class DatasetColumns:
     notes: tuple[str, ...] = ()
     objects: dict[str, tuple[int, int]] | None = None
     """For photos with boxes: the number of photos that show each class, and the number of its boxes."""
+    all_rows: int = 0
+    """The rows of the whole table, if these are only a sample."""
 
 
-def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat) -> DatasetColumns:
-    """Read all rows of a data set, those for testing too.
+def read_dataset_columns(
+    name: str, path: Path, label: str, format: TableFormat, may_sample: bool = False
+) -> DatasetColumns:
+    """Read all rows of a data set, those for testing too, or with `may_sample` some of a large table without a label.
 
     Raises:
         DataError: The files cannot be read.
@@ -71,7 +75,7 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
             file.suffix.lower() == ".npz" or "ubyte" in file.name for file in list_visible(root)
         )
         if not has_arrays and (parts := find_table_files(root, LoadOptions(label or None, format=format))) is not None:
-            return _read_table_columns(parts, label, format)
+            return _read_table_columns(parts, label, format, may_sample)
     except DataError:
         if not holds_mostly_recordings(path):
             raise
@@ -80,7 +84,7 @@ def read_dataset_columns(name: str, path: Path, label: str, format: TableFormat)
     return _read_array_columns(name, path, label)
 
 
-def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) -> DatasetColumns:
+def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat, may_sample: bool) -> DatasetColumns:
     # The label is not passed as a hint for finding the header. An operator could name a data value as the label, and
     # so make the row that holds it count as the header.
     table_source = open_table(parts.train, format)
@@ -101,6 +105,9 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) 
     ]
     label_name = label or (label_candidates[0] if len(label_candidates) == 1 else "")
     kept_names, truncation_notes = _limit_columns(list(positions), label_name)
+    all_rows = 0
+    if may_sample and not label_name and table_source.is_large():
+        table_source, all_rows = table_source.sample()
     # This maps the position of each column to read to its kind, where None has the kind inferred.
     kinds: dict[int, ColumnKind | None] = dict.fromkeys(positions[name] for name in kept_names)
     try:
@@ -120,7 +127,9 @@ def _read_table_columns(parts: TrainTestFiles, label: str, format: TableFormat) 
         columns = {f"column {positions[name] + 1}": column for name, column in columns.items()}
         label_name = label
         notes = (*notes, "the columns are numbered, because the line that is taken as the header may be a row")
-    return DatasetColumns(table.rows, columns, label_name, (), (*notes, *truncation_notes, *table.notes))
+    return DatasetColumns(
+        table.rows, columns, label_name, (), (*notes, *truncation_notes, *table.notes), all_rows=all_rows
+    )
 
 
 def _header_may_be_data(columns: dict[str, Column], format: TableFormat) -> bool:

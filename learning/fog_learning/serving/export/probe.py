@@ -20,6 +20,7 @@ from msgspec import UNSET, Meta
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.media import DeclaredImage, ImageInput, TextInput
 from fog_common.wire.data.windows import Windowing
@@ -30,6 +31,7 @@ from fog_learning.data.requests.served_columns import column_inputs
 from fog_learning.serving.export.class_output import find_class_output, move_to_front
 from fog_learning.serving.export.declarations import read_media_declaration
 from fog_learning.serving.export.scale import SCALE_INPUTS
+from fog_learning.serving.inference.baseline_answers import baseline_outputs
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.onnx_sessions import runtime_session
@@ -263,7 +265,11 @@ def _with_windows(session: ProbeSession, signature: Signature) -> Signature:
         return signature
     window_shape = (len(signature.features), windows.length)
     takes_windows = [spec.shape[1:] for spec in signature.inputs] == [window_shape]
-    return replace(signature, windows=windows) if takes_windows else signature
+    if not takes_windows:
+        return signature
+    baselines = _read_metadata(session, "baselines", Baselines)
+    has_baselines = baselines and signature.batches and signature.outputs == baseline_outputs(len(signature.features))
+    return replace(signature, windows=windows, baselines=baselines if has_baselines else UNSET)
 
 
 def _with_media(session: ProbeSession, signature: Signature) -> Signature:

@@ -47,11 +47,13 @@ from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.job.registry_model import card_learner
 from fog_learning.models import is_custom_model, resolve_model
+from fog_learning.models.baseline import read_baselines
 from fog_learning.models.detector import DETECTOR_MAX_OVERLAP
 from fog_learning.models.layers import Shape
 from fog_learning.models.pretrained.specs import is_full_pretrained_network
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums import has_patches
+from fog_learning.serving.export.baseline import build_baseline_model
 from fog_learning.serving.export.centres import write_distance_score, write_worst_region
 from fog_learning.serving.export.declarations import write_detector_declaration, write_sound_declaration
 from fog_learning.serving.export.detector_head import write_detector_head
@@ -152,6 +154,8 @@ def build_result_model(
         raise ConfigError(
             f"{ERROR_SUBJECT} may have {MAX_ITEMS} sources, with names of lower-case letters, digits and -"
         )
+    if traits_of(card.model.get("name")).learns_machines:
+        return build_baseline_model(read_baselines(ERROR_SUBJECT, content, inputs), inputs)
     writer = GraphWriter()
     arrays = Arrays.decode(content)
     if is_detector(card.model):

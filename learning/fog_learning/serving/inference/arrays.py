@@ -46,6 +46,13 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
 
     The message quotes no value. The array must already have the input's shape.
     """
+    if signature.baselines:
+        if name != signature.inputs[0].name:
+            return None
+        if optional := signature.baselines.optional:  # a machine may lack these, but not all its quantities
+            is_absent = np.isnan(array).all(2) & np.isin(range(array.shape[1]), optional)
+            array = np.where((is_absent & ~is_absent.all(1, keepdims=True))[:, :, None], 0.0, array)
+        return _missing_or_invalid_problem(signature, name, array)
     declared = signature.declared_input
     # A detector may have been recognised without any declaration, and then takes the tensors that it always took.
     if declared and not signature.detector and _has_unscaled_row(array, *declared.value_range):

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from math import prod
 from typing import Final
 
+from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT
 from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import shape_matches
@@ -65,6 +66,8 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
     """Return a message that tells the user why the model cannot take the request, or None if it can."""
     if is_media(request.inputs, signature):
         return _media_problem(request.inputs[0], signature) or _outputs_problem(request, signature)
+    if signature.baselines:
+        return _baseline_problem(request.inputs, signature.inputs[0]) or _outputs_problem(request, signature)
     tensors_by_name = {tensor.name: tensor for tensor in request.inputs}
     pads_outputs = bool(signature.length_outputs)
     is_split = pads_outputs or runs_row_by_row(signature, [tensor.shape for tensor in request.inputs])
@@ -97,6 +100,26 @@ def request_problem(request: InferRequest, signature: Signature) -> str | None:
     ):
         return "all inputs must have the same number of rows"
     return _outputs_problem(request, signature)
+
+
+def _baseline_problem(inputs: Sequence[InferTensor], spec: TensorSpec) -> str | None:
+    """Its windows may be longer, and in float32, so that the clients of an earlier `kmeans` go on working."""
+    by_name = {tensor.name: tensor for tensor in inputs}
+    windows = by_name.get(spec.name)
+    if windows is None or len(by_name.keys() & {spec.name, MACHINE_INPUT, HISTORY_INPUT}) < len(inputs):
+        return f"the model takes the input {spec.name!r}, and optionally {MACHINE_INPUT!r}, got {_format_names(inputs)}"
+    _, quantities, length = spec.shape
+    if len(windows.shape) in (2, 3) and windows.shape[1] == quantities and (sent := prod(windows.shape[2:])) < length:
+        return window_problem(length, sent, [1, quantities, length])
+    rows = windows.shape[:1]
+    for expected in (
+        TensorSpec(spec.name, "FP32" if windows.datatype == "FP32" else "FP64", (-1, quantities, -1)),
+        TensorSpec(MACHINE_INPUT, "BYTES", rows),
+        TensorSpec(HISTORY_INPUT, "FP64", (*rows, 2 * quantities)),
+    ):
+        if expected.name in by_name and (problem := _tensor_problem(by_name[expected.name], expected)):
+            return f"input {expected.name!r} {problem}"
+    return None
 
 
 def window_problem(length: int, sent: int, shape: list[int]) -> str:

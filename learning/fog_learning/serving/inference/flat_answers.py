@@ -21,6 +21,7 @@ from fog_common.wire.data.anomalies import (
     SCORE_OUTPUT,
 )
 from fog_common.wire.serving.deployment import Datatype, Signature, TensorSpec
+from fog_learning.serving.inference.baseline_answers import baseline_answers
 from fog_learning.serving.inference.flat_boxes import flat_boxes
 from fog_learning.serving.inference.messages import InferTensor, InferTensors, unpack_texts
 from fog_learning.serving.inference.photo_answers import is_photo_answer, unpack_boxes
@@ -94,6 +95,8 @@ def flat_answers(
     """
     if signature.detector and is_photo_answer(signature, outputs):
         return [flat_boxes(boxes, signature.detector.classes) for boxes in unpack_boxes(outputs)]
+    if signature.baselines:
+        return list(baseline_answers(signature, {tensor.name: tensor.data for tensor in outputs}))
     tensors = {tensor.name: tensor for tensor in outputs}
     length_outputs = signature.length_outputs
     if signature.batches or length_outputs:

@@ -22,6 +22,7 @@ from fog_learning.data.images.pixels import Framing
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.serving.inference.arrays import has_nan, tensor_array
+from fog_learning.serving.inference.baseline_feed import baseline_feed
 from fog_learning.serving.inference.boxes import named_boxes, with_boxes_in_photos
 from fog_learning.serving.inference.checks import DTYPES, ITEM_BYTES, is_media, runs_row_by_row
 from fog_learning.serving.inference.detections import decode_detections, photo_feed
@@ -121,6 +122,8 @@ class ModelSession:
         """Return the model's inputs for a validated request. Raises DataError for an unreadable file or text."""
         if not is_media(inputs, self.signature):  # media are files or texts, which the node must decode
             feed = feed_of(inputs)
+            if self.signature.baselines:
+                return baseline_feed(self.signature, feed)
             if self.review:
                 self.review.restore_words(feed)
             return feed

@@ -61,6 +61,7 @@ from fog_learning.job.model_traits import models_where, traits_of
 from fog_learning.job.pretrained import Pretrained, frozen_base_of, pretrained_of
 from fog_learning.models import is_factory_allowed
 from fog_learning.models.anomalies import anomaly_scores
+from fog_learning.models.baseline import BASELINES_TENSOR, THRESHOLD_SCORE, read_baselines
 from fog_learning.models.build import build_module
 from fog_learning.models.frozen import frozen_names, trainable_names
 from fog_learning.models.joint import build_joint_network, with_block_outline
@@ -73,6 +74,7 @@ from fog_learning.models.user_code import is_module_trusted, trust_module
 from fog_learning.models.worst_region import worst_region_boxes
 from fog_learning.serving.inference.boxes import boxes_in_photos
 from fog_learning.serving.inference.media import read_sound_file
+from fog_learning.serving.results.baseline_module import BaselineModule
 from fog_learning.serving.results.result_file import (
     SuppliedDetails,
     check_replaceable,
@@ -255,6 +257,8 @@ class LoadedModel(nn.Module):
         elif self.features and isinstance(rows, Tensor) and tuple(rows.shape[1:]) == self.shape:
             self._warn_of_column_order(rows)
             rows = self._fill_marked_values(rows)
+        if isinstance(self.model, BaselineModule) and isinstance(rows, Tensor):
+            return self.model.forward(rows)
         x = self.scaling(rows)
         outputs: Tensor = self.model(x)
         if self.threshold is not None:
@@ -442,6 +446,11 @@ def load(
         weights = decode(content)
     except WireError as error:
         raise ConfigError(f"{path} is not the result of a job: {error}") from None
+    if traits_of(card.model.get("name")).learns_machines:
+        scorer = BaselineModule(read_baselines(path, content, inputs), weights[BASELINES_TENSOR], inputs, node)
+        model = LoadedModel(scorer, card, inputs, {}, torch.float64).eval()
+        model.threshold = THRESHOLD_SCORE
+        return model
     dtype = _dtype(weights)
     sources = source_inputs(path, card, inputs, node)
     threshold = None

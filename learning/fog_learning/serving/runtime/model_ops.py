@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 
 from fog_common.files.store import BadFile, FileStore, load_file, stored_file
 from fog_common.system.headroom import memory_shortage
+from fog_common.wire.data.anomalies import ANOMALY_OUTPUT
 from fog_common.wire.serving.deployment import Export, Release, Signature
 from fog_common.wire.text import printable
 from fog_learning.core.backend import OpResult
@@ -33,6 +34,7 @@ from fog_learning.models.pretrained.frozen_graph import complete_graph
 from fog_learning.serving.inference.arrays import array_tensor, has_nan, values_problem
 from fog_learning.serving.inference.box_agreement import box_agreement
 from fog_learning.serving.inference.checks import ITEM_BYTES, request_problem
+from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
 from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors, RunResult
@@ -252,7 +254,11 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
     order = -1 if request.standby_first else 1
     sessions = (active, standby)[::order]
     compares_boxes = request.agree_by != "value" and all(session.signature.detector for session in sessions)
-    first_runs = [_try_answer(session, request, compares_boxes) for session in sessions]
+    # The scores of two baselines have nothing in common but their verdict.
+    compares_verdicts = (
+        request.agree_by != "value" and standby.signature.baselines and is_anomaly_detector(active.signature)
+    )
+    first_runs = [_try_answer(session, request, compares_boxes, bool(compares_verdicts)) for session in sessions]
     (old, _), (new, _) = first_runs[::order]
     if old is None or new is None:
         both_failed = old is None and new is None
@@ -277,7 +283,7 @@ def shadow(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params
 
 
 def _try_answer(
-    session: ModelSession, request: ShadowRequest, as_boxes: bool
+    session: ModelSession, request: ShadowRequest, as_boxes: bool, as_verdicts: bool
 ) -> tuple[NDArray[Any] | list[list[Box]] | None, Feed]:
     """Return the boxes of each row, or else the model's first output with at least two axes, and the feed.
 
@@ -292,7 +298,8 @@ def _try_answer(
         if as_boxes:
             row_count = len(feed[session.signature.inputs[0].name])
             return session.find_boxes(feed, _detector_framings(session, feed) or [WHOLE_INPUT] * row_count), feed
-        output = session.run(feed)[0]
+        names = [spec.name for spec in session.signature.outputs]
+        output = session.run(feed)[names.index(ANOMALY_OUTPUT) if as_verdicts else 0]
         if has_nan(output):
             return None, feed
         return (output if output.ndim > 1 else output.reshape(-1, 1)), feed

@@ -99,6 +99,8 @@ class FileRows(ABC, Generic[Rows]):
         """
         self.captured: Dataset | None = None
         """Examples that were recorded while serving, to add to each slot's training rows. Set after `apply_inputs`."""
+        self.machines: dict[int, Index] = {}
+        """For windows, the number of the machine of each of a slot's training rows."""
         self._rows: dict[tuple[str, int], Rows] = {}
         self._ids: dict[int, tuple[Index, Index]] = {}
         """For each slot whose rows have ids: the sorted ids of its training rows, and the matching row indices."""
@@ -235,6 +237,8 @@ class FileRows(ABC, Generic[Rows]):
                     self._rows[part, slot] = empty
             if self.captured is not None:
                 self._rows["train", slot] = self._with_captured(self._rows["train", slot], self.captured, slot)
+            if dataset.train_spans is not None and dataset.group_machines:
+                self.machines[slot] = np.array(dataset.group_machines)[dataset.train_spans[train, 0]]
             if dataset.ids is not None:
                 ids = dataset.ids[train]
                 order = np.argsort(ids)

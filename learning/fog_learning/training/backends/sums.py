@@ -7,7 +7,7 @@ weights from their total. A slot is one node's numbered part of the training dat
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import numpy as np
@@ -18,17 +18,25 @@ from fog_common.runtime.machine import Metrics
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
+from fog_learning.core.evaluation.report_counts import UNSEEN_COUNTS
 from fog_learning.core.op import Op
 from fog_learning.job.model_traits import KMEANS, RIDGE
 from fog_learning.job.privacy import MAX_MASKED_BUFFER
-from fog_learning.job.sums import MIN_EXAMPLES
+from fog_learning.job.sums import MIN_EXAMPLES, UNSEEN_MACHINES_KEY
 from fog_learning.models.sums import feature_count, has_patches
 from fog_learning.models.sums_outputs import features_of
-from fog_learning.strategies.custom import UntrainedNames, build_returned_sidecar, initial_with_sidecar, model_of
+from fog_learning.strategies.custom import (
+    UntrainedNames,
+    build_returned_sidecar,
+    extras_of,
+    initial_with_sidecar,
+    model_of,
+)
 from fog_learning.strategies.update_checks import require_matching_tensors
 from fog_learning.sums.base import Batch, SumsModel
 from fog_learning.sums.kmeans import KMeans
 from fog_learning.sums.ridge import Ridge
+from fog_learning.sums.ridge_folds import FOLDS, FoldedRidge, unseen_counts
 from fog_learning.training.backends.array_rows import ArrayExamples
 from fog_learning.training.backends.numpy_models import NumpyModelBackend
 from fog_learning.training.backends.sums_disclosure import exposure_warnings, rows_in_large_classes
@@ -57,9 +65,16 @@ class SumsBackend(NumpyModelBackend):
         model = model_of(weights)
         return None if len(model) == len(weights) else model.encode()
 
+    def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
+        outputs, metrics = super().run(op, task, inputs, params)
+        if op in ("evaluate", "evaluate_local") and isinstance(self._model, FoldedRidge):
+            own_slot = int(params.get("slot", self._slots.get(task, 0)))
+            metrics |= self._unseen_counts(inputs["weights"], self._slots.values() if op == "evaluate" else [own_slot])
+        return outputs, metrics
+
     @property
     def _model(self) -> SumsModel:
-        model_class = SUMS_MODELS[self.job.model["name"]]
+        model_class = FoldedRidge if self.job.model.get(UNSEEN_MACHINES_KEY) else SUMS_MODELS[self.job.model["name"]]
         return model_class(self.spec, self.job.train.rounds, self.job.seed, self.job.regression)
 
     @property
@@ -82,6 +97,9 @@ class SumsBackend(NumpyModelBackend):
         weights = self._checked_weights(received)
         examples = self.count_rows(slot)
         sums = self._model.local_sums(weights, int(params["round"]), self._batches(slot), self._min_examples)
+        if isinstance(model := self._model, FoldedRidge):
+            for fold, rows in self._folds(slot).items():
+                sums |= model.fold_sums(weights, fold, self._batches_of(slot, rows))
         # The protocols compute a mean that is weighted by examples.
         means = {name: total / examples for name, total in sums.items()}
         if self.job.privacy.secure and any(np.abs(mean).max() > MAX_MASKED_BUFFER for mean in means.values()):
@@ -116,7 +134,6 @@ class SumsBackend(NumpyModelBackend):
         Captured rows must be enough by themselves, because the sums of the earlier job could be subtracted. They are
         weighted so that the share `retrain.old_rows` of the total is that of the slot's own rows.
         """
-        examples, spec = self.rows.train(slot), self.spec
         own_y, captured_y = self._targets_by_origin(slot)
         own_rows = rows_in_large_classes(own_y, self._min_examples)
         captured_rows = len(own_y) + rows_in_large_classes(captured_y, self._min_examples)
@@ -126,5 +143,26 @@ class SumsBackend(NumpyModelBackend):
             own_weight = self.job.retrain.old_rows * row_count / len(own_rows)
             captured_weight = (1 - self.job.retrain.old_rows) * row_count / len(captured_rows)
         for rows, weight in ((own_rows, own_weight), (captured_rows, captured_weight)):
-            for index in examples.batch_indices(rows):
-                yield Batch(features_of(spec, examples.scaled_inputs(index)), examples.scaled_targets(index), weight)
+            yield from self._batches_of(slot, rows, weight)
+
+    def _batches_of(self, slot: int, rows: Array, weight: float = 1.0) -> Iterator[Batch]:
+        examples, spec = self.rows.train(slot), self.spec
+        for index in examples.batch_indices(rows):
+            yield Batch(features_of(spec, examples.scaled_inputs(index)), examples.scaled_targets(index), weight)
+
+    def _folds(self, slot: int) -> dict[int, Array]:
+        """Return the training rows in each fold. A class is in none if its sum in one would have too few examples."""
+        y = self.rows.train(slot).y
+        folds = (self.rows.machines.get(slot, np.zeros(len(y), int)) + slot * self.job.data.local) % FOLDS
+        counts = np.bincount(y * FOLDS + folds)[y * FOLDS + folds]
+        is_large = ~np.isin(y, y[counts < MIN_EXAMPLES])
+        return {fold: np.flatnonzero(is_large & (folds == fold)) for fold in range(FOLDS)}
+
+    def _unseen_counts(self, received: Arrays, slots: Iterable[int]) -> Metrics:
+        require_matching_tensors(received, self.initial_arrays())
+        counts = [
+            unseen_counts(model_of(received), extras_of(received), fold, self._batches_of(slot, rows))
+            for slot in slots
+            for fold, rows in self._folds(slot).items()
+        ]
+        return dict(zip(UNSEEN_COUNTS, map(float, map(sum, zip(*counts, strict=True))), strict=False))

@@ -7,17 +7,19 @@ with private data reports instead.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
+from fog_common.wire.data.recorded_tables import is_recording
 from fog_learning.data.errors import UNREADABLE_MESSAGE, DataError
 from fog_learning.data.tables.reader import source
 from fog_learning.data.tables.reader.header_detection import Empty
 from fog_learning.data.tables.reader.logger_files import holds_json_lines, logger_suffix
+from fog_learning.data.tables.reader.parts import is_large, parts_of, sample_of
 from fog_learning.data.tables.reader.source import ReadReport, TableSource
 from fog_learning.data.tables.reader.table import Table
 from fog_learning.job.table_format import TableFormat
@@ -74,6 +76,18 @@ class TableFiles:
 
         return read_table(self._sources, kinds, self._format, self._notes, conventions or TableConventions())
 
+    def is_large(self) -> bool:
+        return is_large(self._sources)
+
+    def parts(self) -> Iterator[TableFiles]:
+        """Yield the rows in consecutive parts, of which only one is in memory."""
+        return (replace(self, _sources=sources) for sources in parts_of(self._sources))
+
+    def sample(self) -> tuple[TableFiles, int]:
+        """Return a bounded number of runs of rows from all over the table, and the number of all its rows."""
+        sources, rows = sample_of(self._sources)
+        return replace(self, _sources=sources), rows
+
     def first_texts(self, positions: Sequence[int]) -> list[list[str]]:
         """Return the first fields of the columns at these positions as they are written, to tell what they hold."""
         for reader, file_positions in self._sources:
@@ -102,7 +116,8 @@ def open_table(
     except OSError as error:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}", UNREADABLE_MESSAGE) from None
     location = files[0] if len(files) == 1 else f"the table in {files[0].parent}"
-    source.check_limit(location, size, source.MAX_TABLE_BYTES, "bytes")
+    if not is_recording(files):  # `read` still refuses it, but it can be read in parts
+        source.check_limit(location, size, source.MAX_TABLE_BYTES, "bytes")
     sources: list[TableSource] = []
     notes: list[str] = []
     for file in files:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO, Final, cast
 
 from fog_common.disclosure import public
+from fog_common.wire.data.recorded_tables import is_recording
 from fog_learning.data.errors import UNREADABLE_MESSAGE, DataError
 from fog_learning.data.tables.reader import source
 
@@ -57,7 +58,8 @@ def read_text_blocks(
             may_be_cp1252 = codec == "utf-8-sig" or (encoding is None and codec == "utf-8")
             lines = io.TextIOWrapper(stream, codec, "surrogateescape" if may_be_cp1252 else "strict")
             while chunk := lines.read(size):
-                source.check_limit(file, stream.tell(), source.MAX_TABLE_BYTES, "bytes when it is unpacked")
+                if stream.tell() > source.MAX_TABLE_BYTES and not is_recording([file]):
+                    source.check_limit(file, stream.tell(), source.MAX_TABLE_BYTES, "bytes when it is unpacked")
                 needs_repair = may_be_cp1252 and not chunk.isascii()
                 text = incomplete_line + (_repair_as_cp1252(chunk, notes) if needs_repair else chunk)
                 if "\0" in text:

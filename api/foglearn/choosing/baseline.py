@@ -1,0 +1,63 @@
+"""Decides when `fogctl train` takes the model `baseline`, and changes a job of `kmeans` on windows into one for it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from fog_common.wire.data.baselines import MAX_QUANTITIES
+from fog_common.wire.text import format_list
+from fog_learning.job.model_traits import BASELINE
+from foglearn.choosing.choice import Draft, Survey
+from foglearn.choosing.recorded import quantities_of_any_machine
+from foglearn.choosing.table_facts import TableFacts
+
+WINDOW_ROWS: Final = 10
+MIN_STEP, MAX_STEP = 2, 5
+MAX_VIBRATION_PERIOD_S: Final = 0.04
+"""Readings that come this quickly and swing are a waveform, whose spectrum says more than its level and spread."""
+_KEYS_OF_OTHERS: Final = ("train_limit", "test_limit", "partition", "scale")
+
+
+def wants_baseline(given: Mapping[str, Any]) -> bool | None:
+    """Judge the user's own keys. Whoever names a key of `kmeans` or of its threshold keeps that model."""
+    model, data = (given[key] if isinstance(given.get(key), dict) else {} for key in ("model", "data"))
+    if model.get("name") == BASELINE:
+        return True
+    has_other_keys = given.keys() & {"model", "evaluation", "train"} or data.keys() & _KEYS_OF_OTHERS
+    return False if has_other_keys or data.get("local") is False else None
+
+
+def suits_baseline(survey: Survey, facts: TableFacts) -> bool:
+    if survey.wants_baseline is not None:
+        return survey.wants_baseline
+    waveforms = sum(series.vibrates and series.period < MAX_VIBRATION_PERIOD_S for series in facts.series)
+    if survey.is_recorded:
+        quantities = len(
+            {name for each in survey.holdings if each.recorded for name in quantities_of_any_machine(each.recorded)}
+        )
+    else:
+        varying = sum(role != "time" and not facts.is_text(name) for name, role in facts.roles.items())
+        quantities = max([varying, *(series.quantities for series in facts.series)])
+    fits = (len(survey.features) or quantities) <= MAX_QUANTITIES
+    return fits and 2 * waveforms <= len(facts.series) and not survey.too_old_for_baseline
+
+
+def use_baseline(draft: Draft, period: float) -> None:
+    """The window is never longer than that of `kmeans`, so that a version can follow one of that model."""
+    windows = draft.data["windows"]
+    length = min(WINDOW_ROWS, windows["length"])
+    step = MAX_STEP if period < 1 / MAX_STEP else max(MIN_STEP, round(1 / period))
+    windows |= {"length": length, "step": min(step, max(1, length // 2))}
+    draft.model = {"name": BASELINE}
+    draft.model_reason = (
+        f"It is `{BASELINE}`, which learns the usual levels and spreads of each machine, and its cycle."
+    )
+
+
+def old_agents_warnings(survey: Survey) -> list[str]:
+    if survey.wants_baseline is not None or not survey.too_old_for_baseline:
+        return []
+    return [
+        f"the model `{BASELINE}` gives fewer false alarms, but needs an upgrade of {format_list(survey.too_old_for_baseline)}"
+    ]

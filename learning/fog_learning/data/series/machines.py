@@ -1,0 +1,128 @@
+"""Reads a time series machine by machine, and a long one in parts, so that memory does not grow with its length."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from fog_common.wire.data.name_words import names_recordings, split_words
+from fog_common.wire.data.recorded_tables import is_recorded_table, machine_of_series
+from fog_common.wire.data.windows import Windowing
+from fog_learning.data.base import DataError, LoadOptions
+from fog_learning.data.labels import natural_sort_key
+from fog_learning.data.series.columns import SeriesColumns, open_series, read_open_series
+from fog_learning.data.tables.dataset import table_conventions
+from fog_learning.data.tables.long_layout import quantity_columns
+from fog_learning.data.tables.reader import TableFiles
+
+Array = np.ndarray[Any, Any]
+
+MAX_DISORDER: Final = 0.01
+"""The share of a log's rows that may be out of order."""
+
+
+class GroupRows(NamedTuple):
+    """The rows of one group, in the order of their times."""
+
+    group: str
+    machine: str
+    rows: Array
+    """Their numbers in `SeriesColumns`."""
+    times: Array
+    values: Array
+    """With the shape (rows, features), and NaN where one is missing."""
+    runs: Array
+    """A number that changes at each gap."""
+
+    def window_ends(self, length: int, step: int, needed: Array) -> Array:
+        """Return the last row of each window. As in serving, windows begin anew after a row that lacks a needed value."""
+        index = np.arange(len(self.times))
+        is_complete = ~np.asarray(np.isnan(self.values[:, needed]).any(1))
+        begins_run = np.append(True, (np.diff(self.runs) != 0) | ~is_complete[:-1])
+        spare_rows = index - np.maximum.accumulate(index * begins_run) + 1 - length
+        return np.flatnonzero(is_complete & (spare_rows >= 0) & (spare_rows % step == 0))
+
+    def windows(self, ends: Array, length: int) -> Array:
+        return np.asarray(np.lib.stride_tricks.sliding_window_view(self.values, length, axis=0)[ends - length + 1])
+
+
+def machine_of_group(group: str, windowing: Windowing) -> str:
+    if windowing.is_recorded:
+        return machine_of_series(group)
+    return "" if names_recordings(split_words(windowing.group)) else group
+
+
+def machine_numbers(columns: SeriesColumns) -> tuple[int, ...]:
+    """Return a number for the machine of each of `Series.groups`."""
+    groups = sorted(columns.group.words, key=natural_sort_key) if columns.group else ()
+    numbers: dict[str, int] = {}
+    return tuple(numbers.setdefault(machine_of_group(group, columns.windowing), len(numbers)) for group in groups)
+
+
+def rows_by_group(columns: SeriesColumns, features: Sequence[str]) -> Iterator[GroupRows]:
+    series = columns.series
+    runs = np.searchsorted(series.runs[:, 0], np.arange(len(series.rows)), "right")
+    for first, end in pairwise([0, *(np.flatnonzero(np.diff(series.groups)) + 1).tolist(), len(series.rows)]):
+        rows = series.rows[first:end]
+        values = np.full((len(features), len(rows)), np.nan)
+        for index, name in enumerate(features):
+            if name in columns.features and columns.features[name].kind != "word":
+                values[index] = columns.features[name].values[rows]
+        group = "" if columns.group is None else columns.group.words[columns.group.values[rows[0]]]
+        times = rows + 1.0 if columns.time is None else columns.time.values[rows]
+        yield GroupRows(group, machine_of_group(group, columns.windowing), rows, times, values.T, runs[first:end])
+
+
+class MachineReader:
+    """Reads a table for training. `first` is its first part, which settles the features and the period."""
+
+    def __init__(self, files: Sequence[Path], options: LoadOptions) -> None:
+        assert options.windows is not None
+        source = open_series(files, options, options.windows)
+        self._parts = source.parts() if source.is_large() and _is_log(source, options) else iter([source])
+        self.first = read_open_series(next(self._parts), options, options.windows, "training", keeps_missing=True)
+        self.features = options.features or tuple(self.first.features)
+        self.conventions = table_conventions(filter(None, [self.first.time]), options)
+        self._options = replace(options, features=self.features, conventions=self.conventions)
+
+    def groups(self) -> Iterator[GroupRows]:
+        """Yield each group of each part. It can be called once."""
+        windowing = self.first.windowing
+        columns, earlier_rows = self.first, 0
+        held: dict[str, Array] = {}
+        while True:
+            for found in rows_by_group(columns, self.features):
+                if windowing.resampled:  # a quantity keeps its value from the part before until it has a reading
+                    is_waiting = np.logical_and.accumulate(np.isnan(found.values))
+                    np.copyto(found.values, held.get(found.group, np.nan), where=is_waiting)
+                    held[found.group] = found.values[-1].copy()
+                yield found if windowing.time else found._replace(times=found.times + earlier_rows)
+            earlier_rows += columns.rows
+            if (part := next(self._parts, None)) is None:
+                return
+            columns = read_open_series(part, self._options, windowing, "testing", keeps_missing=True)
+
+
+def _is_log(source: TableFiles, options: LoadOptions) -> bool:
+    """Whether the rows follow the time, unlike those of an export that lists one quantity after another."""
+    windowing = options.windows
+    assert windowing is not None
+    if is_recorded_table(source.names) or not windowing.time:
+        return True
+    if windowing.time not in source.names:
+        return False
+    naming = [name for name in windowing.quantity or quantity_columns(source.names)[:1] if name in source.names]
+    try:
+        table = next(source.parts()).read({source.names.index(name): None for name in (windowing.time, *naming)})
+    except DataError:  # a later row may settle the order of day and month
+        return False
+    time, *quantities = table.columns.values()
+    steps = np.diff(time.values)
+    is_ordered = min((steps < 0).mean(), (steps > 0).mean()) <= MAX_DISORDER
+    is_mixed = not quantities or any((np.diff(column.values) != 0).mean() > MAX_DISORDER for column in quantities)
+    return bool(is_ordered and is_mixed)

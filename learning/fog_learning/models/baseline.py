@@ -1,0 +1,136 @@
+"""The stored form of the model `baseline`. It needs no numpy, so that the coordinator can read a result.
+
+The features of a window are each quantity's level, followed by each one's spread. A machine's score is its distance from
+the nearest of its states in the short window, or its distance in the long window if that is larger.
+"""
+
+from __future__ import annotations
+
+from math import isfinite
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from fog_common.compat.formats import check_format
+from fog_common.errors import ConfigError
+from fog_common.wire import tensors
+from fog_common.wire.data.baselines import (
+    MAX_LEARNED_MACHINES,
+    Baselines,
+    Columns,
+    LearnedMachine,
+    LongRows,
+    MachineName,
+)
+from fog_common.wire.data.inputs import Inputs
+from fog_learning.job.model_traits import BASELINE
+from fog_learning.models.layers import Flatten, Linear, NearestCentre, Shape
+from fog_learning.models.spec import Block, ModelSpec
+
+BASELINES_FORMAT: Final = 1
+BASELINES_TENSOR: Final = "baselines"
+"""The one tensor of a result, whose bytes are a `FleetBaselines` in msgpack."""
+MAX_STATES: Final = 6
+THRESHOLD_SCORE: Final = 1.0
+
+Amount = Annotated[float, Meta(ge=0, le=1e15)]
+
+
+class Gaussian(Struct, frozen=True):
+    """Features x have the score |(x - mean) @ whitening|². Both arrays are float64, in the readings' own units."""
+
+    mean: bytes
+    whitening: bytes
+    windows: Amount
+    threshold: Amount
+    """The squared Mahalanobis distance that has the score 1. With it, the covariance follows from `whitening`."""
+
+    def fits(self, quantities: int) -> bool:
+        if (len(self.mean), len(self.whitening)) != (16 * quantities, 32 * quantities**2):
+            return False
+        return all(isfinite(sum(memoryview(array).cast("d"))) for array in (self.mean, self.whitening))
+
+
+class Baseline(Struct, frozen=True):
+    states: Annotated[tuple[Gaussian, ...], Meta(min_length=1, max_length=MAX_STATES)]
+    long: Gaussian | None = None
+    long_rows: LongRows = 0
+
+    def fits(self, quantities: int) -> bool:
+        return all(gaussian.fits(quantities) for gaussian in (*self.states, self.long) if gaussian)
+
+
+class Coverage(Struct, frozen=True):
+    """How much a recording holds, and how its windows score."""
+
+    rows: Amount = 0.0
+    seconds: Amount = 0.0
+    """It is 0 if the rows have no timestamps."""
+    cycles: Amount = 0.0
+    windows: Amount = 0.0
+    """It is 0, like the fields below, if the node withholds `rating`."""
+    alarms: Amount = 0.0
+    score_sum: Amount = 0.0
+
+
+class MachineBaseline(Struct, frozen=True):
+    name: MachineName
+    coverage: Coverage
+    lacks: Columns = ()
+    own: Baseline | None = None
+    """It is kept even if the fleet's is used, for a later refit."""
+    uses_own: bool = False
+
+    def fits(self, quantities: int) -> bool:
+        has_columns = {*self.lacks} < {*range(quantities)}
+        return has_columns and (self.own.fits(quantities) if self.own else not self.uses_own)
+
+
+class FleetBaselines(Struct, frozen=True):
+    fleet: Baseline
+    machines: Annotated[tuple[MachineBaseline, ...], Meta(max_length=MAX_LEARNED_MACHINES)]
+    optional: Columns
+    machine_count: Amount
+    coverage: Coverage
+    """The sum over all machines."""
+    format: int = BASELINES_FORMAT
+
+    def baseline_of(self, machine: MachineBaseline) -> Baseline:
+        return machine.own if machine.own and machine.uses_own else self.fleet
+
+    def for_signature(self) -> Baselines:
+        machines = (
+            LearnedMachine(each.name, each.uses_own, self.baseline_of(each).long_rows, each.lacks)
+            for each in self.machines
+        )
+        return Baselines(tuple(machines), self.fleet.long_rows, self.optional)
+
+
+class _Header(Struct):
+    format: int
+
+
+def read_baselines(path: str, content: tensors.Buffer, inputs: Inputs) -> FleetBaselines:
+    """Return the baselines in a result, which may come from anybody. Raises ConfigError, or FormatError."""
+    quantities = len(inputs.features)
+    if not inputs.windows or inputs.shape != (quantities, inputs.windows.length):
+        raise ConfigError(f"{path}: its inputs are no windows of readings; fetch the result again")
+    stored = next((buffer for name, _, _, buffer in tensors.unpack(content) if name == BASELINES_TENSOR), None)
+    if stored is None:
+        raise ConfigError(f"{path} has no baselines, because its job ended before the last round; train it again")
+    try:
+        check_format(path, msgspec.msgpack.decode(stored, type=_Header).format, BASELINES_FORMAT)
+        model = msgspec.msgpack.decode(stored, type=FleetBaselines)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        raise ConfigError(f"{path}: its baselines are damaged ({error}); fetch the result again") from None
+    machines_fit = all(machine.fits(quantities) for machine in model.machines)
+    if not (machines_fit and model.fleet.fits(quantities) and max(model.optional, default=0) < quantities):
+        raise ConfigError(f"{path}: its baselines are not those of {quantities} quantities; fetch the result again")
+    return model
+
+
+def baseline_spec(parameters: object, input_shape: Shape, classes: int) -> ModelSpec:
+    """Return layers with about the work of one Gaussian, for estimates. The size of a result follows its machines."""
+    layers = (Flatten(), Linear("linear", 2 * input_shape[0]), NearestCentre("centres", 1))
+    return ModelSpec(BASELINE, input_shape, 1, (Block("head", layers),))

@@ -1,0 +1,88 @@
+"""The features and scores of the model `baseline`, with numpy. `serving/export/baseline.py` has them in ONNX."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import ceil, inf
+from typing import Any, Final
+
+import numpy as np
+
+from fog_common.wire.data.windows import Windowing
+from fog_learning.models.baseline import Gaussian
+
+Array = np.ndarray[Any, Any]
+
+MAX_OFFSET: Final = 1e40
+"""Larger differences are cut, so that no score overflows."""
+MAX_BUCKETS: Final = 128
+MAX_GAP_SHARE: Final = 0.05
+"""A long window goes on across a gap of this share of its length."""
+
+
+def window_features(windows: Array) -> Array:
+    """Take (…, quantities, length). A spread is the root of the standard deviation, which is nearer to a Gaussian."""
+    levels = windows.mean(-1)
+    swings = windows - levels[..., None]
+    return features_of_moments(levels, np.einsum("...i,...i", swings, swings) / windows.shape[-1])
+
+
+def features_of_moments(levels: Array, variances: Array) -> Array:
+    return np.concatenate([levels, np.sqrt(np.sqrt(variances.clip(0)))], -1)
+
+
+def arrays_of(gaussian: Gaussian) -> tuple[Array, Array]:
+    mean = np.frombuffer(gaussian.mean)
+    return mean, np.frombuffer(gaussian.whitening).reshape(len(mean), -1)
+
+
+def scores_of(states: Sequence[Gaussian], features: Array) -> Array:
+    """Return each row's score in the nearest state. A feature that is NaN counts as usual."""
+    scores = [
+        np.square(np.nan_to_num(features - mean).clip(-MAX_OFFSET, MAX_OFFSET) @ whitening).sum(-1)
+        for mean, whitening in map(arrays_of, states)
+    ]
+    return np.asarray(np.min(scores, 0))
+
+
+def without_spikes(values: Array) -> Array:
+    """Replace each value along the last axis by the median of the latest three. A spike would stay in a long window."""
+    if values.shape[-1] < 3:
+        return values
+    first, second, third = values[..., :-2], values[..., 1:-1], values[..., 2:]
+    medians = np.maximum(np.minimum(first, second), np.minimum(np.maximum(first, second), third))
+    return np.concatenate([medians[..., :1], medians[..., :1], medians], -1)
+
+
+class LongWindow:
+    """Follows the features of one machine's latest `rows`, from its short windows and in bounded memory."""
+
+    def __init__(self, rows: int, windowing: Windowing, quantities: int) -> None:
+        self.rows = rows
+        self._step = windowing.step
+        self._bucket_steps = max(1, ceil(rows / self._step / MAX_BUCKETS))
+        self._buckets = np.zeros((max(1, round(rows / self._step / self._bucket_steps)), 2, quantities))
+        self._max_gap = max(MAX_GAP_SHARE * rows, windowing.length + 2 * self._step) * windowing.period or inf
+        self._unknown = self._features = np.full(2 * quantities, np.nan)
+        self._steps = 0
+        self._time = -inf
+
+    def add(self, time: float, window: Array) -> Array:
+        """Take the next short window, and return the features. `time` is in the unit of the model's period."""
+        if not self.rows:
+            return self._unknown
+        if abs(time - self._time) > self._max_gap:
+            self._steps, self._features = 0, self._unknown
+        self._time = time
+        bucket_number, place = divmod(self._steps, self._bucket_steps)
+        self._steps += 1
+        bucket = self._buckets[bucket_number % len(self._buckets)]
+        if not place:
+            bucket[:] = 0
+        new_rows = without_spikes(window[:, -self._step - 2 :])[:, -self._step :].clip(-MAX_OFFSET, MAX_OFFSET)
+        bucket[0] += new_rows.sum(1)
+        bucket[1] += (new_rows * new_rows).sum(1)
+        if place + 1 == self._bucket_steps and bucket_number + 1 >= len(self._buckets):
+            levels, squares = self._buckets.sum(0) / (len(self._buckets) * self._bucket_steps * new_rows.shape[1])
+            self._features = features_of_moments(levels, squares - levels * levels)
+        return self._features

@@ -1,0 +1,140 @@
+"""Writes the model `baseline` as ONNX. `models/baseline_outputs.py` computes its scores with numpy.
+
+The inputs `machine` and `history` have defaults, so the file also runs on windows alone. Each row is compared with the
+states of its machine and with its long window at once: these are its candidates, and the long window is the last.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+from onnx import TensorProto, helper
+
+from fog_common.wire.data.anomalies import ANOMALY_OUTPUT, SCORE_OUTPUT
+from fog_common.wire.data.baselines import (
+    CAUSE_COLUMNS_OUTPUT,
+    CAUSE_VALUES_OUTPUT,
+    HISTORY_INPUT,
+    IS_LONG_OUTPUT,
+    MACHINE_INPUT,
+    MACHINE_OUTPUT,
+)
+from fog_common.wire.data.conventions import TableConventions
+from fog_common.wire.data.inputs import Inputs
+from fog_learning.core.arrays import Array
+from fog_learning.models.baseline import THRESHOLD_SCORE, FleetBaselines, Gaussian
+from fog_learning.models.baseline_outputs import MAX_OFFSET, arrays_of
+from fog_learning.serving.export.graph import INPUT, BlockModel, GraphWriter, batched_value_info
+from fog_learning.serving.inference.baseline_answers import baseline_outputs
+
+_TYPES: Final = {"FP64": TensorProto.DOUBLE, "INT64": TensorProto.INT64, "BOOL": TensorProto.BOOL}
+
+
+class _Writer(GraphWriter):
+    def add(self, op: str, *inputs: Any, name: str = "", **attributes: Any) -> str:
+        """Add a node. An input that is not a name becomes a constant of float64 or int64."""
+        name = name or f"{op}{len(self.graph.node)}"
+        names = [
+            value if isinstance(value, str) else self.constant(f"{name}.{index}", value, _dtype(value))
+            for index, value in enumerate(inputs)
+        ]
+        return self.node(op, names, name, **attributes)
+
+
+def _dtype(value: Any) -> type:
+    return np.float64 if np.asarray(value).dtype.kind == "f" else np.int64
+
+
+def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
+    quantities = len(inputs.features)
+    width = 2 * quantities
+    candidates_by_machine, means, whitenings = _tables(model, width)
+    states = candidates_by_machine.shape[1] - 1
+    writer = _Writer()
+    add = writer.add
+    writer.graph.input.extend(
+        [
+            batched_value_info(INPUT, TensorProto.DOUBLE, inputs.shape),
+            helper.make_tensor_value_info(writer.constant(MACHINE_INPUT, [0], np.int64), TensorProto.INT64, [None]),
+            helper.make_tensor_value_info(
+                writer.constant(HISTORY_INPUT, np.full((1, width), np.nan), np.float64),
+                TensorProto.DOUBLE,
+                [None, width],
+            ),
+        ]
+    )
+    levels = add("ReduceMean", INPUT, [2])
+    variances = add("Div", add("ReduceSumSquare", add("Sub", INPUT, levels), [2]), float(inputs.shape[1]))
+    short = add("Reshape", add("Concat", levels, add("Pow", variances, 0.25), axis=1), [0, 1, width])
+    long = add("Expand", add("Unsqueeze", HISTORY_INPUT, [1]), add("Shape", short))
+    features = add("Concat", *[short] * states, long, axis=1)
+
+    machines = add("Expand", MACHINE_INPUT, add("Shape", INPUT, end=1), name=MACHINE_OUTPUT)
+    candidates = add("Gather", candidates_by_machine, machines)
+    usual = add("Gather", means, candidates)
+    offsets = add("Sub", features, usual)
+    offsets = add("Clip", add("Where", add("Equal", offsets, offsets), offsets, 0.0), -MAX_OFFSET, MAX_OFFSET)
+    whitened = add("Squeeze", add("MatMul", add("Unsqueeze", offsets, [2]), add("Gather", whitenings, candidates)), [2])
+    parts = add("Mul", whitened, whitened)
+    scores = add("ReduceSum", parts, [2], keepdims=0)
+
+    state_scores = add("Slice", scores, [0], [states], [1])
+    short_score, long_score = add("ReduceMin", state_scores, [1], keepdims=0), add("Gather", scores, states, axis=1)
+    score = add("Max", short_score, long_score, name=SCORE_OUTPUT)
+    add("Not", add("LessOrEqual", score, THRESHOLD_SCORE), name=ANOMALY_OUTPUT)
+
+    # The short window explains an anomaly wherever it can, because its values are those that a person sees.
+    is_short_normal = add("LessOrEqual", short_score, THRESHOLD_SCORE)
+    is_long = add("And", add("Greater", long_score, short_score), is_short_normal, name=IS_LONG_OUTPUT)
+    # A fault scores lowest in the broadest state, which need not be the one that it resembles.
+    units = add("Gather", _plain_units(means, whitenings, candidates_by_machine[:, :-1]), machines)
+    plain_distances = add(
+        "ReduceSumSquare", add("Mul", add("Slice", offsets, [0], [states], [1]), units), [2], keepdims=0
+    )
+    chosen = add("Where", is_long, states, add("ArgMin", plain_distances, axis=1, keepdims=0))
+    shares = add("Div", parts, add("Unsqueeze", add("Max", scores, 1e-300), [2]))
+    explanation = add(
+        "GatherND", add("Concat", shares, features, usual, axis=2), add("Unsqueeze", chosen, [1]), batch_dims=1
+    )
+    by_quantity = add("Transpose", add("Reshape", explanation, [0, 6, quantities]), perm=[0, 2, 1])
+    outputs = baseline_outputs(quantities)
+    add("TopK", add("ReduceSum", add("Slice", by_quantity, [0], [2], [2]), [2], keepdims=0), [outputs[3].shape[1]])
+    writer.graph.node[-1].output.append(CAUSE_COLUMNS_OUTPUT)
+    add("GatherND", by_quantity, add("Unsqueeze", CAUSE_COLUMNS_OUTPUT, [2]), batch_dims=1, name=CAUSE_VALUES_OUTPUT)
+
+    writer.graph.output.extend(batched_value_info(spec.name, _TYPES[spec.datatype], spec.shape[1:]) for spec in outputs)
+    descriptions: dict[str, object] = {
+        "features": inputs.features,
+        "windows": inputs.windows,
+        "baselines": model.for_signature(),
+    }
+    if inputs.conventions and inputs.conventions != TableConventions():
+        descriptions["conventions"] = inputs.conventions
+    for key, description in descriptions.items():
+        writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
+    return BlockModel(writer.proto, {}, 2 * (states + 1) * width**2)
+
+
+def _plain_units(means: Array, whitenings: Array, states: Array) -> Array:
+    """Return for each machine the inverse of how far each feature ranges over all its states."""
+    reaches = 1 / np.linalg.norm(whitenings, axis=2).clip(1 / MAX_OFFSET)
+    return np.asarray(1 / (np.ptp(means[states], axis=1, keepdims=True) + reaches[states].min(1, keepdims=True)))
+
+
+def _tables(model: FleetBaselines, width: int) -> tuple[Array, Array, Array]:
+    """Return the numbers of each machine's candidates, and the means and whitenings that these numbers select."""
+    baselines = [model.fleet, *map(model.baseline_of, model.machines)]
+    states = max(len(baseline.states) for baseline in baselines)
+    never_alarms = Gaussian(bytes(8 * width), bytes(8 * width**2), 0, 0)
+    numbers: dict[Gaussian, int] = {}
+    candidates = [
+        [
+            numbers.setdefault(each, len(numbers))
+            for each in (*(baseline.states * states)[:states], baseline.long or never_alarms)
+        ]
+        for baseline in baselines
+    ]
+    means, whitenings = zip(*map(arrays_of, numbers), strict=True)
+    return np.array(candidates), np.array(means), np.array(whitenings)

@@ -1,0 +1,31 @@
+"""Makes the inputs of the graph of `baseline` from those of a request."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT
+from fog_common.wire.serving.deployment import Signature
+from fog_learning.models.baseline_outputs import Array, window_features, without_spikes
+
+
+def baseline_feed(signature: Signature, arrays: Mapping[str, Array]) -> dict[str, Array]:
+    """The latest rows of a window are the short one. If it has enough rows, it gives the long window too."""
+    baselines, (spec,) = signature.baselines, signature.inputs
+    assert baselines
+    windows = arrays[spec.name].astype(np.float64, copy=False)
+    if signature.missing_numbers:
+        windows = np.where(np.isin(windows, signature.missing_numbers), np.nan, windows)
+    numbers = np.full(len(windows), baselines.number_of(""), np.int64)
+    if MACHINE_INPUT in arrays:
+        numbers[:] = [*map(baselines.number_of, arrays[MACHINE_INPUT].flat)]
+    history = arrays.get(HISTORY_INPUT)
+    if history is None:
+        history = np.full((len(windows), 2 * spec.shape[1]), np.nan)
+        for number in set(numbers.tolist()):
+            if 0 < (rows := baselines.machine(number).long_rows) <= windows.shape[2]:
+                history[numbers == number] = window_features(without_spikes(windows[numbers == number, :, -rows:]))
+    short = np.ascontiguousarray(windows[:, :, -spec.shape[2] :])
+    return {spec.name: short, MACHINE_INPUT: numbers, HISTORY_INPUT: history}

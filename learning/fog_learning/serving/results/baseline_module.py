@@ -1,0 +1,37 @@
+"""The model `baseline` as a torch module for `foglearn.load`. It calls numpy, and has no gradient."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fog_common.wire.data.inputs import Inputs
+from fog_learning.models.baseline import BASELINES_TENSOR, FleetBaselines
+from fog_learning.models.baseline_outputs import scores_of, window_features, without_spikes
+
+
+class BaselineModule(nn.Module):
+    """Scores raw windows of the named machine. Any other name gets the fleet's baseline."""
+
+    def __init__(self, model: FleetBaselines, stored: Tensor, inputs: Inputs, machine: str) -> None:
+        super().__init__()
+        self.register_buffer(BASELINES_TENSOR, stored)
+        number = model.for_signature().number_of(machine)
+        self._baseline = model.baseline_of(model.machines[number - 1]) if number else model.fleet
+        self._quantities, self._length = inputs.shape
+        self._required = [column for column in range(self._quantities) if column not in model.optional]
+
+    def forward(self, rows: Tensor) -> Tensor:
+        if rows.dim() != 3 or rows.shape[1] != self._quantities or rows.shape[2] < self._length:
+            raise ValueError(
+                f"expected windows of shape (rows, {self._quantities}, {self._length} or more), got {tuple(rows.shape)}"
+            )
+        windows, baseline = rows.double().numpy(force=True), self._baseline
+        features = window_features(windows[:, :, -self._length :])
+        scores = scores_of(baseline.states, features)
+        if baseline.long and windows.shape[2] >= baseline.long_rows:
+            long_features = window_features(without_spikes(windows[:, :, -baseline.long_rows :]))
+            scores = np.maximum(scores, scores_of([baseline.long], long_features))
+        scores[np.isnan(features[:, self._required]).any(1) | np.isnan(features).all(1)] = np.nan
+        return torch.from_numpy(scores).to(rows.device)

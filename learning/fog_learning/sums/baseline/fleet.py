@@ -1,0 +1,176 @@
+"""Fits the fleet's baseline from the nodes' sums, and decides for each machine between that and its own.
+
+In the first round the nodes add up their windows, by block of time. In the second they score each block with the fleet's
+other blocks, and send histograms, from which the thresholds follow. Their machines' own baselines come with those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import exp, log, sqrt
+from typing import Annotated, Final
+
+import numpy as np
+from msgspec import Meta, Struct
+from msgspec.structs import astuple, replace
+
+from fog_common.wire.data.baselines import MAX_LONG_ROWS
+from fog_common.wire.data.inputs import Inputs
+from fog_learning.models.baseline import Amount, Baseline, Coverage, FleetBaselines, Gaussian, MachineBaseline
+from fog_learning.models.baseline_outputs import arrays_of
+from fog_learning.strategies.base import Arrays
+from fog_learning.sums.base import Array, symmetric_matrix, upper_triangle
+from fog_learning.sums.baseline.gaussians import BLOCKS, MARGIN, BlockGaussian, block_sums, threshold_of
+from fog_learning.sums.baseline.machine import FLOOR, LONG_FLOOR, MachineFit, blocks_of
+from fog_learning.sums.baseline.sampling import Points
+
+BIN_COUNT: Final = 384
+BIN_EDGES: Final = 2.0 ** (np.arange(BIN_COUNT) / 16)
+"""The upper edges of the histograms of distances."""
+MAX_CYCLE_SPREAD: Final = 0.25
+"""The fleet has a long window if the logarithms of its machines' cycles have at most this standard deviation."""
+FLEET_MARGIN: Final = 1.35
+"""On top of the usual one, because the fleet's baseline also judges machines that it has not seen."""
+MAX_ALARM_SHARE: Final = 0.05
+MAX_DULLING: Final = 1.25
+"""The fleet's baseline is as good as a machine's own if it needs at most this much more of any change for an alarm."""
+MAX_RESTLESS_DULLING: Final = 12.0
+"""The same for the median over the quantities of a very restless machine."""
+MIN_CYCLING_SHARE: Final = 0.15
+"""A machine keeps its own baseline, which notices a stop, if this share of its quantities follows a cycle."""
+MIN_RESTLESSNESS: Final = 2.5
+"""A machine is restless if its threshold is this many times that of Gaussian noise with the same mean distance."""
+MIN_RESTLESS_WINDOWS: Final = 2000
+"""Any short recording looks restless."""
+
+
+class Offer(Struct, frozen=True):
+    """What a node sends of one machine."""
+
+    machine: MachineBaseline
+    histogram: Annotated[tuple[Amount, ...], Meta(min_length=BIN_COUNT, max_length=BIN_COUNT)]
+    """The distances of its short windows from the fleet's baseline."""
+
+
+class FleetSums:
+    """The sums of a job with these inputs. An axis of length 2 is for the short and the long windows."""
+
+    def __init__(self, inputs: Inputs) -> None:
+        self._quantities = len(inputs.features)
+        self._shift = np.append(inputs.shift, np.zeros(self._quantities))
+        self._scale = np.append(inputs.divide, np.sqrt(inputs.divide))
+
+    def empty(self) -> Arrays:
+        width = 3 * self._quantities
+        return {
+            "products": np.zeros((2, BLOCKS, width * (width + 1) // 2)),
+            "machines": np.zeros(1),
+            "lacking": np.zeros(self._quantities),
+            "long_rows": np.zeros(3),  # the powers 0 to 2 of the logarithm
+            "coverage": np.zeros(3),
+            "histograms": np.zeros((2, BIN_COUNT)),
+        }
+
+    def add(self, sums: Arrays, fit: MachineFit, coverage: Coverage) -> None:
+        for view, points in enumerate(_views(fit)):
+            products = block_sums((points.features - self._shift) / self._scale, points.weights, blocks_of(points))
+            sums["products"][view] += [*map(upper_triangle, products)]
+        sums["machines"] += 1
+        sums["lacking"][[*fit.lacks]] += 1
+        sums["coverage"] += astuple(coverage)[:3]
+        if fit.baseline.long:
+            sums["long_rows"] += log(fit.baseline.long_rows) ** np.arange(3)
+
+    def gaussians(self, sums: Arrays) -> list[BlockGaussian]:
+        return [
+            BlockGaussian(
+                np.array([symmetric_matrix(block, 3 * self._quantities) for block in products]),
+                np.repeat(floor, self._quantities),
+                self._shift,
+                self._scale,
+            )
+            for products, floor in zip(sums["products"], (FLOOR, LONG_FLOOR), strict=True)
+        ]
+
+    def baselines(self, sums: Arrays, histograms: Array, offers: Sequence[Offer]) -> FleetBaselines:
+        short, long = (
+            model.stored(
+                FLEET_MARGIN * threshold_of(BIN_EDGES, counts)
+                if counts.sum() > 0.5
+                else _noise_threshold(2 * self._quantities)
+            )
+            for model, counts in zip(self.gaussians(sums), histograms, strict=True)
+        )
+        long_rows = _common_long_rows(sums)
+        fleet = Baseline((short,), long if long_rows else None, long_rows)
+        # Where two nodes have recorded one machine, the longer recording counts.
+        by_name = {offer.machine.name: offer for offer in sorted(offers, key=lambda offer: offer.machine.coverage.rows)}
+        machines = [_decide(by_name[name], fleet) for name in sorted(by_name)]
+        machine_count = round(sums["machines"][0])
+        if machine_count == len(offers) == 1 and offers[0].machine.own:
+            fleet, machines = offers[0].machine.own, [replace(offers[0].machine, uses_own=True)]
+        coverage = _with_scores(Coverage(*sums["coverage"].clip(0).tolist()), histograms[0], short)
+        if machines:
+            coverage = Coverage(*np.sum([astuple(machine.coverage) for machine in machines], 0).clip(0, 1e15).tolist())
+        optional = {*np.flatnonzero(sums["lacking"] > 0.5).tolist()}.union(*(machine.lacks for machine in machines))
+        return FleetBaselines(fleet, tuple(machines), tuple(sorted(optional)), len(machines) or machine_count, coverage)
+
+
+def histograms_of(fit: MachineFit, models: Sequence[BlockGaussian]) -> Array:
+    histograms = np.zeros((2, BIN_COUNT))
+    for view, points in enumerate(_views(fit)):
+        distances = models[view].unseen_distances(points.features, blocks_of(points))
+        histograms[view] = np.bincount(np.searchsorted(BIN_EDGES[:-1], distances), points.weights, BIN_COUNT)
+    return histograms
+
+
+def _views(fit: MachineFit) -> list[Points]:
+    return [fit.short, fit.long] if fit.baseline.long else [fit.short]
+
+
+def _noise_threshold(features: float) -> float:
+    """Return about the threshold that so many independent Gaussian features would get."""
+    return MARGIN * (features + 2.33 * sqrt(2 * features) + 3)
+
+
+def _common_long_rows(sums: Mapping[str, Array]) -> int:
+    count, total, squares = sums["long_rows"].tolist()
+    if count < max(0.5, sums["machines"][0] - 0.5) or squares / count - (total / count) ** 2 > MAX_CYCLE_SPREAD**2:
+        return 0
+    return round(exp(min(total / count, log(MAX_LONG_ROWS))))
+
+
+def _with_scores(coverage: Coverage, histogram: Array, gaussian: Gaussian) -> Coverage:
+    scores, counts = BIN_EDGES / gaussian.threshold, histogram.clip(0)
+    figures = np.clip([counts.sum(), counts[scores > 1].sum(), counts @ scores], 0, 1e15)
+    return Coverage(*astuple(coverage)[:3], *figures.tolist())
+
+
+def _decide(offer: Offer, fleet: Baseline) -> MachineBaseline:
+    machine = offer.machine
+    coverage = _with_scores(machine.coverage, np.array(offer.histogram), fleet.states[0])
+    is_quiet = coverage.alarms < MAX_ALARM_SHARE * coverage.windows
+    if machine.own is None or (is_quiet and _fleet_is_better(machine.own, machine.coverage, fleet)):
+        return replace(machine, coverage=coverage, uses_own=False)
+    return replace(machine, uses_own=True)
+
+
+def _fleet_is_better(own: Baseline, coverage: Coverage, fleet: Baseline) -> bool:
+    """The fleet has seen more, but is less sensitive where the machines differ.
+
+    That is worth its price only for a restless machine, whose recording keeps bringing something new.
+    """
+    own_gain, fleet_gain = (
+        np.min([np.linalg.norm(arrays_of(state)[1], axis=1) for state in each.states], 0) for each in (own, fleet)
+    )
+    is_watched = own_gain > 0
+    if not is_watched.any() or not fleet_gain[is_watched].all():
+        return False
+    dulling = own_gain[is_watched] / fleet_gain[is_watched]
+    quantities = len(dulling) // 2
+    cycling = np.count_nonzero(arrays_of(own.long)[1].any(1)) / len(dulling) if own.long else 0.0
+    threshold = own.states[0].threshold
+    restlessness = threshold / _noise_threshold(threshold * coverage.score_sum / max(1, coverage.windows))
+    if cycling < MIN_CYCLING_SHARE and restlessness > MIN_RESTLESSNESS and coverage.windows >= MIN_RESTLESS_WINDOWS:
+        return bool(np.median(dulling[:quantities]) <= min(MAX_RESTLESS_DULLING, restlessness**1.5))
+    return len(own.states) == 1 and own.long is None and bool(dulling.max() <= MAX_DULLING)

@@ -1,0 +1,85 @@
+"""One Gaussian from sums over blocks of time, and its threshold from scoring each block with the others."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+
+from fog_learning.models.baseline import Gaussian
+from fog_learning.sums.base import Array
+
+BLOCKS: Final = 5
+SHRINKAGE: Final = 0.1
+"""The share of each variance that is added, so that no relation between quantities is taken as exact."""
+WANDER: Final = 0.3
+"""How much a feature is distrusted if it differs more between the blocks than within them."""
+QUANTILE: Final = 0.99
+MARGIN: Final = 2.0
+MIN_THRESHOLD: Final = 16.0
+"""Four standard deviations. The windows of a machine on a timer hardly vary, so their quantile says nothing."""
+
+
+def block_sums(features: Array, weights: Array, blocks: Array) -> Array:
+    """Return for each block the weighted products of: 1 for each quantity that a window has, and its features."""
+    has_quantity = ~np.isnan(features[:, : features.shape[1] // 2])
+    padded = np.hstack([has_quantity, np.nan_to_num(features)]) * np.sqrt(weights)[:, None]
+    return np.array([(rows := padded[blocks == block]).T @ rows for block in range(BLOCKS)])
+
+
+def weighted_quantile(values: Array, weights: Array, share: float) -> Array:
+    """Return the quantile along the first axis."""
+    order = values.argsort(0)
+    rank = (weights[order].cumsum(0) < share * weights.sum()).sum(0, keepdims=True).clip(max=len(values) - 1)
+    return np.asarray(np.take_along_axis(values, np.take_along_axis(order, rank, 0), 0)[0])
+
+
+def threshold_of(distances: Array, weights: Array) -> float:
+    return max(MIN_THRESHOLD, MARGIN * float(weighted_quantile(distances, weights, QUANTILE)))
+
+
+class BlockGaussian:
+    """Takes the `block_sums` of (features - shift) / scale. `floor` is a variance that is added in those units."""
+
+    def __init__(self, sums: Array, floor: Array | float, shift: Array, scale: Array) -> None:
+        self._sums, self._shift, self._scale = sums, shift, scale
+        counts, mean, covariance = _moments(sums.sum(0))
+        self.windows = float(counts.max())
+        self.variances = np.diag(covariance).clip(0) + floor
+        by_block = map(_moments, sums)
+        between = sum(count * (block_mean - mean) ** 2 for count, block_mean, _ in by_block) / counts.clip(1)
+        share = (between / self.variances).clip(0, 0.999)
+        self._slack = floor + self.variances * (SHRINKAGE + WANDER * (share / (1 - share)) ** 2)
+
+    def unseen_distances(self, features: Array, blocks: Array) -> Array:
+        """Return each window's squared Mahalanobis distance from the other blocks, or from all if those are empty."""
+        distances = np.zeros(len(features))
+        total = self._sums.sum(0)
+        for block, sums in enumerate(self._sums):
+            others = total - sums if _moments(total - sums)[0].max() > self.windows / 4 else total
+            mean, whitening = self._arrays(others)
+            distances[blocks == block] = np.square(np.nan_to_num(features[blocks == block] - mean) @ whitening).sum(1)
+        return distances
+
+    def stored(self, threshold: float) -> Gaussian:
+        mean, whitening = self._arrays(self._sums.sum(0))
+        return Gaussian(mean.tobytes(), (whitening / np.sqrt(threshold)).tobytes(), self.windows, threshold)
+
+    def _arrays(self, sums: Array) -> tuple[Array, Array]:
+        """The whitening is symmetric, so each of its outputs still belongs to one feature, and can explain a score."""
+        counts, mean, covariance = _moments(sums)
+        deviations = np.sqrt(self.variances + self._slack)
+        variances, axes = np.linalg.eigh((covariance + np.diag(self._slack)) / np.outer(deviations, deviations))
+        whitening = (axes / np.sqrt(variances.clip(SHRINKAGE / 2))) @ axes.T
+        return self._shift + mean * self._scale, whitening * ((counts > 0.5) / deviations / self._scale)[:, None]
+
+
+def _moments(sums: Array) -> tuple[Array, Array, Array]:
+    """Return the count and the mean of each feature, and the covariance, in which what is absent counts as the mean."""
+    quantities = len(sums) // 3
+    pair_counts = np.tile(sums[:quantities, :quantities], (2, 2))
+    totals = np.tile(sums[quantities:, :quantities], 2)
+    counts = np.diag(pair_counts)
+    mean = np.diag(totals) / counts.clip(1)
+    products = sums[quantities:, quantities:] - totals * mean - (totals * mean).T + pair_counts * np.outer(mean, mean)
+    return counts, mean, products / np.sqrt(np.outer(counts.clip(1), counts.clip(1)))

@@ -1,0 +1,225 @@
+"""Fits one machine's own baseline from the sample of its recording.
+
+A machine that starts and stops has three states: low, high and changing. So a value between off and on is unusual.
+What is far from these is left out if it occurs once, and becomes a further state if it recurs.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from fog_common.wire.data.windows import Windowing
+from fog_learning.models.baseline import MAX_STATES, Baseline, Gaussian
+from fog_learning.models.baseline_outputs import scores_of
+from fog_learning.sums.base import Array
+from fog_learning.sums.baseline.gaussians import BLOCKS, BlockGaussian, block_sums, threshold_of, weighted_quantile
+from fog_learning.sums.baseline.outliers import (
+    LONG_REACH,
+    REACH,
+    Stretch,
+    excess_of,
+    recurrences,
+    stretches_of,
+    windows_of,
+)
+from fog_learning.sums.baseline.sampling import MachineSample, Points
+
+MIN_WINDOWS: Final = 10
+# The least variance of a level and of a spread, as shares of the quantity's own scale.
+FLOOR: Final = (1e-6, 1e-6)
+STATE_FLOOR: Final = (0.002, 0.01)
+LONG_FLOOR: Final = (0.005, 0.00125)
+OUTLIER_FLOOR: Final = (0.002, 0.1)
+CONSTANT_TOLERANCE: Final = 0.05
+"""A quantity that never changed is taken to vary by this share of its value, or of 1."""
+MAX_STEADY_SHARE: Final = 0.1
+"""A window is in one state if its standard deviation is below this share of the step between the states."""
+STOP_SCORE: Final = 1.3
+MIN_SLOW_CYCLES: Final = 14
+SLOW_CYCLE_S: Final = 6 * 3600
+"""So slow a cycle follows the shifts, and says nothing about a weekend until it was recorded for weeks."""
+
+
+class Finding(NamedTuple):
+    """Something unusual in the recording. Its times are those of its first occurrence."""
+
+    start: float
+    end: float
+    column: int
+    excess: float
+    is_left_out: bool
+    occurrences: int
+
+
+class MachineFit:
+    """`short` and `long` are the windows that were learned, and `scores` are those of the short ones."""
+
+    def __init__(self, sample: MachineSample, windowing: Windowing) -> None:
+        self.rows, self.cycle = sample.rows, sample.cycle
+        self.findings: list[Finding] = []
+        self._window_time = (windowing.length - 1) * (windowing.period or 1)
+        self._brief_windows = 3 * windowing.length
+        self._max_pause = max(self._brief_windows, sample.long_rows // 2)
+        self.short = _with_usual_quantities(sample.short.points())
+        self.lacks = tuple(np.flatnonzero(np.isnan(np.hsplit(self.short.features, 2)[0]).all(0)).tolist())
+        self._unit, self._constant_floor = _scales(self.short)
+        states = self._fit_states()
+        self.scores = scores_of(states, self.short.features)
+        self.long = _with_usual_quantities(sample.long.points())
+        long = self._fit_long(sample.long_rows, windowing.period or 1)
+        self.baseline = Baseline(tuple(states), long, sample.long_rows if long else 0)
+
+    @property
+    def cycles(self) -> float:
+        return self.rows / self.cycle.rows if self.cycle else 0.0
+
+    def _floor(self, shares: tuple[float, float]) -> Array:
+        return np.asarray(self._constant_floor + np.repeat(shares, len(self._unit) // 2) * self._unit)
+
+    def _state_numbers(self, blocks: Array) -> Array:
+        levels, spreads = np.hsplit(self.short.features, 2)
+        if (cycle := self.cycle) and cycle.switches:
+            is_steady = spreads[:, cycle.columns[0]] ** 2 < MAX_STEADY_SHARE * (cycle.high - cycle.low)
+            numbers = np.where(is_steady, levels[:, cycle.columns[0]] < (cycle.low + cycle.high) / 2, 2)
+            if all(len(np.unique(blocks[numbers == state])) >= 3 for state in range(3)):
+                return numbers
+        return np.zeros(len(levels), int)
+
+    def _fit_states(self) -> list[Gaussian]:
+        points, blocks = self.short, blocks_of(self.short)
+        numbers = self._state_numbers(blocks)
+        members = [numbers == state for state in np.unique(numbers)]
+        shares = STATE_FLOOR if len(members) > 1 else FLOOR
+        excess = np.zeros_like(points.features)
+        for is_member in members:
+            excess[is_member] = excess_of(points.where(is_member), self._floor(OUTLIER_FLOOR), REACH)
+        once, recurring = recurrences(points, stretches_of(points, excess, self._max_pause, self._brief_windows))
+        self.findings += [self._finding(points, [stretch], self._window_time) for stretch in once]
+        is_learned = _outside(points, self.findings, self._window_time)
+        is_common = is_learned.copy()
+        rare_states: list[Gaussian] = []
+        for group in recurring[:MAX_STATES]:
+            is_clear = any(stretch.is_clear for stretch in group)
+            states = self._rare_states(windows_of(group), excess, blocks) if is_clear else []
+            if states and len(members) + len(rare_states) + len(states) <= MAX_STATES:
+                rare_states += states
+                is_common[windows_of(group)] = False
+                self.findings.append(self._finding(points, group, self._window_time)._replace(is_left_out=False))
+        self.short = points.where(is_learned)
+        self._unit, self._constant_floor = _scales(points.where(is_common))
+        members = [is_member & is_common for is_member in members]
+        return [
+            _fit(points.where(each), blocks[each], self._floor(shares)) for each in members if each.any()
+        ] + rare_states
+
+    def _rare_states(self, windows: Array, excess: Array, blocks: Array) -> list[Gaussian]:
+        """Return a state for these outliers and one for the way there, or none if they are only the tail of the rest."""
+        points = self.short
+        is_usual = abs(excess).max(1) <= 1
+        usual = points.where(is_usual)
+        mean = np.average(usual.features, 0, usual.weights)
+        floor = np.nan_to_num(np.average((usual.features - mean) ** 2, 0, usual.weights)) + self._floor(FLOOR)
+        is_changing = np.hsplit(excess[windows], 2)[1].max(1) > 0.2
+        parts = (windows[~is_changing], windows[is_changing])
+        states = [_fit(points.where(part), blocks[part], floor) for part in parts if len(part)]
+        return states if scores_of(states, mean) > 1 else []
+
+    def _fit_long(self, rows: int, period: float) -> Gaussian | None:
+        cycle, points, floor = self.cycle, self.long, self._floor(LONG_FLOOR)
+        if cycle is None or (cycle.rows * period > SLOW_CYCLE_S and self.cycles < MIN_SLOW_CYCLES):
+            return None
+        faults = [each for each in self.findings if each.end > each.start]
+        points = points.where(_outside(points, faults, rows * period))
+        if points.weights.sum() < cycle.rows / 2:
+            return None
+        once, _ = recurrences(points, stretches_of(points, excess_of(points, floor, LONG_REACH), rows, 0))
+        stops = [self._finding(points, [stretch], rows * period / 2) for stretch in once]
+        stops = [stop._replace(start=stop.start - rows * period / 2, is_left_out=True) for stop in stops]
+        self.findings += stops
+        points = self.long = points.where(_outside(points, stops, rows * period))
+        model = _block_gaussian(points, blocks_of(points), floor)
+        distances = model.unseen_distances(points.features, blocks_of(points))
+        threshold = threshold_of(distances, points.weights)
+        # Uneven cycles raise the threshold so far that even a standstill stays below it. Then the margin gives way.
+        to_stop = float(scores_of([model.stored(1.0)], self._standstill()))
+        if to_stop / STOP_SCORE > distances.max():
+            threshold = min(threshold, to_stop / STOP_SCORE)
+        return model.stored(threshold) if to_stop > threshold else None
+
+    def _standstill(self) -> Array:
+        """Return the features of a long window in which the machine stays at the low point of its cycle."""
+        assert self.cycle is not None
+        levels, spreads = np.hsplit(self.short.features, 2)
+        leader = self.cycle.columns[0]
+        nearest = (abs(levels[:, leader] - self.cycle.low) + spreads[:, leader] ** 2).argsort()
+        return np.asarray(np.median(self.short.features[nearest[: 1 + len(nearest) // 20]], 0))
+
+    @staticmethod
+    def _finding(points: Points, group: list[Stretch], window_time: float) -> Finding:
+        first = min(group, key=lambda stretch: stretch.windows[0])
+        start, last = points.times[first.windows[[0, -1]]].tolist()
+        end = last - window_time
+        return Finding(
+            start,
+            end if end - start > window_time / 20 else start,
+            first.column,
+            first.excess,
+            first.is_clear,
+            len(group),
+        )
+
+
+def blocks_of(points: Points) -> Array:
+    return np.asarray(points.progress * BLOCKS, int)
+
+
+def _outside(points: Points, findings: list[Finding], window_time: float) -> Array:
+    """Return which windows touch none of the findings that are left out, or all if that would be too few."""
+    is_outside = np.ones(len(points.times), bool)
+    for finding in (each for each in findings if each.is_left_out):
+        first, end = np.searchsorted(points.times, [finding.start - window_time / 2, finding.end + 1.5 * window_time])
+        is_outside[first : end + 1] = False
+    return is_outside if 3 * points.weights[is_outside].sum() > points.weights.sum() else np.ones_like(is_outside)
+
+
+def _with_usual_quantities(points: Points) -> Points:
+    """Keep the quantities that most windows have, and the windows that have those."""
+    is_missing = np.isnan(points.features)
+    if not is_missing.any():
+        return points
+    is_rare = points.weights @ is_missing > points.weights.sum() / 2
+    if is_rare.all() or is_missing[:, ~is_rare].any(1).all():
+        is_rare = is_missing[-1]
+    return points._replace(features=np.where(is_rare, np.nan, points.features)).where(
+        is_missing[:, ~is_rare].sum(1) == 0
+    )
+
+
+def _scales(points: Points) -> tuple[Array, Array]:
+    """Return the variance that a quantity's readings give each feature, and the floor for one that never changed."""
+    features = np.nan_to_num(points.features)
+    bulk = features.clip(*(weighted_quantile(features, points.weights, share) for share in (0.05, 0.95)))
+
+    def deviations_in(features: Array) -> Array:
+        levels, spreads = np.hsplit(features, 2)
+        mean = np.average(levels, 0, points.weights)
+        deviations = np.sqrt(np.average((levels - mean) ** 2 + spreads**4, 0, points.weights))
+        return np.where(deviations > 1e-12 * abs(mean), deviations, 0)
+
+    # A glitch must not count, unless nothing else has changed.
+    deviations = np.where((of_bulk := deviations_in(bulk)) > 0, of_bulk, deviations_in(features))
+    levels = abs(bulk[0, : len(deviations)])
+    tolerances = np.where(deviations > 0, 0, CONSTANT_TOLERANCE * np.where(levels > 1e-30, levels, 1))
+    return np.append(deviations**2, deviations), np.append(tolerances**2, tolerances)
+
+
+def _block_gaussian(points: Points, blocks: Array, floor: Array) -> BlockGaussian:
+    shift = np.nan_to_num(np.average(points.features, 0, points.weights))
+    return BlockGaussian(block_sums(points.features - shift, points.weights, blocks), floor, shift, np.ones(len(shift)))
+
+
+def _fit(points: Points, blocks: Array, floor: Array) -> Gaussian:
+    model = _block_gaussian(points, blocks, floor)
+    return model.stored(min(1e15, threshold_of(model.unseen_distances(points.features, blocks), points.weights)))

@@ -1,0 +1,152 @@
+"""Reduces a machine's recording, as it is read, to bounded samples of its short and its long windows."""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from fog_common.wire.data.windows import Windowing
+from fog_learning.data.series.machines import GroupRows
+from fog_learning.models.baseline_outputs import MAX_GAP_SHARE, features_of_moments, window_features, without_spikes
+from fog_learning.sums.base import Array
+from fog_learning.sums.baseline.cycles import Cycle, find_cycle
+
+MAX_IMPORTANCE: Final = 1000.0
+BATCH_VALUES: Final = 1 << 19
+POSITIONS_PER_WINDOW: Final = 32
+"""A longer window is not taken at every row, but at about so many places along its length."""
+
+
+class Points(NamedTuple):
+    """The features of windows in the order of their times. A weight says for how many windows one stands."""
+
+    features: Array
+    times: Array
+    weights: Array
+
+    def where(self, mask: Array) -> Points:
+        return Points(*(array[mask] for array in self))
+
+    @property
+    def progress(self) -> Array:
+        """The share of the recording that lies before each window."""
+        return np.asarray((self.weights.cumsum() - self.weights) / self.weights.sum())
+
+
+class PrioritySample:
+    """Keeps unusual windows more often than others, and weights them less (Duffield, Lund and Thorup 2007).
+
+    So a rare state stays in the sample, and sums over the sample are still unbiased.
+    """
+
+    def __init__(self, width: int) -> None:
+        self._rng = np.random.default_rng(0)
+        self._kept = np.zeros((0, 4 + width))
+        """Each window's priority, importance, weight, time and features."""
+        self._least_priority = 0.0
+        self._total_weight = 0.0
+
+    def add(self, features: Array, times: Array, weight: float, limit: int) -> None:
+        if not len(features):
+            return
+        self._total_weight += weight * len(features)
+        squares = np.square(np.nan_to_num(features - features.mean(0)))
+        importance = 1 + (squares / squares.mean(0).clip(1e-300)).max(1).clip(max=MAX_IMPORTANCE)
+        priority = importance / (1 - self._rng.random(len(features)))
+        new = np.column_stack([priority, importance, np.full(len(times), weight), times, features])
+        self._kept = np.vstack([self._kept, new[priority > self._least_priority]])
+        self.shrink(limit)
+
+    def shrink(self, limit: int) -> None:
+        if len(self._kept) > limit:
+            self._least_priority = np.partition(self._kept[:, 0], -limit - 1)[-limit - 1]
+            self._kept = self._kept[self._kept[:, 0] > self._least_priority]
+
+    def points(self) -> Points:
+        kept = self._kept = self._kept[self._kept[:, 3].argsort(kind="stable")]
+        weights = kept[:, 2] * (self._least_priority / kept[:, 1]).clip(1)
+        return Points(kept[:, 4:], kept[:, 3], weights * (self._total_weight / max(1, weights.sum())))
+
+
+class MachineSample:
+    """The samples of one machine. A `limit` is the number of windows or buckets that each part of it may keep.
+
+    The long window's length is unknown until the cycle shows. So the rows are kept as the means of buckets, which double
+    in size whenever there are too many. Once a cycle is known, they become long windows instead.
+    """
+
+    def __init__(self, windowing: Windowing, quantities: int) -> None:
+        self.rows = 0
+        self.cycle: Cycle | None = None
+        self.long_rows = 0
+        self.short = PrioritySample(2 * quantities)
+        self.long = PrioritySample(2 * quantities)
+        self._windowing = windowing
+        self._quantities = quantities
+        self._bucket_rows = 1
+        self._buckets = np.zeros((0, 1 + 2 * quantities))
+        """The means of the time, the values and their squares."""
+        self._rest = (np.zeros(1 + 2 * quantities), 0)
+        """The sum and the number of the rows that fill no bucket yet."""
+
+    def add(self, found: GroupRows, limit: int) -> None:
+        length = self._windowing.length
+        has_quantity = np.isnan(found.values).mean(0) <= 0.5
+        if not has_quantity.any():
+            return
+        found.values[:, ~has_quantity] = np.nan
+        stride = ceil(length / POSITIONS_PER_WINDOW)
+        ends = found.window_ends(length, stride, has_quantity)
+        if not len(ends):
+            return
+        batches = np.array_split(ends, ceil(len(ends) * length * self._quantities / BATCH_VALUES))
+        features = np.vstack([window_features(found.windows(batch, length)) for batch in batches])
+        self.short.add(features, found.times[ends], stride, limit)
+        is_complete = ~np.isnan(found.values[:, has_quantity]).any(1)
+        values = without_spikes(found.values[is_complete].T).T
+        self.rows += len(values)
+        self._add_to_buckets(np.column_stack([found.times[is_complete], values, values * values]))
+        self.shrink(limit)
+
+    def shrink(self, limit: int) -> None:
+        self.short.shrink(limit)
+        self.long.shrink(limit)
+        if len(self._buckets) > limit:
+            self.make_long_windows(limit)
+        while len(self._buckets) > limit:
+            pairs = self._buckets[len(self._buckets) % 2 :]
+            self._buckets = (pairs[::2] + pairs[1::2]) / 2
+            self._bucket_rows *= 2
+
+    def make_long_windows(self, limit: int) -> None:
+        """Look for the cycle, and turn the buckets into long windows if there is one. Call it after the last row."""
+        buckets, step = self._buckets, self._windowing.step
+        if self.cycle is None:
+            levels = buckets[:, 1 : 1 + self._quantities]
+            self.cycle = find_cycle(levels, self._bucket_rows, self._windowing.length)
+            if self.cycle is None:
+                return
+            self.long_rows = max(1, round(self.cycle.long_rows / step)) * step
+        count = max(2, round(self.long_rows / self._bucket_rows))
+        if len(buckets) < count:
+            return
+        self._buckets = buckets[1 - count :].copy()
+        times = buckets[:, 0]
+        max_gap_rows = self._bucket_rows + max(MAX_GAP_SHARE * self.long_rows, self._windowing.length)
+        gaps = np.append(0, abs(np.diff(times)) > (max_gap_rows * self._windowing.period or np.inf)).cumsum()
+        is_whole = gaps[count - 1 :] == gaps[: 1 - count]
+        follows_cycle = np.tile(np.isin(range(self._quantities), self.cycle.columns), 2)
+        sums = np.vstack([np.zeros(len(follows_cycle)), np.where(follows_cycle, buckets[:, 1:], np.nan).cumsum(0)])
+        levels, squares = np.hsplit((sums[count:] - sums[:-count])[is_whole] / count, 2)
+        features = features_of_moments(levels, squares - levels * levels)
+        self.long.add(features, times[count - 1 :][is_whole], self._bucket_rows, limit)
+
+    def _add_to_buckets(self, rows: Array) -> None:
+        rest, rest_rows = self._rest
+        sums = np.add.reduceat(rows, np.arange(-rest_rows, len(rows), self._bucket_rows).clip(0))
+        sums[0] += rest
+        whole, rest_rows = divmod(rest_rows + len(rows), self._bucket_rows)
+        self._rest = (sums[whole:].sum(0), rest_rows)
+        self._buckets = np.vstack([self._buckets, sums[:whole] / self._bucket_rows])
