@@ -424,8 +424,8 @@ class Core:
                 now, finished_job, f"its history lacks {missing_rounds} rounds: {finished_job.root} could not read them"
             )
         finished_job.metrics = {name: value for name, value in metrics.items() if isfinite(value)}
-        if finished_job.report and finished_job.report.value is not None:
-            finished_job.metrics |= {MEAN_SCORE: finished_job.report.value, THRESHOLD: THRESHOLD_SCORE}
+        if (report := finished_job.report) and report.value is not None:
+            finished_job.metrics |= {MEAN_SCORE: report.value, THRESHOLD: THRESHOLD_SCORE}
         finished_job.digest = digest
         finished_job.kept_digests = dict(kept_digests)
         self.registrar.on_result(now, entry, files)

@@ -76,7 +76,6 @@ def test_the_readme_leads_from_the_users_sensor_to_an_alarm(tmp_path: Path):
             reader.wait_for_demo('pump/sensor/events .*"anomaly":false')
             assert "need none" in reader.commands.run("fog-agent check --config my-demo/agent-1.yaml").stdout
             pump.mode = "fault"
-            reader.wait_for_demo('pump/sensor/events .*"anomaly":true')
+            reader.wait_for_demo('pump/sensor/events .*"anomaly":true.*"quantity":.*"baseline":"own","learned":true')
         (recording,) = tmp_path.glob("my-demo/agent-1/recordings/pump/data/*.csv")
-        reader.run(re.search("`(.*)`", reader.commands.run(f"fogctl predict pump {recording}").stderr)[1])
-        assert "samples are anomalies" in reader.run(f"fogctl predict pump.safetensors {recording}")
+        assert "samples are anomalies" in reader.run(f"fogctl predict pump {recording} --alarms")

@@ -11,9 +11,12 @@ from PIL import Image
 
 import foglearn
 from e2e.conftest import ServeOnlyFleet
+from fog_common.wire.api.requests import StartRollout
 from foglearn.demo.retraining_loop import capture_options, post_json
+from foglearn.exporting import roll_out
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
+from support.machines import pump
 from support.pretrained import checkpoint, post, write_photos
 from support.serve_only import serve_only_python
 
@@ -36,8 +39,9 @@ def write_sound(path, samples):
 
 def write_data(folder):
     rng = np.random.default_rng(0)
-    for name in ("parts", "pump"):
+    for name in ("parts", "pump", "hall"):
         (folder / name).mkdir(parents=True)
+    pump(3000).to_csv(folder / "hall/log.csv", index=False)
     rows = [f"{a},{b},{'worn' if a > 0 else 'good'}" for a, b in rng.normal(size=(600, 2))]
     (folder / "parts/rows.csv").write_text("\n".join(["a,b,label", *rows, ""]))
     (folder / "pump/log.csv").write_text("\n".join(["shake", *map(str, vibration(rng, 8, 20_000)), ""]))
@@ -137,6 +141,33 @@ def test_centres_report_a_machine_that_has_stopped_or_changed_its_pitch(fleet):
     with served(fleet, "pump", job) as urls:
         *normal, stopped, changed = outputs(urls[0], windows[:, None])["anomaly"]
     assert sum(normal) <= 3 and stopped and changed
+
+
+@pytest.mark.slow
+def test_baselines_roll_out_over_centres_whose_clients_go_on_as_they_are(fleet):
+    normal, clogged = (pump([speed] * 30)[["current", "flow", "pressure"]].to_numpy().T[None] for speed in (1, 0.8))
+    data = {"name": "hall", "windows": {"length": 30, "step": 5, "time": "time"}}
+    job = FEDAVG | {
+        "model": {"name": "kmeans", "features": "values"},
+        "data": data,
+        "evaluation": {"where": "federated"},
+    }
+
+    def ask(url, window):
+        return post_json(f"{url}/infer/flat", {"inputs": [tensor(window)["inputs"][0] | {"datatype": "FP64"}]})
+
+    with served(fleet, "hall", job) as urls:
+        fleet.api.train("hall", task="anomalies").wait(timeout=TIMEOUT_S)
+        roll_out(fleet.api._client, StartRollout("serve-hall", "hall:2", {}), timeout_s=TIMEOUT_S)
+
+        def has_switched():
+            answers = [ask(url, window) for url in urls for window in (normal, clogged) * 10]
+            assert [answer["anomaly"] for answer in answers] == [False, True] * (len(answers) // 2)
+            return all("causes" in answer for answer in answers)
+
+        wait_until(has_switched, "the rollout", 60.0)
+        assert ask(urls[0], clogged)["causes"][0]["value"] < ask(urls[0], clogged)["causes"][0]["usual"]
+        assert fleet.api.infer("hall", clogged).outputs["anomaly"].tolist() == [True]
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from foglearn.choosing.table_facts import TableFacts
 
 WINDOW_ROWS: Final = 10
 MIN_STEP, MAX_STEP = 2, 5
-MAX_VIBRATION_PERIOD_S: Final = 0.04
+MAX_NOISE_PERIOD_S, MAX_OSCILLATION_PERIOD_S = 0.04, 0.5
 """Readings that come this quickly and swing are a waveform, whose spectrum says more than its level and spread."""
 _KEYS_OF_OTHERS: Final = ("train_limit", "test_limit", "partition", "scale")
 
@@ -31,7 +31,10 @@ def wants_baseline(given: Mapping[str, Any]) -> bool | None:
 def suits_baseline(survey: Survey, facts: TableFacts) -> bool:
     if survey.wants_baseline is not None:
         return survey.wants_baseline
-    waveforms = sum(series.vibrates and series.period < MAX_VIBRATION_PERIOD_S for series in facts.series)
+    waveforms = sum(
+        series.vibrates and series.period < (MAX_OSCILLATION_PERIOD_S if series.oscillates else MAX_NOISE_PERIOD_S)
+        for series in facts.series
+    )
     if survey.is_recorded:
         quantities = len(
             {name for each in survey.holdings if each.recorded for name in quantities_of_any_machine(each.recorded)}

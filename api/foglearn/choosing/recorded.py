@@ -17,7 +17,7 @@ _KINDS: Final = {
     "device": "as describing the sensor's radio, processor or battery",
     "label": "as marks of faults",
     "hexadecimal": "as hexadecimal text that packs several values (see `fogctl docs gateways`)",
-    "incomplete": "as missing from some recordings",
+    "incomplete": "as missing from some recordings or machines",
     "rare": "as missing from some machines",
     "constant": "as constant",
     "text": "as giving no numbers",

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping
 from math import isfinite
 from typing import Final
 
+import msgspec
+
 from fog_common.errors import FogError, WireError
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.states import ENDED_STATES
@@ -74,11 +76,12 @@ def record_baseline_report(entry: JobEntry, content: Buffer | None) -> str | Non
     if job.inputs is None or not entry.file.learns_machines:
         return None
     try:
-        job.report = baseline_report(
-            read_baselines("the model", content or b"", job.inputs), job.inputs.features, job.rounds
+        report = baseline_report(
+            read_baselines("the model", content or b"", job.inputs), job.inputs.features, job.rounds, job.roster
         )
     except FogError as error:
         return None if job.stop_reason else str(error)
+    job.report_json = msgspec.json.encode(report).decode()
     return None
 
 

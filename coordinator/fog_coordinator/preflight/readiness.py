@@ -8,7 +8,7 @@ hold the data.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal
+from typing import Final, Literal
 
 from msgspec import Struct
 
@@ -22,6 +22,9 @@ from fog_coordinator.state.problem_texts import merge_similar_problems
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.quorum_and_deadline import quorum_size
+
+LOST_NODE_S: Final = 90.0
+"""Long enough for a board to restart."""
 
 WaitReason = Literal[
     "absent",  # the node was never seen, is offline, or is being drained
@@ -105,19 +108,23 @@ def skippable_nodes(
 
     A node can be skipped if it only holds data, and is absent or has not become ready within `rules.prepare_s`. The
     job's quorum (the fraction of data nodes that a round needs) must be below 1, and the remaining nodes must reach it.
+    A job that learns machines also starts without those that stay absent, since the others' baselines do not need them.
     """
     pending_nodes = list(pending)
     names = {item.node for item in pending_nodes}
     if not names:
         return ()
+    are_lost = file.learns_machines and all(
+        not item.online and now - item.since >= LOST_NODE_S for item in pending_nodes
+    )
     needs_all = (
-        file.stragglers.quorum >= 1.0
+        (file.stragglers.quorum >= 1.0 and not are_lost)
         or any(item.online and now - item.since < rules.prepare_s for item in pending_nodes)
         or any(assignment.movable and assignment.node in names for assignment in job.assignments)
     )
     ready_count = sum(name not in names for name in job.roster)
     if needs_all or not names <= set(job.roster):
         return None
-    if ready_count < quorum_size(file.stragglers.quorum, len(job.roster)):
+    if ready_count < (1 if are_lost else quorum_size(file.stragglers.quorum, len(job.roster))):
         return None
     return tuple(sorted(names))

@@ -16,7 +16,9 @@ ENOUGH_CYCLES: Final = 20
 MAX_NAMED_MACHINES: Final = 12
 
 
-def baseline_report(model: FleetBaselines, features: Sequence[str], round_number: int) -> ModelReport:
+def baseline_report(
+    model: FleetBaselines, features: Sequence[str], round_number: int, roster: Sequence[str] = ()
+) -> ModelReport:
     total, count = model.coverage, max(1, round(model.machine_count))
     coverages = [machine.coverage for machine in model.machines]
     coverages = coverages or [Coverage(total.rows / count, total.seconds / count, total.cycles / count)]
@@ -31,7 +33,7 @@ def baseline_report(model: FleetBaselines, features: Sequence[str], round_number
         kind="anomalies",
         summary=summary,
         findings=tuple(_findings(model, features)),
-        notes=tuple(_notes(model, coverages)),
+        notes=tuple(_notes(model, coverages, roster)),
         round=round_number,
         metric=MEAN_SCORE,
         value=total.score_sum / windows if windows else None,
@@ -93,7 +95,9 @@ def _is_short(coverage: Coverage) -> bool:
     return coverage.rows < ENOUGH_ROWS or 0 < coverage.seconds < ENOUGH_S or 1 <= coverage.cycles < ENOUGH_CYCLES
 
 
-def _notes(model: FleetBaselines, coverages: Sequence[Coverage]) -> Iterator[str]:
+def _notes(model: FleetBaselines, coverages: Sequence[Coverage], roster: Sequence[str]) -> Iterator[str]:
+    if model.machines and (lost := [roster[slot] for slot in sorted({*range(len(roster))} - {*model.slots})]):
+        yield f"The machines of {format_list(lost)} are not learned, and get the fleet's baseline. Train again when they are back."
     if any(map(_is_short, coverages)):
         whose = "" if all(map(_is_short, coverages)) else f" of {_names(model, lambda each: _is_short(each.coverage))}"
         yield (

@@ -55,8 +55,8 @@ def job_report(entry: JobEntry, kept_round: int = 0) -> ModelReport | UnsetType:
     It is UNSET for a job that does not train, or whose file this release cannot read.
     """
     job = entry.job
-    if job.report:
-        return job.report
+    if stored := job.report:
+        return stored
     try:
         file = entry.file
         judged_by = _test_metrics(entry)

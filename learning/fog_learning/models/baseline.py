@@ -24,6 +24,7 @@ from fog_common.wire.data.baselines import (
     MachineName,
 )
 from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.types import MAX_FLEET_ITEMS
 from fog_learning.job.model_traits import BASELINE
 from fog_learning.models.layers import Flatten, Linear, NearestCentre, Shape
 from fog_learning.models.spec import Block, ModelSpec
@@ -94,6 +95,8 @@ class FleetBaselines(Struct, frozen=True):
     machine_count: Amount
     coverage: Coverage
     """The sum over all machines."""
+    slots: Annotated[tuple[int, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    """Those of the job whose machines have arrived."""
     format: int = BASELINES_FORMAT
 
     def baseline_of(self, machine: MachineBaseline) -> Baseline:

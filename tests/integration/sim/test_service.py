@@ -12,6 +12,7 @@ from fog_agent.daemon.supervisor import MIN_STABLE_UPTIME_S
 from fog_agent.shared.policy import Policy
 from fog_common.files.store import stored_file
 from fog_common.wire.api.jobs import ModelCard
+from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import ExportParts, MeasuredMemory, SessionMemory, TensorSpec
 from fog_learning.methods.serve.entry import EntryTask
@@ -192,6 +193,21 @@ def test_a_model_in_parts_is_kept_from_an_agent_that_would_drop_them_from_its_si
     world.wait_until(lambda: len(world.servers(job)) == 2)
     servers = world.servers(job)
     assert "ridge and kmeans need 0.3.0" in servers["node-2"].note and "0.3.0" not in (servers["node-1"].note or "")
+
+
+def test_an_agent_that_would_ignore_the_machines_is_refused_the_model_baseline():
+    world = ServingWorld(2)
+    world.wait(3.0)
+    node = world.coordinator.core.node_table.get("node-2")
+    node.profile = replace(node.profile, version="0.3.0")
+    version = standin_version(b"pumps")
+    world.coordinator.files.put(b"pumps")
+    export = version.exports["float32"]
+    exports = {"float32": replace(export, signature=replace(export.signature, baselines=Baselines()))}
+    job = world.submit(serving_job(world.coordinator.core.models.add(replace(version, exports=exports)).ref))
+    world.wait_until(lambda: len(world.servers(job)) == 2)
+    servers = world.servers(job)
+    assert "baseline needs 0.4.0" in servers["node-2"].note and "0.4.0" not in (servers["node-1"].note or "")
 
 
 def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():

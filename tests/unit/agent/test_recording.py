@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import io
 import math
+import re
 import shutil
 from itertools import chain, islice, repeat
 from pathlib import Path
@@ -181,6 +182,17 @@ def test_the_limit_bounds_all_recordings_together_and_what_fitted_is_usable(tmp_
     assert state.state == "stopped" and "policy.record.max_mb" in state.reason
     assert len(load(node, "second", labelled=False, windows=WINDOWS if source == "pump" else None).train_x)
     assert "policy.record.max_mb" in node.start("third", source)
+
+
+def test_a_recording_says_at_its_start_that_the_limit_will_end_it_early(tmp_path):
+    node = RecordingNode(tmp_path, {"record": {"sources": ["pump", "fan"], "max_mb": 40}})
+    for source, days in (("pump", 1), ("fan", 7)):
+        node.start(source, source, duration_s=days * 86_400)
+        node.run(waves(), seconds=10)
+    assert node.states("pump")[0].reason == ""
+    assert re.match(
+        r"it will end early, after about 2.\d days, .* MB; raise policy.record.max_mb", node.states("fan")[0].reason
+    )
 
 
 def test_a_recording_ends_before_the_disk_is_full(node, monkeypatch):

@@ -214,20 +214,41 @@ def test_another_model_takes_the_place_of_the_chosen_one_with_its_keys(tmp_path)
         (10, 5 + noise(0) / 20, "values"),
         (0.02, np.sin(ROWS / 18) + noise(0) / 20, "values"),
         (10, np.sin(ROWS) + noise(0) / 5, "spectral"),
+        (0.1, np.sin(ROWS) + noise(0) / 5, "spectral"),
         (0.002, noise(0), "spectral"),
     ],
-    ids=["slow", "steady", "slow but read often", "oscillating", "fast noise"],
+    ids=["slow", "steady", "slow but read often", "oscillating", "oscillating quickly", "fast noise"],
 )
 def test_anomalies_are_sought_in_the_spectrum_only_of_vibrations(tmp_path, period_s, signal, features):
-    job = here(table(tmp_path / "log.csv", time=times(period_s), a=signal), task="anomalies")
+    file = table(tmp_path / "log.csv", time=times(period_s), a=signal)
+    job = here(file, task="anomalies", changes={"model.name": "kmeans"})
     assert job["model"] == {"name": "kmeans", "features": features} and job["data"]["windows"]["time"] == "time"
+    is_waveform = features == "spectral" and period_s < 1
+    assert here(file, task="anomalies")["model"] == (job["model"] if is_waveform else {"name": "baseline"})
+
+
+@pytest.mark.parametrize(
+    "key", [{"model.features": "values"}, {"evaluation.false_alarms": 0.05}, {"data.train_limit": 200}]
+)
+def test_a_key_of_kmeans_keeps_that_model(tmp_path, key):
+    job = here(table(tmp_path / "log.csv", time=times(10), a=noise(0)), task="anomalies", changes=key)
+    assert (job["model"]["name"], job["data"]["windows"]["length"]) == ("kmeans", 30)
+
+
+def test_nodes_may_lack_columns_unless_one_is_too_old_for_baselines(tmp_path):
+    (tmp_path / "b").mkdir()
+    fleet = DataFleet().add("a", table(tmp_path / "log.csv", time=times(10), flow=noise(0), heat=noise(1)))
+    fewer = table(tmp_path / "b/log.csv", time=times(10), flow=noise(2))
+    assert valid(choose_job(fleet.add("b", fewer), "log", task="anomalies"))["data"]["features"] == ["flow", "heat"]
+    chosen = choose_job(fleet.add("b", fewer, version="0.3.0"), "log", task="anomalies")
+    assert valid(chosen)["model"]["name"] == "kmeans" and "needs an upgrade of b" in str(chosen.warnings)
 
 
 def test_interleaved_machines_with_lasting_states_are_classified_in_windows(tmp_path):
     state = np.where(ROWS // 300 % 2, "worn", "calm")
     file = table(tmp_path / "log.csv", stamp=times(1, ROWS // 2), tag=np.where(ROWS % 2, "p", "q"), a=noise(0), s=state)
     job = here(file, label="s")
-    assert job["model"] == {"name": "ridge", "features": "spectral"}
+    assert job["model"] == {"name": "ridge", "features": "spectral", "test_unseen_machines": True}
     assert job["data"]["windows"] == {"length": 32, "step": 5, "time": "stamp", "group": "tag"}
 
 
@@ -252,7 +273,7 @@ def test_a_long_table_with_numbers_and_words_needs_no_question(tmp_path):
     names = np.where(ROWS % 2, "sensor.flow", "switch.pump")
     states = np.where(ROWS % 2, noise(0).astype(str), np.where(ROWS // 100 % 2, "on", "off"))
     job = here(table(tmp_path / "history.csv", entity_id=names, state=states, last_changed=times(5)))
-    assert job["model"]["name"] == "kmeans" and job["data"]["windows"]["time"] == "last_changed"
+    assert job["model"]["name"] == "baseline" and job["data"]["windows"]["time"] == "last_changed"
 
 
 # -- nodes and their policies --------------------------------------------------------------
@@ -315,7 +336,7 @@ def test_a_private_camera_gets_a_private_job_that_spends_a_part_of_the_budget(tm
 
 
 @pytest.mark.parametrize("withhold", ["", "data_stats"])
-def test_a_sensors_recording_trains_on_the_quantities_that_all_nodes_have(tmp_path, withhold):
+def test_a_sensors_recording_trains_on_the_quantities_of_any_node_and_with_kmeans_of_all(tmp_path, withhold):
     odd = 'a: "b" #c'
     file = table(
         tmp_path / "day.csv",
@@ -327,6 +348,8 @@ def test_a_sensors_recording_trains_on_the_quantities_that_all_nodes_have(tmp_pa
     fleet = DataFleet().add("a", file, recording("sensor", "", quantities=("on", odd, "flow")), withhold)
     fleet.add("b", file, recording("sensor", "", quantities=("on", odd), other_quantities=("flow",)), withhold)
     job = valid(choose_job(fleet, "day"))
+    assert job["model"] == {"name": "baseline"} and job["data"]["features"] == ["on", odd, "flow"]
+    job = valid(choose_job(fleet, "day", changes={"model.name": "kmeans"}))
     assert job["model"] == {"name": "kmeans", "features": "values"} and job["data"]["features"] == ["on", odd]
     assert job["data"]["windows"] == {"length": 30, "step": 5, "time": "time", "group": "recording"}
 

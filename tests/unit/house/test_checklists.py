@@ -159,7 +159,9 @@ def test_every_api_request_is_registered_under_its_command():
 
 def test_every_model_with_traits_exists_and_each_one_from_sums_can_be_fitted():
     assert TRAITS.keys() <= MODELS.keys() | NON_ZOO_MODELS.keys()
-    assert {name for name, traits in TRAITS.items() if traits.is_from_sums} == SUMS_MODELS.keys()
+    assert {
+        name for name, traits in TRAITS.items() if traits.is_from_sums and not traits.learns_machines
+    } == SUMS_MODELS.keys()
     assert traits_of("mlp") == traits_of(None) == traits_of(["ridge"]) == ModelTraits()
 
 

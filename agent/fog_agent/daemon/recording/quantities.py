@@ -44,6 +44,8 @@ _FORMAT_1_DEVICE: Final = re.compile(
 _CELL_VOLTS: Final = (0.9, 4.5)
 _RADIO_BANDS_MHZ: Final = ((314, 316), (433, 435), (863, 928))
 MIN_COUNTER_RISES: Final = 3
+MIN_RARE_STEPS: Final = 20
+"""What few machines have, and has changed less often, may come from a passing radio."""
 
 
 class _Quantity(NamedTuple):
@@ -79,7 +81,8 @@ def quantity_kinds(recordings: Sequence[Recording], names: Sequence[str]) -> dic
     for name, quantity in numeric.items():
         if name not in kinds and (kind := "device" if name in device else _kind_of(quantity, numeric)):
             kinds[name] = kind
-    return kinds | dict.fromkeys(_rare_among_machines(recordings, numeric.keys() - kinds.keys()), "rare")
+    rare = _rare_among_machines(recordings, numeric.keys() - kinds.keys())
+    return kinds | {name: "rare" if sum(numeric[name].steps) >= MIN_RARE_STEPS else "incomplete" for name in rare}
 
 
 def _kind_of(quantity: _Quantity, others: Mapping[str, _Quantity]) -> str:

@@ -32,6 +32,8 @@ class SeriesPattern(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """For how many rows a series usually goes on with the same class and no gap, rounded down to a power of two."""
     vibrates: bool = False
     """Whether most readings swing quickly around their level."""
+    oscillates: bool = False
+    """Whether they do so with a rhythm, which noise does not."""
 
 
 class TablePatterns(Struct, frozen=True, kw_only=True, omit_defaults=True):

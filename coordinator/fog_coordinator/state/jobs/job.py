@@ -179,8 +179,8 @@ class Job(Struct, dict=True):
     """The digest of the file with the initial weights on the job's nodes."""
     layout: HashOrNone = ""
     """A digest of the names, types and shapes of the model's tensors as most workers built it, or '' if unknown."""
-    report: ModelReport | UnsetType = UNSET
-    """The report of a model that tests itself, which is read from its result."""
+    report_json: Annotated[str, Meta(max_length=1 << 23)] | UnsetType = UNSET
+    """The report of a model that tests itself, which is made from its result."""
     adopted: bool = False
     """Whether the job's table was recovered from a node, in which case rounds may be missing from its history."""
     worker_refusals: Annotated[dict[Id, WorkerRefusal], Meta(max_length=MAX_FLEET_ITEMS)] = field(
@@ -356,6 +356,10 @@ class Job(Struct, dict=True):
             return process_bytes
         one_version_bytes = self.serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0)
         return process_bytes + 2 * one_version_bytes
+
+    @property
+    def report(self) -> ModelReport | None:
+        return msgspec.json.decode(self.report_json, type=ModelReport) if self.report_json else None
 
     @property
     def source_names(self) -> Sequence[str]:

@@ -83,6 +83,7 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
         layout=layout,
         steady_rows=_usual_run(is_break, by_rows=is_recorded),
         vibrates=2 * sum(_vibrates(signal, is_fast) for signal in signals) > len(signals),
+        oscillates=2 * sum(_vibrates(signal, is_fast=False) for signal in signals) > len(signals),
     )
 
 

@@ -8,6 +8,8 @@ import numpy as np
 
 from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT
 from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.text import printable
+from fog_learning.data.errors import DataError
 from fog_learning.models.baseline_outputs import Array, window_features, without_spikes
 
 
@@ -28,4 +30,9 @@ def baseline_feed(signature: Signature, arrays: Mapping[str, Array]) -> dict[str
             if 0 < (rows := baselines.machine(number).long_rows) <= windows.shape[2]:
                 history[numbers == number] = window_features(without_spikes(windows[numbers == number, :, -rows:]))
     short = np.ascontiguousarray(windows[:, :, -spec.shape[2] :])
+    for row in np.flatnonzero(numbers).tolist() if baselines.optional else ():
+        absent = {*np.flatnonzero(np.isnan(short[row, :, -1])).tolist()} - {*baselines.machine(numbers[row]).lacks}
+        if absent:
+            name = printable(signature.features[min(absent)], 128)
+            raise DataError(f"row {row + 1}: its machine was learned with {name!r}, so that column needs numbers")
     return {spec.name: short, MACHINE_INPUT: numbers, HISTORY_INPUT: history}

@@ -36,6 +36,8 @@ CONSTANT_TOLERANCE: Final = 0.05
 """A quantity that never changed is taken to vary by this share of its value, or of 1."""
 MAX_STEADY_SHARE: Final = 0.1
 """A window is in one state if its standard deviation is below this share of the step between the states."""
+GLITCH_EXCESS: Final = 5.0
+"""What recurs but forms no state is learned with the rest, unless it is so far out that it would blind the model."""
 STOP_SCORE: Final = 1.3
 MIN_SLOW_CYCLES: Final = 14
 SLOW_CYCLE_S: Final = 6 * 3600
@@ -69,6 +71,7 @@ class MachineFit:
         self.scores = scores_of(states, self.short.features)
         self.long = _with_usual_quantities(sample.long.points())
         long = self._fit_long(sample.long_rows, windowing.period or 1)
+        self.findings += [Finding(time, time, column, 1.0, True, 1) for time, column in sample.spikes]
         self.baseline = Baseline(tuple(states), long, sample.long_rows if long else 0)
 
     @property
@@ -107,12 +110,22 @@ class MachineFit:
                 rare_states += states
                 is_common[windows_of(group)] = False
                 self.findings.append(self._finding(points, group, self._window_time)._replace(is_left_out=False))
+            elif self._are_glitches(group):
+                is_learned[windows_of(group)] = is_common[windows_of(group)] = False
+                self.findings.append(self._finding(points, group, self._window_time))
         self.short = points.where(is_learned)
         self._unit, self._constant_floor = _scales(points.where(is_common))
         members = [is_member & is_common for is_member in members]
         return [
             _fit(points.where(each), blocks[each], self._floor(shares)) for each in members if each.any()
         ] + rare_states
+
+    def _are_glitches(self, group: list[Stretch]) -> bool:
+        """Whether these are single readings that are absurd beside a quantity that does vary."""
+        lengths = [np.ptp(self.short.times[stretch.windows]) for stretch in group]
+        varies = np.median(np.hsplit(self.short.features, 2)[1][:, group[0].column]) > 0
+        is_far = np.median([stretch.excess for stretch in group]) > GLITCH_EXCESS
+        return bool(varies and is_far and np.median(lengths) <= 1.05 * self._window_time)
 
     def _rare_states(self, windows: Array, excess: Array, blocks: Array) -> list[Gaussian]:
         """Return a state for these outliers and one for the way there, or none if they are only the tail of the rest."""

@@ -17,6 +17,11 @@ MAX_IMPORTANCE: Final = 1000.0
 BATCH_VALUES: Final = 1 << 19
 POSITIONS_PER_WINDOW: Final = 32
 """A longer window is not taken at every row, but at about so many places along its length."""
+SPIKE_STEPS: Final = 3.0
+"""A lone spike leaves the other readings by this many large steps between rows, which in noise is 8 deviations."""
+MAX_LONE_SPIKES: Final = 8
+"""If a part of the recording has more in one quantity, they belong to the machine."""
+MAX_NAMED_SPIKES: Final = 100
 
 
 class Points(NamedTuple):
@@ -81,6 +86,8 @@ class MachineSample:
         self.rows = 0
         self.cycle: Cycle | None = None
         self.long_rows = 0
+        self.spikes: list[tuple[float, int]] = []
+        """The time and the column of the lone spikes that were smoothed away."""
         self.short = PrioritySample(2 * quantities)
         self.long = PrioritySample(2 * quantities)
         self._windowing = windowing
@@ -101,6 +108,7 @@ class MachineSample:
         ends = found.window_ends(length, stride, has_quantity)
         if not len(ends):
             return
+        self._smooth_lone_spikes(found)
         batches = np.array_split(ends, ceil(len(ends) * length * self._quantities / BATCH_VALUES))
         features = np.vstack([window_features(found.windows(batch, length)) for batch in batches])
         self.short.add(features, found.times[ends], stride, limit)
@@ -142,6 +150,21 @@ class MachineSample:
         levels, squares = np.hsplit((sums[count:] - sums[:-count])[is_whole] / count, 2)
         features = features_of_moments(levels, squares - levels * levels)
         self.long.add(features, times[count - 1 :][is_whole], self._bucket_rows, limit)
+
+    def _smooth_lone_spikes(self, found: GroupRows) -> None:
+        for column, all_values in enumerate(found.values.T):
+            rows = np.flatnonzero(~np.isnan(all_values))
+            if len(rows) < 20:
+                continue
+            values = all_values[rows]
+            smooth = without_spikes(np.append(values, values[-2]))
+            low, high = np.quantile(smooth, [0.02, 0.98])
+            limit = max(SPIKE_STEPS * np.quantile(abs(np.diff(values)), 0.95), high - low)
+            spikes = np.flatnonzero(abs(values - smooth[1:]) > limit)
+            if limit and len(spikes) <= MAX_LONE_SPIKES:
+                all_values[rows[spikes]] = smooth[1:][spikes]
+                self.spikes += [(time, column) for time in found.times[rows[spikes]].tolist()]
+        del self.spikes[MAX_NAMED_SPIKES:]
 
     def _add_to_buckets(self, rows: Array) -> None:
         rest, rest_rows = self._rest

@@ -8,13 +8,16 @@ these on. So they go up a star or a tree with the round, and never down to other
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from functools import cached_property
 from typing import Annotated, Any, Final
 
 import msgspec
 import numpy as np
 from msgspec import Meta
+from msgspec.structs import replace
 
 from fog_common.disclosure import problem_of, public
 from fog_common.errors import FogError, OpError
@@ -35,7 +38,8 @@ from fog_learning.sums.baseline.fleet import FleetSums, Offer, histograms_of
 from fog_learning.training.backends.baseline_machines import NodeMachines
 from fog_learning.training.backends.sums import TOO_FAR_FOR_MASKS
 
-ATTACHMENT_PREFIX: Final = "+"
+_ATTACHMENT: Final = re.compile(r"\+[0-9]{1,6}")
+"""An attachment is named after its slot."""
 _OFFERS: Final = msgspec.msgpack.Decoder(Annotated[list[Offer], Meta(max_length=MAX_MACHINES + 1)])
 
 
@@ -149,15 +153,15 @@ class BaselineBackend(BackendDefaults):
         if self.job.privacy.secure:
             if any(abs(mean).max() > MAX_MASKED_BUFFER for mean in update.values()):
                 raise OpError(public(TOO_FAR_FOR_MASKS))
-        elif offers:
-            update[f"{ATTACHMENT_PREFIX}{slot}"] = _as_tensor(offers)
+        elif is_last:
+            update[f"+{slot}"] = _as_tensor(offers)
         return {"weights": update}, {"examples": examples}
 
     def _detach(self, inputs: Mapping[str, Any]) -> tuple[dict[str, Any], Arrays]:
         """Take the attachments out of an op's inputs. Those of a new update are checked, and replace no other."""
         plain, attachments = dict(inputs), Arrays()
         for key, value in inputs.items():
-            names = [name for name in value if name.startswith(ATTACHMENT_PREFIX)] if isinstance(value, Arrays) else []
+            names = [name for name in value if _ATTACHMENT.fullmatch(name)] if isinstance(value, Arrays) else []
             for name in names:
                 if key == "sum":
                     attachments[name] = value[name]
@@ -168,20 +172,18 @@ class BaselineBackend(BackendDefaults):
         return plain, attachments
 
     def _offers_in(self, attachment: np.ndarray[Any, Any]) -> list[Offer]:
-        try:
+        with suppress(msgspec.MsgspecError, UnicodeError, RecursionError):
             offers: list[Offer] = _OFFERS.decode(attachment.tobytes())
-        except (msgspec.MsgspecError, UnicodeError, RecursionError):
-            offers = []
-        if not offers or not all(offer.machine.fits(len(self._job_inputs.features)) for offer in offers):
-            raise OpError(public("the baselines in an update are damaged"))
-        return offers
+            if all(offer.machine.fits(len(self._job_inputs.features)) for offer in offers):
+                return offers
+        raise OpError(public("the baselines in an update are damaged"))
 
     def _result(self, sent: Arrays, histograms: np.ndarray[Any, Any], attachments: Arrays) -> Arrays:
         offers = [offer for name in sorted(attachments) for offer in self._offers_in(attachments[name])]
         if len(offers) > MAX_LEARNED_MACHINES:
             raise OpError(public(f"a model holds up to {MAX_LEARNED_MACHINES} machines; train one for each site"))
         model = FleetSums(self._job_inputs).baselines(_sums_in(sent), histograms, offers)
-        return Arrays({BASELINES_TENSOR: _as_tensor(model)})
+        return Arrays({BASELINES_TENSOR: _as_tensor(replace(model, slots=tuple(sorted(map(int, attachments)))))})
 
 
 def _as_weights(sums: Mapping[str, Any], examples: float) -> Arrays:

@@ -17,7 +17,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data import DataError, LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
-from fog_learning.data.series.resampling import Resampler
+from fog_learning.data.series.resampling import Resampler, resample_series
 from fog_learning.data.series.stream import WindowStream
 from fog_learning.job.table_format import TableFormat
 from fog_learning.validation.job_reader import job_from
@@ -338,3 +338,21 @@ def test_a_file_that_lacks_a_quantity_of_the_model_is_refused(tmp_path: Path):
     dataset = load(write(tmp_path, "entity_id,state,time", two_sensors()))
     with pytest.raises(DataError, match=r"has no readings of 'sensor\.power'"):
         predict(write(tmp_path, "entity_id,state,time", two_sensors()[:40]), dataset)
+
+
+def test_a_file_and_a_live_sensor_give_the_same_rows():
+    for seed in range(300):
+        rng = np.random.default_rng(seed)
+        count, gap = rng.integers(1, 60), rng.choice([5, 25, 30])
+        times = rng.choice([0, 1, 5, 10, 30, 70], count).cumsum().astype(float)
+        quantities = rng.integers(0, 3, count)
+        values = np.where(rng.random(count) < 0.3, np.nan, rng.integers(0, 99, count))
+        live = Resampler(10, gap, features=2, labels=1)
+        rows = [
+            row for reading in zip(times, quantities, values, strict=True) for row in live.add(*reading)
+        ] + live.finish()
+        ticks, resampled = resample_series(
+            [(times[quantities == n], values[quantities == n]) for n in range(3)], 2, 10, gap
+        )
+        assert ticks.tolist() == [row.tick for row in rows], seed
+        np.testing.assert_allclose(resampled, np.reshape([row.values for row in rows], (-1, 3)))

@@ -52,7 +52,9 @@ def cast_with_nulls(texts: ArrowArray, arrow_type: ArrowArray) -> ArrowArray | N
     texts = compute.utf8_trim_whitespace(texts)
     missing = compute.is_in(texts, value_set=to_arrow_strings(ARROW_NULL_VALUES))
     try:
-        return compute.if_else(missing, pa.nulls(len(texts), pa.string()), texts).cast(arrow_type)
+        texts = compute.if_else(missing, pa.nulls(len(texts), pa.string()), texts)
+        texts[:16].cast(arrow_type)  # Arrow words an error for every value that fails, which is slow
+        return texts.cast(arrow_type)
     except pa.ArrowInvalid:
         return None
 

@@ -160,7 +160,13 @@ def test_a_privacy_budget_keeps_the_counts_on_the_node_as_withholding_does(
     monkeypatch.setattr(feeds, "Feed", lambda *_, reports_counts, machines: allowed.append(reports_counts))
     sources = {"door": SimpleNamespace(kind="rtsp", names_machines=False)}
     setup = SimpleNamespace(
-        sources=sources, brokers={}, withhold=withhold, privacy_budgets=budgets, state_dir=tmp_path, job="j"
+        sources=sources,
+        brokers={},
+        withhold=withhold,
+        privacy_budgets=budgets,
+        state_dir=tmp_path,
+        job="j",
+        machine_place=lambda *_: None,
     )
     feeds.Feeds(None, setup, "pets", SimpleNamespace(sources=("door",), events=None))
     assert allowed == [expected]
