@@ -122,6 +122,12 @@ class Session:
 
         return load_settings(self.config or os.environ.get("FOGLEARN_CONFIG")).methods
 
+    def from_environment(self) -> Session:
+        """Return the session with the connection's variables, for a command that has no options for them."""
+        keys = ("broker", "fleet", "user", "password_file", "config")
+        values: dict[str, Any] = {key: os.environ.get(f"FOGLEARN_{key.upper()}") or None for key in keys}
+        return Session(self.out, **values)
+
     @property
     def names_fleet(self) -> bool:
         """Whether an option, the environment or a configuration file names a fleet."""

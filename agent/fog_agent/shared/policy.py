@@ -110,7 +110,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     `rating` withholds the model's metrics on the node's held-out data (with
     `evaluation.where: federated` under `fedavg`, `fog`, `gossip`, `fcddt`, `centralized` or `network_aware`), so the
     job's metrics come from the other nodes. `own_model` withholds the node's personalised model, which is written to
-    `models` in the state folder instead. `data_stats` withholds everything that `fogctl data stats` asks for. `drift`
+    `models` in the state folder instead, and its machines' own baselines, so they get the fleet's.
+    `data_stats` withholds everything that `fogctl data stats` asks for. `drift`
     switches the measurement of drift off. With `drift` or `class_counts`, the node does not report which classes a
     served model answers with. `rating` also covers a served model's accuracy, and the comparison of two versions on
     labelled rows during a rollout.

@@ -153,7 +153,9 @@ def _as_old_clients_see_it(old: Signature, new: Signature) -> Signature:
     assert new.windows
     if old.windows.length < new.windows.length or old.inputs[0].name != new.inputs[0].name:
         return new
-    return replace(new, inputs=old.inputs, windows=replace(new.windows, length=old.windows.length))
+    return replace(
+        new, inputs=old.inputs, windows=replace(new.windows, length=old.windows.length, resampled=old.windows.resampled)
+    )
 
 
 def _input_units(signature: Signature) -> str:

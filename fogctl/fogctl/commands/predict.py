@@ -156,7 +156,7 @@ def predict(
         if format:
             raise ConfigError("--format applies only to tables; leave it out")
         require_extra("video", "av", purpose="reading a video or a camera")
-    path = _model_file(session, result.expanduser())
+    path = _model_file(session.from_environment(), result.expanduser())
     declaration = parse_declaration(image, None, classes, boxes)
     declaration.check_file(path)
     learner_card = None if path.suffix == ".onnx" else read_learner_card(path)
@@ -261,7 +261,12 @@ def _numpy_card_for_onnx(path: Path) -> ModelCard | None:
     if (card := read_detector_card(path)) is not None:
         return card
     card = read_sums_card(path)
-    if card is not None and traits_of(card.model.get("name")).learns_machines:
+    if (
+        card is not None
+        and traits_of(card.model.get("name")).learns_machines
+        and find_spec("onnx")
+        and find_spec("onnxruntime")
+    ):
         return card
     return card if card is not None and (is_pretrained(card.model) or find_spec("torch") is None) else None
 

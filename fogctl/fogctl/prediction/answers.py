@@ -27,6 +27,7 @@ from fog_learning.data.arrays import fits_float32, to_torch_compatible
 from fog_learning.data.requests.prediction_inputs import PredictionInputs, align_sources, load_prediction_inputs
 from fog_learning.data.requests.served_columns import format_names, mixed_up_warning
 from fog_learning.data.tables.files import table_suffix
+from fog_learning.job.model_traits import traits_of
 from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.results.loaded import LoadedModel, MarkedValueError, load
@@ -80,6 +81,10 @@ def predict_from_result(
     # Find each example's row in every source.
     samples, row_indices = align_sources(samples_by_file)
     notes = [*assumptions(model.card), *samples.notes]
+    if traits_of(model.card.model.get("name")).learns_machines:
+        notes.append(
+            "only the short window of one baseline is used; for the answers of serving, pip install 'foglearn[export]'"
+        )
     if ALL_SOURCES in samples_by_source:
         notes += _column_order_notes(model, samples_by_source[ALL_SOURCES])
     if model.card.version1 and not model.features and any(map(table_suffix, paths.values())):

@@ -21,5 +21,5 @@ class LogOptions(NamedTuple):
     def refuse_without_log(self) -> None:
         if self != LogOptions():
             raise ConfigError(
-                "--alarms and --machine need a table of readings and the model `baseline`; see `fogctl docs anomalies`"
+                "--alarms and --machine need a table of readings, the model `baseline` and the extra `export`; see `fogctl docs anomalies`"
             )

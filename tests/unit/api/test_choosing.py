@@ -16,6 +16,7 @@ from fog_common.wire.data.recordings import RecordedDataset, RecordingState
 from fog_learning.data.base import LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.series.windows import read_prediction_windows
+from fog_learning.data.tables.reader import parts as table_parts
 from fog_learning.job.sections import NodeSelector
 from fog_learning.job.windows import Windows
 from foglearn.jobfile import checked_spec
@@ -233,6 +234,15 @@ def test_anomalies_are_sought_in_the_spectrum_only_of_vibrations(tmp_path, perio
 def test_a_key_of_kmeans_keeps_that_model(tmp_path, key):
     job = here(table(tmp_path / "log.csv", time=times(10), a=noise(0)), task="anomalies", changes=key)
     assert (job["model"]["name"], job["data"]["windows"]["length"]) == ("kmeans", 30)
+
+
+def test_a_large_log_is_judged_by_a_sample_that_misses_no_change(tmp_path, monkeypatch):
+    file = table(tmp_path / "log.csv", time=times(10), a=noise(0), fixed=ROWS * 0, valve=(ROWS == 777) * 1)
+    whole = here(file, task="anomalies")
+    monkeypatch.setattr(table_parts, "SAMPLED_RUN_VALUES", 800)
+    monkeypatch.setattr(table_parts, "SAMPLE_VALUES", 2400)
+    assert here(file, task="anomalies")["data"] == whole["data"] | {"missing": "drop"}
+    assert whole["data"]["ignore"] == ["fixed"]
 
 
 def test_nodes_may_lack_columns_unless_one_is_too_old_for_baselines(tmp_path):

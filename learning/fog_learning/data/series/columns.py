@@ -175,9 +175,10 @@ class _SeriesReader:
         """Return the model's feature for each name that stands for one in another spelling, as serving finds them."""
         if self.purpose != "prediction":
             return {}
+        recased = self.positions.keys() - {*self.source.names}
         matches = {
             name: feature
-            for name, feature in _matched_features(names, self.options.features).items()
+            for name, feature in _matched_features(names, self.options.features, recased).items()
             if name != feature
         }
         if matches:
@@ -501,8 +502,8 @@ class _SeriesReader:
         return is_missing
 
 
-def _matched_features(names: Collection[str], features: Sequence[str]) -> dict[str, str]:
-    matcher = ColumnMatcher(features)
+def _matched_features(names: Collection[str], features: Sequence[str], renamed: Collection[str] = ()) -> dict[str, str]:
+    matcher = ColumnMatcher(features, renamed)
     matcher.learn(names)
     return matcher.columns_by_name
 

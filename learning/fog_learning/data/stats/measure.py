@@ -51,12 +51,9 @@ def survey_dataset(
         return summary
     if summary.patterns is None or summary.patterns.series is None:
         return measure_dataset(read_dataset_columns(name, path, label, format), min_rows, {}, withhold_classes, True)
-    # The other rows may lack a value, or change one.
+    # The other rows may lack a value.
     columns = {name: replace(column, missing=None) for name, column in summary.columns.items()}
-    roles = summary.patterns.roles
-    constants = [name for name, role in roles.items() if role == "constant" and columns[name].kind != "word"]
-    patterns = replace(summary.patterns, roles=roles | dict.fromkeys(constants, "category"))
-    return replace(summary, rows=source.all_rows, columns=columns, patterns=patterns)
+    return replace(summary, rows=source.all_rows, columns=columns)
 
 
 def measure_dataset(

@@ -7,7 +7,7 @@ other blocks, and send histograms, from which the thresholds follow. Their machi
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from math import exp, log, sqrt
+from math import exp, log
 from typing import Annotated, Final
 
 import numpy as np
@@ -20,7 +20,7 @@ from fog_learning.models.baseline import Amount, Baseline, Coverage, FleetBaseli
 from fog_learning.models.baseline_outputs import arrays_of
 from fog_learning.strategies.base import Arrays
 from fog_learning.sums.base import Array, symmetric_matrix, upper_triangle
-from fog_learning.sums.baseline.gaussians import BLOCKS, MARGIN, BlockGaussian, block_sums, threshold_of
+from fog_learning.sums.baseline.gaussians import BLOCKS, BlockGaussian, block_sums, noise_threshold, threshold_of
 from fog_learning.sums.baseline.machine import FLOOR, LONG_FLOOR, MachineFit, blocks_of
 from fog_learning.sums.baseline.sampling import Points
 
@@ -38,7 +38,7 @@ MAX_RESTLESS_DULLING: Final = 12.0
 """The same for the median over the quantities of a very restless machine."""
 MIN_CYCLING_SHARE: Final = 0.15
 """A machine keeps its own baseline, which notices a stop, if this share of its quantities follows a cycle."""
-MIN_RESTLESSNESS: Final = 2.5
+MIN_RESTLESSNESS: Final = 2.0
 """A machine is restless if its threshold is this many times that of Gaussian noise with the same mean distance."""
 MIN_RESTLESS_WINDOWS: Final = 2000
 """Any short recording looks restless."""
@@ -97,7 +97,7 @@ class FleetSums:
             model.stored(
                 FLEET_MARGIN * threshold_of(BIN_EDGES, counts)
                 if counts.sum() > 0.5
-                else _noise_threshold(2 * self._quantities)
+                else noise_threshold(2 * self._quantities)
             )
             for model, counts in zip(self.gaussians(sums), histograms, strict=True)
         )
@@ -126,11 +126,6 @@ def histograms_of(fit: MachineFit, models: Sequence[BlockGaussian]) -> Array:
 
 def _views(fit: MachineFit) -> list[Points]:
     return [fit.short, fit.long] if fit.baseline.long else [fit.short]
-
-
-def _noise_threshold(features: float) -> float:
-    """Return about the threshold that so many independent Gaussian features would get."""
-    return MARGIN * (features + 2.33 * sqrt(2 * features) + 3)
 
 
 def _common_long_rows(sums: Mapping[str, Array]) -> int:
@@ -170,7 +165,7 @@ def _fleet_is_better(own: Baseline, coverage: Coverage, fleet: Baseline) -> bool
     quantities = len(dulling) // 2
     cycling = np.count_nonzero(arrays_of(own.long)[1].any(1)) / len(dulling) if own.long else 0.0
     threshold = own.states[0].threshold
-    restlessness = threshold / _noise_threshold(threshold * coverage.score_sum / max(1, coverage.windows))
+    restlessness = threshold / noise_threshold(threshold * coverage.score_sum / max(1, coverage.windows))
     if cycling < MIN_CYCLING_SHARE and restlessness > MIN_RESTLESSNESS and coverage.windows >= MIN_RESTLESS_WINDOWS:
-        return bool(np.median(dulling[:quantities]) <= min(MAX_RESTLESS_DULLING, restlessness**1.5))
+        return bool(np.median(dulling[:quantities]) <= min(MAX_RESTLESS_DULLING, restlessness**2))
     return len(own.states) == 1 and own.long is None and bool(dulling.max() <= MAX_DULLING)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import sqrt
 from typing import Final
 
 import numpy as np
@@ -12,6 +13,8 @@ from fog_learning.sums.base import Array
 BLOCKS: Final = 5
 SHRINKAGE: Final = 0.1
 """The share of each variance that is added, so that no relation between quantities is taken as exact."""
+TIGHT_SHRINKAGE: Final = 0.01
+"""The same for levels whose relations hold in every block, as those of a pump at a changing load do."""
 WANDER: Final = 0.3
 """How much a feature is distrusted if it differs more between the blocks than within them."""
 QUANTILE: Final = 0.99
@@ -38,10 +41,17 @@ def threshold_of(distances: Array, weights: Array) -> float:
     return max(MIN_THRESHOLD, MARGIN * float(weighted_quantile(distances, weights, QUANTILE)))
 
 
+def noise_threshold(features: float) -> float:
+    """Return about the threshold that so many independent Gaussian features would get."""
+    return MARGIN * (features + 2.33 * sqrt(2 * features) + 3)
+
+
 class BlockGaussian:
     """Takes the `block_sums` of (features - shift) / scale. `floor` is a variance that is added in those units."""
 
-    def __init__(self, sums: Array, floor: Array | float, shift: Array, scale: Array) -> None:
+    def __init__(
+        self, sums: Array, floor: Array | float, shift: Array, scale: Array, shrinkage: Array | float = SHRINKAGE
+    ) -> None:
         self._sums, self._shift, self._scale = sums, shift, scale
         counts, mean, covariance = _moments(sums.sum(0))
         self.windows = float(counts.max())
@@ -49,7 +59,7 @@ class BlockGaussian:
         by_block = map(_moments, sums)
         between = sum(count * (block_mean - mean) ** 2 for count, block_mean, _ in by_block) / counts.clip(1)
         share = (between / self.variances).clip(0, 0.999)
-        self._slack = floor + self.variances * (SHRINKAGE + WANDER * (share / (1 - share)) ** 2)
+        self._slack = floor + self.variances * (shrinkage + WANDER * (share / (1 - share)) ** 2)
 
     def unseen_distances(self, features: Array, blocks: Array) -> Array:
         """Return each window's squared Mahalanobis distance from the other blocks, or from all if those are empty."""
@@ -70,7 +80,7 @@ class BlockGaussian:
         counts, mean, covariance = _moments(sums)
         deviations = np.sqrt(self.variances + self._slack)
         variances, axes = np.linalg.eigh((covariance + np.diag(self._slack)) / np.outer(deviations, deviations))
-        whitening = (axes / np.sqrt(variances.clip(SHRINKAGE / 2))) @ axes.T
+        whitening = (axes / np.sqrt(variances.clip(TIGHT_SHRINKAGE / 2))) @ axes.T
         return self._shift + mean * self._scale, whitening * ((counts > 0.5) / deviations / self._scale)[:, None]
 
 

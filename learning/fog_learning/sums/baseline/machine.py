@@ -14,7 +14,16 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.models.baseline import MAX_STATES, Baseline, Gaussian
 from fog_learning.models.baseline_outputs import scores_of
 from fog_learning.sums.base import Array
-from fog_learning.sums.baseline.gaussians import BLOCKS, BlockGaussian, block_sums, threshold_of, weighted_quantile
+from fog_learning.sums.baseline.gaussians import (
+    BLOCKS,
+    SHRINKAGE,
+    TIGHT_SHRINKAGE,
+    BlockGaussian,
+    block_sums,
+    noise_threshold,
+    threshold_of,
+    weighted_quantile,
+)
 from fog_learning.sums.baseline.outliers import (
     LONG_REACH,
     REACH,
@@ -38,6 +47,8 @@ MAX_STEADY_SHARE: Final = 0.1
 """A window is in one state if its standard deviation is below this share of the step between the states."""
 GLITCH_EXCESS: Final = 5.0
 """What recurs but forms no state is learned with the rest, unless it is so far out that it would blind the model."""
+MAX_TIGHT_RISE: Final = 1.5
+"""Relations are trusted if that raises the threshold by at most this factor, and not above that of plain noise."""
 STOP_SCORE: Final = 1.3
 MIN_SLOW_CYCLES: Final = 14
 SLOW_CYCLE_S: Final = 6 * 3600
@@ -58,7 +69,7 @@ class Finding(NamedTuple):
 class MachineFit:
     """`short` and `long` are the windows that were learned, and `scores` are those of the short ones."""
 
-    def __init__(self, sample: MachineSample, windowing: Windowing) -> None:
+    def __init__(self, sample: MachineSample, windowing: Windowing, has_timestamps: bool = True) -> None:
         self.rows, self.cycle = sample.rows, sample.cycle
         self.findings: list[Finding] = []
         self._window_time = (windowing.length - 1) * (windowing.period or 1)
@@ -70,7 +81,7 @@ class MachineFit:
         states = self._fit_states()
         self.scores = scores_of(states, self.short.features)
         self.long = _with_usual_quantities(sample.long.points())
-        long = self._fit_long(sample.long_rows, windowing.period or 1)
+        long = self._fit_long(sample.long_rows, windowing.period or 1, has_timestamps)
         self.findings += [Finding(time, time, column, 1.0, True, 1) for time, column in sample.spikes]
         self.baseline = Baseline(tuple(states), long, sample.long_rows if long else 0)
 
@@ -139,9 +150,9 @@ class MachineFit:
         states = [_fit(points.where(part), blocks[part], floor) for part in parts if len(part)]
         return states if scores_of(states, mean) > 1 else []
 
-    def _fit_long(self, rows: int, period: float) -> Gaussian | None:
+    def _fit_long(self, rows: int, period: float, has_timestamps: bool) -> Gaussian | None:
         cycle, points, floor = self.cycle, self.long, self._floor(LONG_FLOOR)
-        if cycle is None or (cycle.rows * period > SLOW_CYCLE_S and self.cycles < MIN_SLOW_CYCLES):
+        if cycle is None or (has_timestamps and cycle.rows * period > SLOW_CYCLE_S and self.cycles < MIN_SLOW_CYCLES):
             return None
         faults = [each for each in self.findings if each.end > each.start]
         points = points.where(_outside(points, faults, rows * period))
@@ -228,11 +239,19 @@ def _scales(points: Points) -> tuple[Array, Array]:
     return np.append(deviations**2, deviations), np.append(tolerances**2, tolerances)
 
 
-def _block_gaussian(points: Points, blocks: Array, floor: Array) -> BlockGaussian:
+def _block_gaussian(points: Points, blocks: Array, floor: Array, shrinkage: Array | float = SHRINKAGE) -> BlockGaussian:
     shift = np.nan_to_num(np.average(points.features, 0, points.weights))
-    return BlockGaussian(block_sums(points.features - shift, points.weights, blocks), floor, shift, np.ones(len(shift)))
+    return BlockGaussian(
+        block_sums(points.features - shift, points.weights, blocks), floor, shift, np.ones(len(shift)), shrinkage
+    )
 
 
 def _fit(points: Points, blocks: Array, floor: Array) -> Gaussian:
-    model = _block_gaussian(points, blocks, floor)
-    return model.stored(min(1e15, threshold_of(model.unseen_distances(points.features, blocks), points.weights)))
+    fitted = []
+    for shrinkage in (SHRINKAGE, TIGHT_SHRINKAGE):
+        model = _block_gaussian(points, blocks, floor, np.repeat([shrinkage, SHRINKAGE], len(floor) // 2))
+        threshold = threshold_of(model.unseen_distances(points.features, blocks), points.weights)
+        fitted.append(model.stored(min(1e15, threshold)))
+    loose, tight = fitted
+    features = np.count_nonzero(np.ptp(points.features, axis=0) > 0)
+    return tight if tight.threshold <= min(MAX_TIGHT_RISE * loose.threshold, noise_threshold(features)) else loose

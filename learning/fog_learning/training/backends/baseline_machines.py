@@ -46,6 +46,7 @@ class NodeMachines:
         reader = MachineReader(files.train, options)
         first = reader.first
         self._features, self._windowing, self._time = reader.features, first.windowing, first.time
+        self._has_timestamps = first.time is not None and first.time.kind == "time"
         self._conventions = reader.conventions
         if len(self._features) > MAX_QUANTITIES:
             raise DataError(
@@ -62,7 +63,7 @@ class NodeMachines:
         while samples:
             machine, sample = samples.popitem()
             if sample.short.points().weights.sum() >= MIN_WINDOWS:
-                self.fits[machine] = MachineFit(sample, self._windowing)
+                self.fits[machine] = MachineFit(sample, self._windowing, self._has_timestamps)
             else:
                 self._too_short.append(machine)
         if not self.fits:
@@ -97,7 +98,7 @@ class NodeMachines:
         return samples
 
     def coverage(self, fit: MachineFit, with_scores: bool) -> Coverage:
-        seconds = fit.rows * self._windowing.period if self._time and self._time.kind == "time" else 0.0
+        seconds = fit.rows * self._windowing.period if self._has_timestamps else 0.0
         weights = fit.short.weights * with_scores
         figures = (fit.rows, seconds, fit.cycles, weights.sum(), weights @ (fit.scores > 1), weights @ fit.scores)
         return Coverage(*np.array(figures, float).clip(0, 1e15).tolist())

@@ -170,9 +170,10 @@ def test_predict_matches_another_programs_log_and_ends_with_its_alarms(trained, 
     )
     log.loc[1300:1310, "fault"] = 1
     log.to_csv(tmp_path / "december.csv", index=False)
-    _, output, _ = fogctl(
+    code, output, errors = fogctl(
         capsys, "predict", "m", str(tmp_path / "december.csv"), "--machine", "big", "--alarms", "--draw", str(tmp_path)
     )
+    assert code == 0, errors
     text = " ".join(output.split())
     assert (
         "1 alarm: start length peak cause 2026-03-14T00:10:0" in text and " x flow 5" in text and " normal " not in text

@@ -80,6 +80,11 @@ def test_a_fault_in_the_recording_is_named_with_its_time_and_is_not_learned(tmp_
     finds_only(trained, faulty, 1800, within=12)
 
 
+def test_a_clog_shows_in_the_relation_of_quantities_although_the_load_varies_far_more(tmp_path):
+    load = 0.75 + 0.2 * np.sin(np.arange(3000) / 40)
+    finds_only(Trained(tmp_path, pump(load)), scaled(pump(load[:900], 1), 600, 900, flow=0.85), 600, within=20)
+
+
 def test_a_stop_in_the_recording_is_named_and_still_raises_an_alarm(tmp_path):
     speed = cycling(7200)
     speed[3600:4200] = 0

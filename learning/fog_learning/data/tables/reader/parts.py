@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from itertools import pairwise
 from typing import Final
 
-from fog_learning.data.tables.reader.source import Batch, ReadReport, Size, TableSource
+from fog_common.wire.data.recorded_tables import is_recorded_table
+from fog_learning.data.tables.reader.field_values import is_missing
+from fog_learning.data.tables.reader.source import ArrowArray, Batch, ReadReport, Size, TableSource
 
 PART_VALUES: Final = 400_000
 SAMPLE_VALUES: Final = 1_200_000
@@ -55,28 +58,53 @@ def parts_of(sources: Sources) -> Iterator[Sources]:
 
 
 def sample_of(sources: Sources) -> tuple[Sources, int]:
-    """Return runs of rows from all over the table, and the number of all its rows."""
+    """Return runs of rows from all over the table, and the number of all its rows.
+
+    The row in which a column first changes is among them, so that only a constant column looks constant.
+    """
     import pyarrow as pa
 
-    kept: list[tuple[TableSource, Batch]] = []
+    if is_recorded_table(sources[0][0].names):  # it has one pattern throughout, and counting lines is quick
+        rows = sum(size.rows for file, positions in sources for size in file.measure(positions))
+        return next(parts_of(sources)), rows
+    kept: list[tuple[int, TableSource, Batch]] = []
     stride, number, rows = 1, 0, 0
-    for file, _ in sources:
-        run_rows = max(1, SAMPLED_RUN_VALUES // len(file.names))
-        for batch in file.batches(range(len(file.names)), (), ReadReport()):
+    constants = dict.fromkeys(range(len(sources[0][1])), "")
+    for file, positions in sources:
+        run_rows = max(1, SAMPLED_RUN_VALUES // len(positions))
+        for batch in file.batches(range(len(positions)), (), ReadReport()):
             rows += len(batch.lines)
+            changes = {*_first_changes([batch.columns[position] for position in positions], constants)}
             for start in range(0, len(batch.lines), run_rows):
-                if number % stride == 0:
-                    run = slice(start, start + run_rows)
-                    copies = [pa.concat_arrays([column[run]]) for column in batch.columns]  # a slice keeps its batch
-                    kept.append((file, Batch(batch.lines[run], copies)))
-                    if len(kept) > SAMPLE_VALUES // SAMPLED_RUN_VALUES:
-                        kept, stride = kept[::2], 2 * stride
+                singles = [row for row in changes if start <= row < start + run_rows]
+                edges = sorted({start, start + run_rows, *singles, *(row + 1 for row in singles)})
+                for first, end in pairwise(edges):
+                    rank = 0 if first in changes else number
+                    if rank % stride == 0:  # copied, because a slice would keep its whole batch in memory
+                        copies = [pa.concat_arrays([column[first:end]]) for column in batch.columns]
+                        kept.append((rank, file, Batch(batch.lines[first:end], copies)))
                 number += 1
+                if number > stride * max(1, SAMPLE_VALUES // SAMPLED_RUN_VALUES):
+                    stride *= 2
+                    kept = [entry for entry in kept if entry[0] % stride == 0]
     held = (
-        (HeldRows(file, [run for origin, run in kept if origin is file], ReadReport()), positions)
+        (HeldRows(file, [run for _, origin, run in kept if origin is file], ReadReport()), positions)
         for file, positions in sources
     )
     return tuple(held), rows
+
+
+def _first_changes(columns: list[ArrowArray], constants: dict[int, str]) -> Iterator[int]:
+    """Yield the rows in which columns leave their value in `constants`, and take these columns out of it."""
+    for position in list(constants):
+        for text in columns[position].unique()[:8]:
+            if is_missing(text.as_py()):
+                continue
+            if constants[position] not in ("", text.as_py()):
+                del constants[position]
+                yield columns[position].index(text).as_py()
+                break
+            constants[position] = text.as_py()
 
 
 def is_large(sources: Sources) -> bool:
