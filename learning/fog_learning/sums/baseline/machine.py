@@ -253,5 +253,5 @@ def _fit(points: Points, blocks: Array, floor: Array) -> Gaussian:
         threshold = threshold_of(model.unseen_distances(points.features, blocks), points.weights)
         fitted.append(model.stored(min(1e15, threshold)))
     loose, tight = fitted
-    features = np.count_nonzero(np.ptp(points.features, axis=0) > 0)
+    features = int(np.count_nonzero(np.ptp(points.features, axis=0) > 0))
     return tight if tight.threshold <= min(MAX_TIGHT_RISE * loose.threshold, noise_threshold(features)) else loose
