@@ -116,7 +116,9 @@ def seconds(table: pd.DataFrame) -> Array:
 
 def in_alarm(answers: pd.DataFrame, times: Array) -> Array:
     """Return for each time whether an alarm stands, by the rule of `--hold`."""
-    answer_times, flags = seconds(answers), answers["anomaly"].tolist()
+    # An answer within a gap counts for the next row, or else a standing alarm would seem to begin anew there.
+    answer_times = times[np.searchsorted(times, seconds(answers)).clip(max=len(times) - 1)]
+    flags = answers["anomaly"].tolist()
     states, lead_s = [False], 0.0
     for step_s, previous, flag in zip(np.diff(answer_times).tolist(), flags, flags[1:], strict=False):
         if flag == previous:

@@ -229,7 +229,7 @@ class Builder:
 
 def debian_version(version: str, checkout: Path) -> str:
     """Spell a version so that apt sorts builds by the time of their commit, and before the release that they lead to."""
-    release, _, commit = version.partition(".dev0+g")
+    release, commit = version.partition(".dev")[0], version.partition("+g")[2]
     if not commit:
         return version.replace(".dev", "~dev")
     seconds = subprocess.check_output(["git", "-C", checkout, "log", "-1", "--format=%ct", "HEAD"], text=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import platform
+import re
 import shlex
 import shutil
 import subprocess
@@ -57,7 +58,8 @@ exec systemd-nspawn --boot --directory root --machine "$NAME" --register=no --ke
 
 def debs(arch: str = NATIVE_ARCH, python: str = "3.11") -> list[Path]:
     """Return the .deb files that `make packages` has built, or skip the test if there are none."""
-    files = sorted((ROOT / f"dist/{arch}-python{python}").glob(f"*_{version().replace('.dev0', '~dev*')}_*.deb"))
+    pattern = re.sub(r"\.dev\d+", "~dev*", version())
+    files = sorted((ROOT / f"dist/{arch}-python{python}").glob(f"*_{pattern}_*.deb"))
     if not files:
         pytest.skip(f"no packages for {arch}; run `make packages ARCH={arch} PY={python}`")
     return files

@@ -9,8 +9,8 @@ import re
 from pathlib import Path
 from typing import Final
 
-_DECLARED_VERSION: Final = "0.4.0.dev0"
-"""The version of a release, or that of the next one with `.dev0`."""
+_DECLARED_VERSION: Final = "0.4.0.dev1"
+"""The version of a release, or that of the next one with `.devN`. Raise N to tell newer agents from older ones."""
 
 
 def version(package: str = "foglearn") -> str:

@@ -39,17 +39,18 @@ MIN_VERSION_FOR_AGENT_LOG: Final = "0.3.0"
 """The oldest agent that keeps its own log, and sends it."""
 MIN_VERSION_FOR_CA_CHANGE: Final = "0.3.0"
 """The oldest agent that can move to a new certificate authority."""
-MIN_VERSION_FOR_BASELINES: Final = "0.4.0"
-"""The oldest agent that knows the model `baseline`. An older one would serve it without its machines."""
-_VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})")
+MIN_VERSION_FOR_BASELINES: Final = "0.4.0.dev1"
+"""The oldest agent that knows the model `baseline`. The last commit of 0.3.0 announces 0.4.0.dev0."""
+_VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})(?:\.dev([0-9]{1,9}))?")
 
 
 def is_before(version: str, other: str) -> bool:
-    """Whether `version` is older than `other`, by major, minor and patch number. False if either cannot be parsed."""
+    """Whether `version` is older than `other`, or False if either cannot be parsed. `.devN` counts if both have it."""
     first, second = _VERSION_PATTERN.match(version), _VERSION_PATTERN.match(other)
     if first is None or second is None:
         return False
-    return [*map(int, first.groups())] < [*map(int, second.groups())]
+    count = 4 if first[4] and second[4] else 3
+    return [*map(int, first.groups()[:count])] < [*map(int, second.groups()[:count])]
 
 
 def version_mismatch(agent_version: str, min_coordinator_version: str) -> str | None:
@@ -158,6 +159,6 @@ def _describe_versions(agent_version: str) -> str:
 
 
 def _sanitise_version(version: str) -> str:
-    """Return only the three numbers of a version, dropping any other text that a node has put into it."""
+    """Return only the numbers of a version, dropping any other text that a node has put into it."""
     match = _VERSION_PATTERN.match(version)
     return match[0] if match is not None else "of an unknown version"

@@ -16,11 +16,10 @@ from fog_common.ids import validate_id
 from fog_common.wire.api.recordings import RecordingReport
 from fog_common.wire.api.requests import ChangeRecording, ReadRecordings
 from fog_common.wire.data.recordings import ENDS_EARLY, MAX_DURATION_S, class_name_problem
-from fog_common.wire.text import format_list, group_nodes_by_text, printable
+from fog_common.wire.text import format_list
 from fogctl.selection import parse_duration_s, parse_node_selector
 from fogctl.session import Session
 from fogctl.show import recordings as show
-from fogctl.show.output import write_note
 from foglearn.long_work import long_work
 
 if TYPE_CHECKING:
@@ -86,7 +85,7 @@ def record(
             session.out.note(f"not on {format_list(report.skipped)}: no source {source}, or an agent too old for it")
         _raise_unless_all_did_it(report, "recording has started")
         if not wait and request.duration_s > MAX_UNCHECKED_S:
-            report = _warn_of_early_end(session, client, name, report)
+            report = _report_after_measuring(session, client, name, report)
         if wait:
             nodes = tuple(node.node for node in report.nodes)
             session.out.note(f"recording {source} as {name} on {format_list(nodes)}")
@@ -154,7 +153,7 @@ def _ask(client: Client, request: ChangeRecording | ReadRecordings) -> Recording
     return report
 
 
-def _warn_of_early_end(session: Session, client: Client, name: str, report: RecordingReport) -> RecordingReport:
+def _report_after_measuring(session: Session, client: Client, name: str, report: RecordingReport) -> RecordingReport:
     if not any(dataset.kind == "sensor" for node in report.nodes for dataset in node.datasets):
         return report
     session.out.note("recording; measuring for a few seconds whether it will fit on the disk")
@@ -163,14 +162,9 @@ def _warn_of_early_end(session: Session, client: Client, name: str, report: Reco
     while True:
         time.sleep(1)
         report = replace(_ask(client, ReadRecordings(_new_token(), name, nodes)), skipped=report.skipped)
-        latest = {node.node: one for node in report.nodes for each in node.datasets for one in each.recordings[-1:]}
-        if client.now() > give_up_at or all(one.duration_s - one.left_s >= MEASURING_S for one in latest.values()):
-            break
-    for line in group_nodes_by_text(
-        (node, one.reason) for node, one in latest.items() if one.reason.startswith(ENDS_EARLY)
-    ):
-        write_note(f"warning: {printable(line)}")
-    return report
+        latest = [one for node in report.nodes for each in node.datasets for one in each.recordings[-1:]]
+        if client.now() > give_up_at or all(one.duration_s - one.left_s >= MEASURING_S for one in latest):
+            return report
 
 
 def _wait(session: Session, client: Client, request: ReadRecordings) -> RecordingReport:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from fog_common.wire.api.recordings import RecordingReport
-from fog_common.wire.data.recordings import RecordedDataset
+from fog_common.wire.data.recordings import ENDS_EARLY, RecordedDataset
 from fog_common.wire.text import format_list, group_nodes_by_text, printable
 from fogctl.show.output import format_bytes, format_duration, format_table
 
@@ -44,7 +44,8 @@ def recording_lines(report: RecordingReport) -> list[str]:
                 ]
             )
             if recording.reason:
-                reasons.append((node, printable(f"{dataset.name} {recording.number}: {recording.reason}", 600)))
+                prefix = "warning: " if recording.reason.startswith(ENDS_EARLY) else ""
+                reasons.append((node, printable(f"{prefix}{dataset.name} {recording.number}: {recording.reason}", 600)))
     if not rows:
         return failure_lines(report) or ["no recordings; `fogctl docs record` shows how to make one"]
     table = format_table(_COLUMNS, rows, optional_columns=("SOURCE", "SIZE"))

@@ -201,7 +201,7 @@ def test_versions_are_pinned():
     services = compose()["services"]
     assert set(services) == {"mosquitto", "coordinator", "prometheus", "grafana"}
     for service in services.values():
-        assert re.fullmatch(r"[a-z/-]+:v?\d+\.\d+\.\d+(\.dev0)?", service["image"]), service["image"]
+        assert re.fullmatch(r"[a-z/-]+:v?\d+\.\d+\.\d+(\.dev\d+)?", service["image"]), service["image"]
     assert re.match(r"FROM python:\d+\.\d+\.\d+-", (DEPLOY / "coordinator.Dockerfile").read_text())
 
 

@@ -22,6 +22,7 @@ from fog_learning.job.windows import Windows
 from foglearn.jobfile import checked_spec
 from foglearn.training import ChosenJob, choose_job, choose_local_job, question_error, require_packages
 from support.data_fleet import DataFleet
+from support.releases import AFTER_0_3_0
 
 DINO = "facebook/dinov2-small"
 ROWS = np.arange(1200)
@@ -250,7 +251,7 @@ def test_nodes_may_lack_columns_unless_one_is_too_old_for_baselines(tmp_path):
     fleet = DataFleet().add("a", table(tmp_path / "log.csv", time=times(10), flow=noise(0), heat=noise(1)))
     fewer = table(tmp_path / "b/log.csv", time=times(10), flow=noise(2))
     assert valid(choose_job(fleet.add("b", fewer), "log", task="anomalies"))["data"]["features"] == ["flow", "heat"]
-    chosen = choose_job(fleet.add("b", fewer, version="0.3.0"), "log", task="anomalies")
+    chosen = choose_job(fleet.add("b", fewer, version=AFTER_0_3_0.version), "log", task="anomalies")
     assert valid(chosen)["model"]["name"] == "kmeans" and "needs an upgrade of b" in str(chosen.warnings)
 
 

@@ -62,6 +62,8 @@ def test_node_and_job_status_name_both_versions_until_the_node_is_compatible(ver
 
 def test_versions_compare_by_their_numbers():
     assert is_before("0.9.0", "0.10.0") and not is_before("0.2.0rc1", "0.2.0") and not is_before("", "0.2.0")
+    assert is_before("0.4.0.dev0+g11be9a0f", "0.4.0.dev1") and not is_before("0.4.0", "0.4.0.dev1")
+    assert not is_before("0.3.0.dev0", "0.3.0")
 
 
 def test_this_version_follows_the_last_one_in_the_changelog():

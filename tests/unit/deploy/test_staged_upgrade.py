@@ -13,7 +13,7 @@ import pytest
 from support.broker import require_program
 from support.paths import ROOT
 
-OLD, NEW = "1.2.0.dev0+gffffffff", "1.2.0.dev0+g00000000"
+OLD, NEW = "1.2.0.dev0+gffffffff", "1.2.0.dev1+g00000000"
 
 
 def test_apt_sorts_builds_by_the_time_of_their_commit_and_before_their_release(tmp_path):
