@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.2
 MAX_WAIT_POLL_S: Final = 30.0
 MAX_UNCHECKED_S: Final = 6 * 3600
-MEASURING_S: Final = 10.0
+MEASURING_S: Final = 10
 """A longer recording of a sensor is followed for so long, by when its node knows whether the room will last."""
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the recorded data set.")]
@@ -158,13 +158,13 @@ def _report_after_measuring(session: Session, client: Client, name: str, report:
         return report
     session.out.note("recording; measuring for a few seconds whether it will fit on the disk")
     nodes = tuple(node.node for node in report.nodes)
-    give_up_at = client.now() + 2 * MEASURING_S
-    while True:
+    for _ in range(2 * MEASURING_S):
         time.sleep(1)
         report = replace(_ask(client, ReadRecordings(_new_token(), name, nodes)), skipped=report.skipped)
         latest = [one for node in report.nodes for each in node.datasets for one in each.recordings[-1:]]
-        if client.now() > give_up_at or all(one.duration_s - one.left_s >= MEASURING_S for one in latest):
-            return report
+        if all(one.duration_s - one.left_s >= MEASURING_S for one in latest):
+            break
+    return report
 
 
 def _wait(session: Session, client: Client, request: ReadRecordings) -> RecordingReport:

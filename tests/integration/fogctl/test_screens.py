@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.api.requests import ReadJob
-from fog_common.wire.data.recordings import RecordedDataset, RecordingState
+from fog_common.wire.data.recordings import ENDS_EARLY, RecordedDataset, RecordingState
 from fog_common.wire.serving.monitoring import DriftState
 from fog_coordinator.api import serving_status
 from fog_coordinator.planning.planner import model_spec_of
@@ -252,8 +252,8 @@ def recordings(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         report = RecordingReport(nodes=(NodeRecordings(node="pi-1", datasets=(dataset,) if states else ()),))
         monkeypatch.setattr("fogctl.commands.recordings._ask", lambda *_: report)
 
-    running = RecordingState(number=1, state="recording", duration_s=86_400, left_s=86_400, count=0, size_bytes=0)
-    answer_with(running)
+    running = RecordingState(number=1, state="recording", duration_s=86_400, left_s=86_390, count=20, size_bytes=1000)
+    answer_with(replace(running, reason=f"{ENDS_EARLY}, after about 11 hours"))
     terminal.run_commands("data record pump --as day --for 24h")
     running = replace(running, left_s=3600, count=165_600, size_bytes=8_280_000)
     answer_with(running)

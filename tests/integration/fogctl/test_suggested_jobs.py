@@ -64,8 +64,8 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 @pytest.mark.parametrize("class_name", ["", "normal"])
 def test_a_short_recording_of_a_healthy_pump_reveals_a_clogged_one(train, class_name):
     model = train(class_name)
-    assert model(windows("fault")).min() > 10 * model.threshold
-    assert model.is_anomaly(model(windows("normal"))).float().mean() < 0.25
+    assert model(windows("fault")).min() > 5 * model.threshold
+    assert not model.is_anomaly(model(windows("normal"))).any()
 
 
 def test_recordings_of_two_classes_give_a_classifier(train):

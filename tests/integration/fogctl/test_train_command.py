@@ -60,10 +60,14 @@ def test_a_short_series_is_warned_about_once_and_its_period_has_a_unit(capsys):
     flows = np.random.default_rng(0).normal(90, 1, 500)
     lines = (f"2026-03-01T08:{row // 60:02}:{row % 60:02},{flow:.2f}\n" for row, flow in enumerate(flows))
     Path("pump.csv").write_text("time,flow\n" + "".join(lines))
-    assert app.run(["train", "pump.csv", "--task", "anomalies"]) == 0
+    train = ["train", "pump.csv", "--task", "anomalies"]
+    assert app.run(train) == 0
+    assert "".join(capsys.readouterr()).count("The recording is short") == 1
+    train += ["--set", "model.name=kmeans"]
+    assert app.run(train) == 0
     err = " ".join(capsys.readouterr().err.split())
     assert err.count("warning: ") == 1 and "times as much data" in err and "at a period of 1 s" in err
-    assert app.run(["train", "pump.csv", "--task", "anomalies", "--out", "job.yaml"]) == 0
+    assert app.run([*train, "--out", "job.yaml"]) == 0
     assert "warning: a threshold from 100 windows is rough" in capsys.readouterr().err
 
 

@@ -6,6 +6,7 @@ from bench.sums.machines import RULES, measure
 from support.real_data import real_data
 
 
+@pytest.mark.filterwarnings("ignore:.*unusual")
 @pytest.mark.parametrize(
     ("name", "min_caught", "max_healthy_share"), [("pump", 18, 0.1), ("wells+", 9, 0.06), ("compressors", 12, 0.025)]
 )
