@@ -127,7 +127,11 @@ def pin_frozen_base(
     graph = description.graph
     assert graph is not UNSET
     if bool(graph.for_detector) != is_detector(model):
-        made_for = "the model detector" if graph.for_detector else models_where(lambda traits: traits.is_from_sums)
+        made_for = (
+            "the model detector"
+            if graph.for_detector
+            else models_where(lambda traits: traits.is_from_sums and traits.takes_base)
+        )
         raise ConfigError(
             f"model.source: {source} is a base for {made_for}, and {model['name']} needs it in another form; "
             "give the model's name on the hub, or its folder"

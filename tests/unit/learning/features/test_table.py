@@ -17,7 +17,7 @@ from fog_learning.features.feature import DEFAULT_JOB, Conflict, Feature, run_va
 from fog_learning.features.table import FEATURES, FEATURES_BY_NAME
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.job.sections import JobFile, Stragglers
-from fog_learning.job.sums import SumsParameters
+from fog_learning.job.sums import RidgeParameters
 from fog_learning.models.exits import EXIT_KEYS
 
 
@@ -31,7 +31,7 @@ def can_be_written(setting: str) -> bool:
     if section == "method" and inner:
         return inner == "name" or any(inner in method.plan.__struct_fields__ for method in METHODS.values())
     if section == "model" and inner:
-        own_keys = (*Pretrained.__struct_fields__, *SumsParameters.__struct_fields__)
+        own_keys = (*Pretrained.__struct_fields__, *RidgeParameters.__struct_fields__)
         return inner in ("name", "input_shape", "classes", "weights", *EXIT_KEYS, *own_keys)
     types = [inspect.type_info(JobFile)]
     for name in key.split("."):
