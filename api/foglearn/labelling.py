@@ -24,9 +24,11 @@ from fog_common.crypto.cipher import KEY_BYTES
 from fog_common.errors import ConfigError, Refused, WireError
 from fog_common.identity.envelopes import open_envelope
 from fog_common.identity.example_channel import OneTimeKey, decrypt, encrypt
+from fog_common.wire.api.alarms import Alarm, Machine
 from fog_common.wire.api.requests import ListJobs, ReadJob, ReadLoops, RelayExamples
 from fog_common.wire.api.retraining import LoopStatus
 from fog_common.wire.api.serving import ServingNodeInfo
+from fog_common.wire.data.evidence import HISTORY_S, MAX_PICTURE_SIDE, Evidence
 from fog_common.wire.data.examples import (
     MAX_EXAMPLES,
     MAX_PHOTO_SIDE,
@@ -303,12 +305,7 @@ class Labeller:
             raise ConfigError(f"{node} does not serve {model}")
         channel = self._channel(model, server, "label")
         with channel.lock:
-            channel.begin(OrderContent(labels=tuple(labels)), client.now())
-            try:
-                _poll(client, [channel], LABEL_WAIT_S)
-            finally:
-                if channel.is_waiting:
-                    channel.end(client.now(), problem=f"it has not answered within {LABEL_WAIT_S:g} s")
+            _ask(client, channel, OrderContent(labels=tuple(labels)))
             problems = channel.answer.label_problems if channel.answer else [channel.problem] * len(labels)
         pairs = zip(labels, problems, strict=True)
         return LabelsStored({label.key: printable(problem, 600) for label, problem in pairs if problem})
@@ -337,9 +334,58 @@ class Labeller:
                     nodes.append(NodeEvents(channel.node, channel.answer.events))
         return EventList(model, tuple(nodes))
 
+    def evidence(self, client: Client, alarm: Alarm, erase: bool = False) -> Evidence:
+        """Return an alarm's curves or photos, or erase them. If that fails, `problem` says why."""
+        if alarm.kind not in ("anomaly", "class"):
+            return Evidence(problem="an alarm of this kind has no evidence")
+        try:
+            servers = _one_for_each_node(servers_of(client, alarm.model))
+        except ConfigError:
+            servers = []
+        if (server := next((each for each in servers if each.info.node == alarm.node), None)) is None:
+            return Evidence(problem=f"{alarm.node} shows its evidence only while it serves {alarm.model}")
+        channel = self._channel(alarm.model, server, "erase" if erase else "evidence")
+        return _fetch_evidence(client, channel, OrderContent(episodes=alarm.episodes))
+
+    def history(self, client: Client, machine: Machine, span_s: float = HISTORY_S) -> Evidence:
+        """Return a machine's recent curves, and a camera's picture. If that fails, `problem` says why."""
+        if machine.state == "withheld":
+            return Evidence(problem=machine.reason)
+        name: tuple[str, str, str, ExampleAction] = (machine.model, machine.job, machine.node, "history")
+        channel = self._channels.get(name) or self._channels.setdefault(name, _Channel(*name))
+        return _fetch_evidence(
+            client, channel, OrderContent(machine=machine.machine, source=machine.source, span_s=span_s)
+        )
+
     def _channel(self, model: str, server: ModelServer, action: ExampleAction) -> _Channel:
         name = (model, server.job, server.info.node, action)
         return self._channels.get(name) or self._channels.setdefault(name, _Channel(*name))
+
+
+def _ask(client: Client, channel: _Channel, content: OrderContent) -> None:
+    """Carry out one order, to its end. The caller holds the channel's lock."""
+    channel.begin(content, client.now())
+    try:
+        _poll(client, [channel], LABEL_WAIT_S)
+    finally:
+        if channel.is_waiting:
+            channel.end(client.now(), problem=f"it has not answered within {LABEL_WAIT_S:g} s")
+
+
+def _fetch_evidence(client: Client, channel: _Channel, content: OrderContent) -> Evidence:
+    with channel.lock:
+        _ask(client, channel, content)
+        if channel.answer is None or (evidence := channel.answer.evidence) is None:
+            return Evidence(problem=f"{channel.node}: {channel.problem or 'its answer is empty'}")
+    if not all(0 < _jpeg_side(photo.jpeg) <= MAX_PICTURE_SIDE for photo in evidence.photos):
+        return Evidence(problem=f"{channel.node}: a photo is not a JPEG file of at most {MAX_PICTURE_SIDE} pixels")
+    return replace(
+        evidence,
+        quantities=tuple(replace(curve, name=printable(curve.name)) for curve in evidence.quantities),
+        photos=tuple(replace(photo, caption=printable(photo.caption)) for photo in evidence.photos),
+        causes=tuple(map(printable, evidence.causes)),
+        problem=printable(evidence.problem),
+    )
 
 
 def _locked(channels: Sequence[_Channel]) -> ExitStack:

@@ -33,6 +33,7 @@ from fog_common.wire.control.messages import (
 )
 from fog_common.wire.security.revoked_operators import RevokedOperators
 from fog_common.wire.tensors import Buffer
+from fog_coordinator.alarms.controller import AlarmController
 from fog_coordinator.files.stored_files import StoredFiles
 from fog_coordinator.fleet.ca_change import CaChange
 from fog_coordinator.fleet.enrolment import Enrolments
@@ -224,6 +225,7 @@ class Core:
             fleet_state, readable_tables, self.audit, self.operators, self.admit_node, self.wall_clock
         )
         self.ca_change = CaChange(fleet_state, self.enrolments, self.operators, self.wall_clock)
+        self.alarms = AlarmController(nonce, fleet_state, readable_tables, self.wall_clock)
         self._trace = DebugTrace()
         self._payload_limits_due_at: float | None = None
         """When to recompute the largest message size of each job, after a node has announced a new limit."""
@@ -239,7 +241,7 @@ class Core:
         """Handle a new connection to the broker. The nodes' silence is counted from now on."""
         self.ensure_started(now)
         self._trace.add(now, "connected")
-        self._watchdog.connected = True
+        self._watchdog.connected = self.alarms.states.is_connected = True
         self.node_table.start_listening(now)
         # RabbitMQ sends no retained presence messages to a wildcard subscription, so ask the nodes.
         if self.credentials.rabbitmq:
@@ -251,7 +253,7 @@ class Core:
         """Handle the loss of the broker connection. The nodes' silence is not counted until it is back."""
         self.ensure_started(now)
         self._trace.add(now, "disconnected")
-        self._watchdog.connected = False
+        self._watchdog.connected = self.alarms.states.is_connected = False
 
     def on_presence(self, now: float, presence: Presence) -> None:
         """Handle the news that a node has gone online or offline. An unknown node is asked to announce itself."""
@@ -458,6 +460,7 @@ class Core:
             self.registrar.on_timer(now)
             self.enrolments.sweep(now)
             self.ca_change.sweep(now)
+            self.alarms.on_timer(now)
             self.ingress.remove_revoked(now)  # an adopted or resumed job may bring back an old table
         for job, nodes in self._fleet_state.take_jobs_to_reconcile(now):
             self.adoption.adopt_serving_tables(now, self.job_table[job.id])

@@ -32,7 +32,8 @@ class CapturePolicy(Struct, frozen=True, forbid_unknown_fields=True):
     """The age at which an example is erased, with or without a label."""
     labellers: tuple[Id, ...] = ()
     """The operators who may see the captured examples on the fleet's page and label them there (`fogctl label`), and
-    who may see the values of this node's latest events. No role implies this right, and nobody has it by default.
+    who may see the values of this node's latest events and the evidence of its alarms. No role implies this right, and
+    nobody has it by default.
     """
 
     def allows(self, model: str) -> bool:

@@ -261,6 +261,11 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
                     "leave the key out to let the node choose"
                 )
         for name, source in self.sources.items():
+            if self.policy.alarms is not None and name in self.policy.privacy_budgets:
+                raise ValueError(
+                    f"policy.alarms: the source {name} has a privacy budget, and its scores would leave without noise; "
+                    "leave one of them out"
+                )
             for key in ("device", "video", "folder"):
                 if not source.address and may_hold_password(getattr(source, key)):  # a path is shown in logs
                     raise ValueError(

@@ -79,6 +79,7 @@ def measure_profile(
         labels=config.labels,
         sources={name: source.kind for name, source in config.sources.items()} or msgspec.UNSET,
         event_brokers=tuple(name for name, broker in config.brokers.items() if broker.publish_under) or msgspec.UNSET,
+        evidence_viewers=msgspec.UNSET if config.policy.alarms is None else config.policy.capture.labellers,
         links=dict(config.links),
         rows=config.policy.rows,  # the nodes with which this one may exchange training examples
         insecure=config.broker.insecure,

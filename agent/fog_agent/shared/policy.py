@@ -36,6 +36,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from fog_agent.shared.alarm_policy import AlarmPolicy
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.frozen_base import unneeded_base_digest
 from fog_agent.shared.module_trust import ModuleTrust
@@ -159,6 +160,10 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """
     record: RecordPolicy = RecordPolicy()
     """The cameras and sensors that operators may record into data sets on this node. None may be by default."""
+    alarms: AlarmPolicy | None = None
+    """Lets the coordinator know each machine's name or id, its state, its score and its alarms, with the names of the
+    quantities or classes that caused them. With `null`, the machines show as withheld.
+    """
     training: TrainingPolicy = TrainingPolicy()
     """When training on this node pauses or slows down. Serving goes on."""
 
@@ -433,6 +438,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
             parts.append(f"shows examples to {_format_names(self.capture.labellers)}")
         if self.record.sources:
             parts.append(f"records {_format_names(self.record.sources)} up to {self.record.max_mb:g} MB")
+        if self.alarms is not None:
+            parts.append(f"reports alarms, with evidence for {self.alarms.evidence_days:g} days")
         if self.training != TrainingPolicy():
             parts.append("training yields")
         if not parts:

@@ -41,6 +41,9 @@ MIN_VERSION_FOR_CA_CHANGE: Final = "0.3.0"
 """The oldest agent that can move to a new certificate authority."""
 MIN_VERSION_FOR_BASELINES: Final = "0.4.0.dev1"
 """The oldest agent that knows the model `baseline`. The last commit of 0.3.0 announces 0.4.0.dev0."""
+MIN_VERSION_FOR_ALARMS: Final = "0.4.0.dev1"
+"""The oldest agent that reports alarms."""
+
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})(?:\.dev([0-9]{1,9}))?")
 
 
@@ -111,6 +114,13 @@ def baseline_refusal(agent_version: str) -> str | None:
             f"{_describe_versions(agent_version)}; the model baseline needs {MIN_VERSION_FOR_BASELINES} or later: "
             "upgrade the node, or train with --set model.name=kmeans"
         )
+    return None
+
+
+def alarm_refusal(agent_version: str) -> str | None:
+    """Return why an agent of that version cannot report alarms, or None if it can."""
+    if is_before(agent_version, MIN_VERSION_FOR_ALARMS):
+        return f"{_describe_versions(agent_version)}; alarms need {MIN_VERSION_FOR_ALARMS} or later: upgrade the node"
     return None
 
 

@@ -38,6 +38,7 @@ from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import ENDED_STATES, FAILED, OFFLINE, PAUSED, PLACED_STATES, QUEUED, RUNNING, WAITING
 from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER_BY_USE
 from fog_common.wire.control.messages import WorkerState
+from fog_coordinator.alarms.consent import consent_warnings
 from fog_coordinator.api import plans
 from fog_coordinator.api.contributions import contribution_report
 from fog_coordinator.api.link_traffic import link_bytes, transfers
@@ -194,7 +195,12 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         byte_parts=_bytes_by_use(entry, records),
         link_bytes=link_bytes(core, job),
         transfers=transfers(core, job),
-        warnings=(*warning_lines(job), *unread_source_warnings(job, core.node_table), *result_warnings(entry)),
+        warnings=(
+            *warning_lines(job),
+            *unread_source_warnings(job, core.node_table),
+            *consent_warnings(job, core.node_table),
+            *result_warnings(entry),
+        ),
         notes=note_lines(job) or UNSET,
         energy_j=job.energy(),
         # A slot without data, as in reinforcement learning, can move to another node.

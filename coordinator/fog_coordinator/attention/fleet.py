@@ -11,6 +11,7 @@ from fog_common.wire.clocks import MAX_CLOCK_SKEW_S
 from fog_common.wire.text import format_list, mask_paths_and_numbers
 from fog_coordinator.api import job_status
 from fog_coordinator.api.nodes import clock_skew_s, node_problems
+from fog_coordinator.attention.alarms import alarm_items
 from fog_coordinator.attention.certificates import certificate_items
 from fog_coordinator.attention.models import ServedModel
 from fog_coordinator.attention.wording import NextStep, capitalised, names, sentence
@@ -33,7 +34,7 @@ SLOW_ROUND_TRIP_S: Final = 3.0
 
 def read_attention(core: Core, now: float) -> AttentionList:
     """Return what needs attention, the most severe first."""
-    items = list(_coordinator_items(core))
+    items = [*alarm_items(core, now), *_coordinator_items(core)]
     for entry in core.job_table.live:
         if entry.job.serving is not None and entry.job.state == RUNNING:
             items += ServedModel(core, now, entry.job).items()

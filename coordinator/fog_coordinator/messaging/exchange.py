@@ -41,6 +41,7 @@ from fog_common.wire.data.data_stats import StatsAnswer
 from fog_common.wire.data.examples import ExampleAnswer
 from fog_common.wire.data.recordings import RecordingAnswer
 from fog_common.wire.security.enrolment import EnrolRequest
+from fog_common.wire.serving.alarms import AlarmReport
 from fog_coordinator.core import Core
 from fog_coordinator.files.stored_files import FILE_NOT_NAMED
 from fog_coordinator.files.uploads import FilePeer
@@ -449,7 +450,15 @@ class Exchange:
                 node.keyframe = bytes(payload)
         if isinstance(
             message,
-            Presence | Announce | Heartbeat | Goodbye | LogChunk | StatsAnswer | RecordingAnswer | ExampleAnswer,
+            Presence
+            | Announce
+            | Heartbeat
+            | Goodbye
+            | LogChunk
+            | StatsAnswer
+            | RecordingAnswer
+            | ExampleAnswer
+            | AlarmReport,
         ) and (message.node != route.sender or message.node == COORDINATOR):
             raise WireError(f"{type(message).__name__} of {message.node!r} came from {route.sender!r}", "wrong_sender")
         if (
@@ -484,6 +493,8 @@ class Exchange:
                 core.stats_relay.on_answer(now, message)
             case ExampleAnswer() if route.kind == topics.CONTROL:
                 core.example_relay.on_answer(now, message)
+            case AlarmReport() if route.kind == topics.CONTROL:
+                core.alarms.on_report(now, message)
             case RecordingAnswer() if route.kind == topics.CONTROL:
                 core.recording_relay.on_answer(message)
             case EnrolRequest() if route.kind == topics.ENROL:

@@ -27,6 +27,7 @@ from fog_common.wire.control.messages import (
 from fog_common.wire.data.data_stats import StatsQuery
 from fog_common.wire.data.recordings import RecordingQuery
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest
+from fog_common.wire.serving.alarms import AlarmReport
 from fog_coordinator.core import Core
 from fog_coordinator.messaging.exchange import Effect, Exchange
 from fog_coordinator.state.effects import ChangeUsers, SendReply, SendToBroker, SendToNode, ShareResult
@@ -98,6 +99,9 @@ class ReadOnlyExchange(Exchange):
                 # Empty `data` only says "alive". Changes are not applied here, so the node must report in full.
                 if not node_table.mark_alive(now, route.sender) or message.data:
                     self._request_announcement(now, route.sender, message.site)
+            case AlarmReport() if route.kind == topics.CONTROL:  # without a receipt, the node keeps its episodes
+                if (node := node_table.get(message.node)) is not None:
+                    self._core.alarms.states.on_report(now, node, message)
             case Goodbye() if route.kind == topics.CONTROL:
                 pass  # the node's next heartbeat also says that it is leaving
             case EnrolRequest() if route.kind == topics.ENROL:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.errors import ConfigError, FogError, Refused
 from fog_common.wire.api.access_control import AuditLog, NodeRevoked
+from fog_common.wire.api.alarms import Alarm, AlarmList, MachineList
 from fog_common.wire.api.data_stats import RelayedStats
 from fog_common.wire.api.fleet import NodeRemoved
 from fog_common.wire.api.jobs import JobList, JobRemoved, JobResult, JobStateReply, JobSubmitted
@@ -22,16 +23,21 @@ from fog_common.wire.api.operators import OperatorsRevoked
 from fog_common.wire.api.requests import (
     API_REQUESTS,
     AcceptDrift,
+    AcknowledgeAlarms,
     AddDevices,
     ApiRequest,
     CancelJob,
     ChangeRecording,
+    CloseAlarms,
     ControlRollout,
     DrainNode,
     EnrolNodes,
     FetchResult,
+    ForgetMachine,
+    ListAlarms,
     ListDevices,
     ListJobs,
+    ListMachines,
     ListModels,
     ListNodes,
     ListOperators,
@@ -45,6 +51,7 @@ from fog_common.wire.api.requests import (
     PushWeights,
     PutFile,
     ReadAgentLog,
+    ReadAlarm,
     ReadAttention,
     ReadAudit,
     ReadCaStatus,
@@ -73,18 +80,21 @@ from fog_common.wire.api.requests import (
     RevokeNode,
     RevokeOperators,
     SetNode,
+    SilenceAlarms,
     StartLoop,
     StartRollout,
     StopJob,
     StopLoop,
     SubmitJob,
     TagModel,
+    TryNotifications,
+    TuneMachine,
 )
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.data.examples import RelayedExamples
 from fog_common.wire.serving.deployment import StoredFile
-from fog_coordinator.api import devices, job_commands, job_status, models, node_commands, plans
+from fog_coordinator.api import alarms, devices, job_commands, job_status, models, node_commands, plans
 from fog_coordinator.api.datasets import announced_contents
 from fog_coordinator.api.drift import accept_drift
 from fog_coordinator.api.job_results import job_result
@@ -108,6 +118,9 @@ RELATIVE_TIME_FIELDS: Final = frozenset({"now", "since", "until", "made_at", "ex
 """The time fields that clients read relative to the reply's `now`."""
 EVENT_TIME_FIELDS: Final = frozenset({"at", "submitted_at", "started_at", "ended_at", "created_at"})
 """The fields that hold the date of an event."""
+_MEANINGFUL_ZEROS: Final = {TuneMachine.command: ("hold_s",), SilenceAlarms.command: ("duration_s",)}
+"""The arguments that the audit log has even if they are 0."""
+
 _REPLY_MODULE_PREFIX: Final = "fog_common.wire.api."
 """Only structs of these modules are converted. The others come from nodes and hold the nodes' own times."""
 
@@ -131,7 +144,8 @@ def with_unix_times(body: Struct, wall_clock: WallClock) -> Struct:
             )
         return value
 
-    converted: Struct = body if wall_clock.has_no_offset else convert_times("", body)
+    has_unix_times = wall_clock.has_no_offset or isinstance(body, Alarm | AlarmList | MachineList)
+    converted: Struct = body if has_unix_times else convert_times("", body)
     return converted
 
 
@@ -171,7 +185,11 @@ def _build_reply(core: Core, now: float, user: str, request: Request) -> tuple[R
         subject = body.job if isinstance(body, JobSubmitted) else _audit_subject(request)
         # fogctl repeats an enrolment with the same token until the broker has the nodes' accounts. Log it only once.
         # The same goes for a change of recordings, which it repeats until the nodes have answered.
-        request_id = api_request.token if isinstance(api_request, EnrolNodes | ChangeRecording) else request.id
+        request_id = (
+            api_request.token
+            if isinstance(api_request, EnrolNodes | ChangeRecording | TryNotifications)
+            else request.id
+        )
         core.audit.record_change(now, user, request_id, request.command, subject)
         core.files.sweep(now)  # the change may have left stored files unused
     reply = Reply(request.id, body)
@@ -233,7 +251,8 @@ def _audit_subject(request: Request) -> str:
     arguments = {
         name: value
         for name, value in request.arguments.items()
-        if value and name not in ("spec", "token", "session", "order", "certificate", "one_time_key")
+        if (value or (value == 0 and name in _MEANINGFUL_ZEROS.get(request.command, ())))
+        and name not in ("spec", "token", "session", "order", "certificate", "one_time_key")
     }
     if isinstance(module := arguments.pop("module", None), dict):
         arguments |= {name: module.get(name) for name in ("file", "factory")}
@@ -247,13 +266,15 @@ def _audit_subject(request: Request) -> str:
         arguments.pop("job", "")
         or arguments.pop("node", "")
         or arguments.pop("model", "")
+        or arguments.pop("machine", "")
         or (arguments.pop("name", "") if request.command == ChangeRecording.command else "")
         or str(arguments.pop("digest", ""))[:12]
     )
     if isinstance(arguments.get("nodes"), list | tuple) and not subject:
         subject = ",".join(map(str, arguments.pop("nodes")))
-    if isinstance(arguments.get("operators"), list | tuple):
-        subject = ",".join(map(str, arguments.pop("operators")))
+    for name in ("operators", "alarms"):
+        if isinstance(arguments.get(name), list | tuple):
+            subject = ",".join(map(str, arguments.pop(name)))
     if isinstance(spec := request.arguments.get("spec"), dict):
         subject = spec.get("name", subject)
     words = [str(subject)]
@@ -362,6 +383,24 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
             return node_list(core, now)
         case ReadTop():  # the overview that `fogctl top` shows
             return overview(core, now)
+        case ListAlarms():
+            return alarms.list_alarms(core, now, request)
+        case ReadAlarm():
+            return alarms.require_alarm(core, request.alarm).to_api()
+        case AcknowledgeAlarms():
+            return alarms.acknowledge(core, now, user, request.alarms)
+        case CloseAlarms():
+            return alarms.close(core, now, user, request)
+        case SilenceAlarms():
+            return alarms.silence(core, now, user, request)
+        case TryNotifications():
+            return core.alarms.notifier.test(now, core.alarms.unix_time(now), user, request.token)
+        case ListMachines():
+            return alarms.list_machines(core, now, request.machine)
+        case TuneMachine():
+            return alarms.tune(core, now, user, request)
+        case ForgetMachine():
+            return alarms.forget(core, now, user, request)
         case ReadAttention():
             return read_attention(core, now)
         case ReadNode():

@@ -10,6 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
+from fog_coordinator.alarms.machine_table import decode_machine_row
+from fog_coordinator.alarms.notifier import decode_notice
+from fog_coordinator.alarms.records import decode_alarm
 from fog_coordinator.fleet.enrolment import decode_enrolment_token
 from fog_coordinator.security.audit import decode_entry
 from fog_coordinator.security.revocations import decode_certificate_row
@@ -35,6 +38,9 @@ DECODERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "standings": decode_certificate_row,
     "tickets": decode_enrolment_token,
     "audit": decode_entry,
+    "alarms": decode_alarm,
+    "machines": decode_machine_row,
+    "notices": decode_notice,
     "checks": msgspec.json.Decoder(CheckModel).decode,
 }
 """The decoder of each journal table.

@@ -72,6 +72,9 @@ TICKETS = _table("tickets", _text_key("node"))
 KEYS = _table("keys", _text_key("node"))
 AUDIT = _table("audit", _integer_key("number"))
 VERSIONS = _table(VERSION_ROWS, _text_key("model"), _integer_key("number"))
+ALARMS = _table("alarms", _integer_key("number"))
+MACHINES = _table("machines", _text_key("key"))
+NOTICES = _table("notices", _integer_key("number"))
 CHECKS = _table("checks", _integer_key("number"))
 TABLES: Final = {
     table.name: table
@@ -91,6 +94,9 @@ TABLES: Final = {
         VERSIONS,
         CHECKS,
         LOOPS,
+        ALARMS,
+        MACHINES,
+        NOTICES,
     )
 }
 _META = sql.Table("meta", _metadata, _text_key("name"), sql.Column("value", sql.String(128), nullable=False))
@@ -99,7 +105,9 @@ _PROBE_TABLE = _table("ballast", _integer_key("number"))
 PROBE_BYTES: Final = 256 * 1024
 _OFFSET_PREFIX: Final = "offset from "
 """The prefix of the rows in _META that hold a clock offset. The rest of the name is the time from which it applies."""
-_TABLES_WITHOUT_FILES: Final = frozenset(table.name for table in (NODES, ROUNDS, LOG, COUNTS, USAGE, AUDIT))
+_TABLES_WITHOUT_FILES: Final = frozenset(
+    table.name for table in (NODES, ROUNDS, LOG, COUNTS, USAGE, AUDIT, ALARMS, MACHINES, NOTICES)
+)
 """The tables that change often and never refer to a stored file."""
 _LOSS_WARNINGS: Final = {
     "commits rewritten": (
@@ -486,7 +494,7 @@ def _load(connection: Connection) -> JournalTables:
     # If the disk is full, the newer tables could not be added to an older journal.
     existing_tables = sql.inspect(connection).get_table_names()
     for name, table in TABLES.items():
-        is_missing = name in (LABELS.name, LOOPS.name) and name not in existing_tables
+        is_missing = table in (LABELS, LOOPS, ALARMS, MACHINES, NOTICES) and name not in existing_tables
         rows = () if is_missing else connection.execute(sql.select(table))
         # Each row is its key columns followed by the body. Sort here, because a server would sort by its locale.
         tables[name] = sorted((tuple(row[:-1]), bytes(row[-1])) for row in rows)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 from msgspec import Struct, field
@@ -175,8 +175,28 @@ class CheckModel(Struct, frozen=True):
         return "float32" if self.claimed_export is None else self.claimed_export.precision
 
 
+class Notice(Struct, frozen=True):
+    """One thing that a person is told. Its texts may quote what a node has sent."""
+
+    kind: Literal["alarm", "end", "test"]
+    title: str
+    text: str
+    at: float
+    """When it happened, in Unix time."""
+
+
+class Notify(Struct, frozen=True):
+    """Send one message, which is a summary if it has several notices. The outcome goes to `Notifier.on_outcome`."""
+
+    id: str
+    address: str
+    """A key of `Notifier.addresses`."""
+    notices: tuple[Notice, ...]
+
+
 Effect = (
-    JournalRecord
+    Notify
+    | JournalRecord
     | CheckModel
     | EraseFiles
     | SendToNode

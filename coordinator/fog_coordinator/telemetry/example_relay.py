@@ -35,6 +35,9 @@ AUDIT_VERBS: Final[dict[ExampleAction, str]] = {
     "mistakes": "examples.list",
     "label": "examples.label",
     "events": "events.recent",
+    "evidence": "alarms.evidence",
+    "history": "machines.history",
+    "erase": "alarms.erase",
 }
 
 
@@ -105,7 +108,7 @@ class ExampleRelay:
         elif order.action == "label" and answer.labelled:
             self._audit.record_series(now, user, verb, subject, "done", answer.labelled, is_change=True)
         elif order.action not in ("open", "label") and not answer.is_closed:
-            self._audit.record_series(now, user, verb, subject, "done")
+            self._audit.record_series(now, user, verb, subject, "done", is_change=order.action == "erase")
 
 
 def _absence(node: Node, order: ExampleOrder, waited_s: float) -> str | None:

@@ -19,7 +19,8 @@ class AttentionItem(Struct, frozen=True, kw_only=True):
     """One thing that needs attention."""
 
     kind: str
-    """One of `drift`, `accuracy`, `source`, `events`, `errors`, `serving`, `promotion`, `labels`, `rollout`, `loop`,
+    """One of `alarm`, `machine`, `silence`, `notification`,
+    `drift`, `accuracy`, `source`, `events`, `errors`, `serving`, `promotion`, `labels`, `rollout`, `loop`,
     `link`, `offline`, `node`, `recording`, `job`, `certificate`, `ca` and `coordinator`. Later releases may add more.
     """
     severity: Severity

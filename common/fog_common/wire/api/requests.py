@@ -27,6 +27,16 @@ from fog_common.wire.api.access_control import (
     RevocationList,
     Right,
 )
+from fog_common.wire.api.alarms import (
+    MAX_LISTED_ALARMS,
+    MAX_NOTE_CHARS,
+    MAX_SILENCE_S,
+    Alarm,
+    AlarmList,
+    Deliveries,
+    MachineList,
+    Verdict,
+)
 from fog_common.wire.api.attention import AttentionList
 from fog_common.wire.api.authority import CaStatus
 from fog_common.wire.api.data_stats import RelayedStats
@@ -60,6 +70,7 @@ from fog_common.wire.data.data_stats import StatsRequest
 from fog_common.wire.data.examples import ExampleOrder, RelayedExamples
 from fog_common.wire.data.recordings import RecordingDuration, RecordingOrder
 from fog_common.wire.files.modules import ShippedModule
+from fog_common.wire.serving.alarms import HoldTime, ThresholdFactor
 from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_common.wire.types import (
     MAX_ITEMS,
@@ -588,6 +599,91 @@ class AddDevices(ApiRequest[DeviceList], frozen=True):
 class RevokeDevices(ApiRequest[DeviceList], frozen=True):
     command, reply_type, required_role = "device.revoke", DeviceList, "admin"
     devices: tuple[Id, ...]
+
+
+AlarmNumbers = Annotated[tuple[NonNegativeInt, ...], Meta(min_length=1, max_length=MAX_LISTED_ALARMS)]
+Note = Annotated[str, Meta(max_length=MAX_NOTE_CHARS)]
+MachineName = Annotated[str, Meta(max_length=400)]
+"""A machine's whole name, such as `hall/pump-2`, or a part of it that fits no other."""
+
+
+class ListAlarms(ApiRequest[AlarmList], frozen=True):
+    """List alarms, the newest first."""
+
+    command, reply_type = "alarms.list", AlarmList
+    state: Literal["open", "past", "all"] = "open"
+    machine: MachineName = ""
+    limit: Annotated[int, Meta(ge=0, le=MAX_LISTED_ALARMS)] = 100
+    offset: NonNegativeInt = 0
+
+
+class ReadAlarm(ApiRequest[Alarm], frozen=True):
+    """Read one alarm."""
+
+    command, reply_type = "alarms.show", Alarm
+    alarm: NonNegativeInt
+
+
+class AcknowledgeAlarms(ApiRequest[AlarmList], frozen=True):
+    """Record who has seen these alarms. They stay open."""
+
+    command, reply_type, required_role = "alarms.ack", AlarmList, "submit"
+    alarms: AlarmNumbers
+
+
+class CloseAlarms(ApiRequest[AlarmList], frozen=True):
+    """Close alarms with a verdict, or correct their verdict."""
+
+    command, reply_type, required_role = "alarms.close", AlarmList, "submit"
+    alarms: AlarmNumbers
+    verdict: Verdict
+    fault: ShortStr = ""
+    """What the fault was, such as `clog`."""
+    note: Note = ""
+
+
+class SilenceAlarms(ApiRequest[MachineList], frozen=True):
+    """Hold back the messages for a machine or a site. Its alarms are still recorded."""
+
+    command, reply_type, required_role = "alarms.silence", MachineList, "submit"
+    duration_s: Annotated[float, Meta(ge=0, le=MAX_SILENCE_S)]
+    """0 ends the silence."""
+    machine: MachineName = ""
+    site: IdOrNone = ""
+    note: Note = ""
+
+
+class TryNotifications(ApiRequest[Deliveries], frozen=True):
+    """Send a message to each address of the coordinator. Repeat the request with its token until none is pending."""
+
+    command, reply_type, required_role = "alarms.test", Deliveries, "submit"
+    token: Id
+
+
+class ListMachines(ApiRequest[MachineList], frozen=True):
+    """List the machines that served models watch, or should watch."""
+
+    command, reply_type = "machines.list", MachineList
+    machine: MachineName = ""
+
+
+class TuneMachine(ApiRequest[MachineList], frozen=True):
+    """Change how readily a machine alarms. Only the owner of its serving job or an admin may."""
+
+    command, reply_type, required_role = "machines.set", MachineList, "submit"
+    machine: MachineName
+    threshold: ThresholdFactor | None = None
+    """As a multiple of the one that was learned. Null leaves it as it is."""
+    hold_s: HoldTime | None = None
+    reset: bool = False
+    """Return to the learned threshold and the job's hold time first."""
+
+
+class ForgetMachine(ApiRequest[MachineList], frozen=True):
+    """Stop missing a machine that is gone. Only the owner of its serving job or an admin may."""
+
+    command, reply_type, required_role = "machines.forget", MachineList, "submit"
+    machine: MachineName
 
 
 class ReadAudit(ApiRequest[AuditLog], frozen=True):

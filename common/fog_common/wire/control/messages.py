@@ -50,6 +50,7 @@ from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.security.privacy import NoiseSetting, PrivacyLedgerStates
 from fog_common.wire.security.revoked_operators import RevokedOperators
 from fog_common.wire.security.signatures import RequestProof, SealedEnvelope
+from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport
 from fog_common.wire.serving.deployment import Deployment, FileState, ServingState, StoredFile
 from fog_common.wire.serving.devices import DeviceTable
 from fog_common.wire.serving.sources import MAX_SOURCES, SourceKind, SourceState
@@ -138,6 +139,12 @@ class Profile(NodeFacts, frozen=True):
     """The ids of the CAs that the node trusts, the newest first. It is unset if the agent cannot change them."""
     blind_recordings: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
     """Those of `recordings` whose source gave nothing usable for most of the time. It is unset if there are none."""
+    evidence_viewers: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    """The operators who may see the evidence of alarms. It is unset unless the node has `policy.alarms`."""
+
+    @property
+    def reports_alarms(self) -> bool:
+        return self.evidence_viewers is not UNSET
 
 
 class Presence(Struct, frozen=True, tag="Presence"):
@@ -569,6 +576,8 @@ ControlMessage = (
     | RecordingAnswer
     | ExampleQuery
     | ExampleAnswer
+    | AlarmReport
+    | AlarmReceipt
     | Request
     | Reply
     | MessagePart

@@ -13,6 +13,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
+from fog_common.wire.data.evidence import HISTORY_S, Evidence
 from fog_common.wire.security.signatures import SealedEnvelope
 from fog_common.wire.types import CertificateBytes, Finite, Names, NonNegativeInt, Ratio, ShortBytes, ShortStr, Text
 
@@ -32,7 +33,7 @@ MAX_CURVE_POINTS: Final = 200
 MAX_VALUES: Final = 100
 MAX_VALUE_CHARS: Final = 2000
 
-ExampleAction = Literal["open", "unlabelled", "mistakes", "label", "events"]
+ExampleAction = Literal["open", "unlabelled", "mistakes", "label", "events", "evidence", "history", "erase"]
 ShownValue = Annotated[str, Meta(max_length=MAX_VALUE_CHARS)] | bool | Finite | None
 UnixTime = Annotated[float, Meta(ge=0, le=1e11)]
 
@@ -114,6 +115,12 @@ class OrderContent(Struct, frozen=True, omit_defaults=True):
     labels: Annotated[tuple[ExampleLabel, ...], Meta(max_length=MAX_LABELS)] = ()
     known_events: NonNegativeInt = 0
     """The `event_count` of the last answer. If it still holds, the events are not sent again."""
+    episodes: Annotated[tuple[Id, ...], Meta(max_length=MAX_LABELS)] = ()
+    """Those of the alarm whose evidence is to be shown or erased."""
+    machine: Text = ""
+    source: ShortStr = ""
+    span_s: Annotated[float, Meta(ge=0, le=HISTORY_S)] = 0.0
+    """How much of the machine's history to send."""
 
 
 class Curve(Struct, frozen=True):
@@ -164,3 +171,4 @@ class AnswerContent(Struct, frozen=True, omit_defaults=True):
     """The latest events, newest first."""
     event_count: NonNegativeInt = 0
     """It rises with each event. It begins at a random number, so that a restart of the worker changes it too."""
+    evidence: Evidence | None = None

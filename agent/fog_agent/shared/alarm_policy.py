@@ -1,0 +1,19 @@
+"""The configuration section `policy.alarms`, in which the node's owner lets alarms leave the node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+
+class AlarmPolicy(Struct, frozen=True, forbid_unknown_fields=True):
+    evidence_days: Annotated[float, Meta(ge=0, le=3650)] = 30.0
+    """How long this node keeps the readings or photos of an alarm. It keeps each machine's curves for as long, but for
+    a week at most. Only `capture.labellers` can see them, and a camera's whole picture. With 0, none is kept or shown.
+    """
+
+
+def alarm_store_file(state_dir: Path) -> Path:
+    return state_dir / "alarms" / "alarms.sqlite"

@@ -1,0 +1,118 @@
+"""What the coordinator tells of alarms and machines. All times are Unix times."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from msgspec import Struct
+
+AlarmKind = Literal["anomaly", "class", "unwatched", "unreachable"]
+Verdict = Literal["normal", "fault", "expected"]
+MachineState = Literal[
+    "alarm", "unwatched", "unknown", "withheld", "unsettled", "unlearned", "starting", "watched", "normal"
+]
+"""The worst comes first. docs/how-to/alarms.md explains them."""
+
+MAX_LISTED_ALARMS: Final = 1000
+MAX_NOTE_CHARS: Final = 500
+MAX_SILENCE_S: Final = 30 * 86_400
+
+
+class Alarm(Struct, frozen=True, kw_only=True):
+    """The record of an alarm."""
+
+    number: int
+    kind: AlarmKind
+    machine: str
+    """For the kind `unreachable`, the name of the node."""
+    text: str
+    """What has happened, worded to follow `machine` and a colon."""
+    node: str
+    site: str
+    model: str
+    version: int
+    started_at: float
+    ended_at: float | None
+    """It is null while the alarm goes on, and again when it recurs."""
+    peak: float | None
+    """The highest score, as a multiple of the threshold."""
+    causes: tuple[str, ...]
+    """The quantities or classes, the strongest first."""
+    count: int
+    """How often it has occurred."""
+    open: bool
+    """Whether it waits for a verdict. One that says that nothing watches waits only while it lasts."""
+    silenced: bool
+    """Whether a silence has held back its message."""
+    acknowledged_by: str
+    closed_by: str
+    closed_at: float | None
+    verdict: Verdict | None
+    fault: str
+    """What the fault was, such as `clog`."""
+    note: str
+    episodes: tuple[str, ...]
+    """The keys of its evidence on the node. This field is internal."""
+
+
+class AlarmList(Struct, frozen=True, kw_only=True):
+    now: float
+    alarms: tuple[Alarm, ...]
+    """The newest first."""
+    total: int
+    """How many fit the request, without its limit."""
+
+
+class Silence(Struct, frozen=True, kw_only=True):
+    """A time in which the alarms of a machine, or of a site, send no messages."""
+
+    machine: str = ""
+    site: str = ""
+    since: float
+    until: float
+    user: str
+    note: str = ""
+
+
+class Machine(Struct, frozen=True, kw_only=True):
+    """A machine, as one model on one node watches it."""
+
+    machine: str
+    node: str
+    site: str
+    source: str
+    model: str
+    job: str
+    camera: bool
+    state: MachineState
+    reason: str
+    """What the state means here, with the remedy. It is empty for `normal` and `alarm`."""
+    score: float | None
+    """A recent score, as a multiple of the present threshold."""
+    open_alarms: int
+    threshold: float
+    """As a multiple of the one that was learned."""
+    hold_s: float | None
+    """The machine's own hold time, or else the job's."""
+    settings_pending: bool
+    """Whether the node has yet to confirm a change."""
+    silenced_until: float | None
+
+
+class MachineList(Struct, frozen=True, kw_only=True):
+    now: float
+    machines: tuple[Machine, ...]
+    """The worst state first, and then by name."""
+    silences: tuple[Silence, ...]
+    """Those that hold now."""
+
+
+class Delivery(Struct, frozen=True, kw_only=True):
+    address: str
+    """Its place in the configuration and its service, such as `1 (ntfy)`."""
+    state: Literal["pending", "sent", "failed"]
+    problem: str = ""
+
+
+class Deliveries(Struct, frozen=True):
+    deliveries: tuple[Delivery, ...]

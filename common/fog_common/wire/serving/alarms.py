@@ -1,0 +1,160 @@
+"""The messages in which a node reports its machines and alarms, and is given their settings (ADR 99).
+
+Only a node with `policy.alarms` sends any of them. They name quantities and classes, and carry no readings.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+from blake3 import blake3
+from msgspec import Meta, Struct
+
+from fog_common.ids import Id
+from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.sources import MAX_MACHINES, MAX_SOURCES, SOURCE_KINDS, Problem, SourceKind
+from fog_common.wire.text import printable
+from fog_common.wire.types import MAX_ITEMS, CertificateBytes, NonNegativeFloat, NonNegativeInt, ShortBytes, ShortStr
+
+MIN_JOIN_S: Final = 300.0
+MAX_SPAN_S: Final = 7 * 86_400.0
+MAX_CAUSES: Final = 6
+MAX_EPISODES: Final = 100
+"""The most episodes in one report."""
+MAX_SCORE: Final = 1e9
+REPORT_EVERY_S: Final = 15.0
+METERED_REPORT_EVERY_S: Final = 900.0
+"""While nothing but scores changes."""
+SILENT_GRACE_S: Final = 10.0
+"""How long a source may be silent or failed before that is an alarm."""
+CONSENT_LINE: Final = "alarms: {evidence_days: 30}"
+
+Time = Annotated[float, Meta(ge=0, le=1e11)]
+Score = Annotated[float, Meta(ge=0, le=MAX_SCORE)]
+"""As a multiple of the threshold."""
+ThresholdFactor = Annotated[float, Meta(ge=0.01, le=1e6)]
+HoldTime = Annotated[float, Meta(ge=0, le=86_400)]
+EpisodeKind = Literal["anomaly", "class", "unwatched"]
+ReportedState = Literal["alarm", "unwatched", "unsettled", "unlearned", "starting", "watched", "normal"]
+
+
+class MachineId(Struct, frozen=True, array_like=True, order=True):
+    """A machine of one node."""
+
+    source: Id
+    name: ShortStr = ""
+    """The owner's name for it, which holds in the whole site."""
+    series: ShortStr = ""
+    """An id from its messages."""
+
+    def full_name(self, node: str, site: str) -> str:
+        parts = (site, self.name) if self.name else (node, self.source)
+        return printable("/".join(filter(None, (*parts, self.series))))
+
+
+class Episode(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An alarm as one node sees it, with its recurrences. A higher revision replaces a lower one."""
+
+    key: Id
+    revision: NonNegativeInt
+    model: Id
+    version: NonNegativeInt
+    machine: MachineId
+    kind: EpisodeKind
+    started_at: Time
+    recurred_at: Time
+    """When the signal last began."""
+    ended_at: Time | None = None
+    count: NonNegativeInt = 1
+    peak: Score | None = None
+    peak_at: Time = 0.0
+    causes: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_CAUSES)] = ()
+    reason: Problem = ""
+    span_s: Annotated[float, Meta(ge=0, le=MAX_SPAN_S)] = 0.0
+    """How far the model looks back, which is two cycles if the machine has any, plus the hold time."""
+
+
+class MachineReport(Struct, frozen=True, array_like=True):
+    machine: MachineId
+    state: ReportedState
+    score: Score | None = None
+
+
+class WatchReport(Struct, frozen=True, array_like=True):
+    """The machines of one worker, as they are now."""
+
+    job: Id
+    incarnation: NonNegativeInt
+    challenge: ShortStr
+    """Settings must repeat it. The worker chooses another whenever it takes some, so none can be replayed."""
+    settings_digest: ShortStr
+    machines: Annotated[tuple[MachineReport, ...], Meta(max_length=MAX_SOURCES * MAX_MACHINES)]
+
+
+class AlarmReport(Struct, frozen=True, tag="AlarmReport", omit_defaults=True):
+    """An agent sends an episode again until a receipt confirms it. Its times are by the coordinator's wall clock."""
+
+    node: Id
+    number: NonNegativeInt
+    workers: Annotated[tuple[WatchReport, ...], Meta(max_length=MAX_ITEMS)] = ()
+    episodes: Annotated[tuple[Episode, ...], Meta(max_length=MAX_EPISODES)] = ()
+    has_more: bool = False
+
+
+class MachineSettings(Struct, frozen=True, omit_defaults=True):
+    machine: MachineId
+    threshold: ThresholdFactor = 1.0
+    hold_s: HoldTime | None = None
+    silenced_until: Time = 0.0
+    closed: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] = ()
+    """The episodes that no recurrence may join."""
+
+
+class WatchSettings(Struct, frozen=True, omit_defaults=True):
+    machines: Annotated[tuple[MachineSettings, ...], Meta(max_length=2 * MAX_SOURCES * MAX_MACHINES)] = ()
+    """Those that differ from the defaults."""
+    thresholds: Annotated[dict[NonNegativeInt, NonNegativeFloat], Meta(max_length=MAX_ITEMS)] = {}
+    """By version, for the models whose answers do not tell it."""
+
+
+class SignedSettings(Struct, frozen=True, tag="settings"):
+    job: Id
+    challenge: ShortStr
+    content: Annotated[bytes, Meta(max_length=8_000_000)]
+    """The encoded `WatchSettings`."""
+    certificate: CertificateBytes = b""
+    signature: ShortBytes = b""
+
+    def bytes_to_sign(self, node: str) -> bytes:
+        return b"foglearn alarm settings: " + msgspec.msgpack.encode((node, self.job, self.challenge, self.content))
+
+
+class AlarmReceipt(Struct, frozen=True, tag="AlarmReceipt", omit_defaults=True):
+    """Says that the report with this number is in the journal. With the number 0 it asks for a report."""
+
+    number: NonNegativeInt
+    clock: Time
+    settings: Annotated[tuple[SignedSettings, ...], Meta(max_length=MAX_ITEMS)] = ()
+
+
+def settings_digest(content: bytes) -> str:
+    return blake3(content).hexdigest()[:16]
+
+
+def join_s(span_s: float) -> float:
+    """Return for how long after its end a recurrence joins an alarm."""
+    return max(MIN_JOIN_S, span_s)
+
+
+def have_same_cause(causes: tuple[str, ...], others: tuple[str, ...]) -> bool:
+    return not causes or not others or not set(causes).isdisjoint(others)
+
+
+def connecting_grace_s(kind: SourceKind, signature: Signature | None) -> float:
+    """Return how long a source may take to give its first example before that is an alarm."""
+    if SOURCE_KINDS[kind].gives == "photos":
+        return 60.0
+    if signature is not None and signature.windows and signature.windows.period:
+        return min(86_400.0, 60.0 + 2 * signature.windows.length * signature.windows.period)
+    return 3600.0

@@ -1,0 +1,227 @@
+"""Takes the nodes' reports, raises the alarms that no node can raise, and has people told.
+
+`now` is the coordinator's own time, which drives the timers, and `time` is Unix time, which the records have.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from math import inf
+from typing import Final
+
+from fog_common.wire.api.states import OFFLINE
+from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport
+from fog_common.wire.text import duration_words, format_list
+from fog_coordinator.alarms import machine_table, notifier, records
+from fog_coordinator.alarms.machine_states import WATCHED_STATES, Condition, MachineStates
+from fog_coordinator.alarms.machine_table import MachineTable, Watch
+from fog_coordinator.alarms.node_settings import NodeSettings
+from fog_coordinator.alarms.notifier import Notifier
+from fog_coordinator.alarms.records import AlarmRecord, AlarmRecords
+from fog_coordinator.fleet.fleet_state import FleetState
+from fog_coordinator.state.effects import JournalTables, Notice, SendToNode
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.wall_clock import WallClock
+
+SWEEP_S: Final = 2.0
+UNREACHABLE_GRACE_S: Final = 30.0
+"""An agent that restarts, or a link that is back within this time, wakes nobody."""
+ORPHAN_GRACE_S: Final = 20.0
+"""How long a node's alarm may go on against its machine's state. A node that has lost its disk never ends it."""
+ASK_EVERY_S: Final = 10.0
+PRUNE_EVERY_S: Final = 3600.0
+"""This is also how long a clock that is wrong at the start has to be set right before records expire by it."""
+BROKER: Final = "the fleet's broker"
+
+
+class AlarmController:
+    def __init__(self, nonce: str, fleet_state: FleetState, tables: JournalTables, wall_clock: WallClock) -> None:
+        def rows(table: str) -> Iterator[bytes]:
+            return (body for _, body in tables.get(table, []))
+
+        self._effects = effects = fleet_state.effects
+        self._nodes = fleet_state.node_table
+        self._wall_clock = wall_clock
+        self.records = AlarmRecords(rows(records.TABLE), effects)
+        self.table = MachineTable(rows(machine_table.TABLE), effects)
+        self.notifier = Notifier(nonce, rows(notifier.TABLE), effects)
+        self.states = MachineStates(self.table, self._nodes, fleet_state.job_table)
+        self.settings = NodeSettings(fleet_state, self.table, self.records)
+        self._suspected_since: dict[tuple[str, str, str], float] = {}
+        """By kind, machine and model, what becomes an alarm if it lasts."""
+        self._orphaned_since: dict[int, float] = {}
+        self._next_sweep_at = self._next_ask_at = 0.0
+        self._next_prune_at: float | None = None
+
+    def unix_time(self, now: float) -> float:
+        return max(0.0, self._wall_clock.unix_time(now))
+
+    def on_report(self, now: float, report: AlarmReport) -> None:
+        """Store a report and confirm it. The caller has verified the sender."""
+        node = self._nodes.get(report.node)
+        if node is None or node.exclusion_reason or not node.profile.reports_alarms:
+            return
+        time = self.unix_time(now)
+        self.states.on_report(now, node, report)
+        for episode in report.episodes:
+            self.records.add_episode(node.node, node.profile.site, episode, time)
+        if report.episodes:
+            self._announce(time)
+            self.notifier.send_due(now)
+        workers = {each.job: each for each in report.workers if (each.job, node.node) in self.states.reports}
+        outdated = (each for each in workers.values() if not self.settings.are_applied(time, node.node, each))
+        settings = tuple(self.settings.signed(time, node.node, worker) for worker in outdated)
+        self._send(node, AlarmReceipt(report.number, time, settings))
+
+    def on_timer(self, now: float) -> None:
+        if now >= self._next_sweep_at:
+            self.sweep(now)
+        if now >= self._next_ask_at:
+            self.ask_nodes(now)
+        if self._next_prune_at is None or now >= self._next_prune_at:
+            if self._next_prune_at is not None:
+                self.records.prune(self.unix_time(now))
+                self.table.prune(self.unix_time(now))
+            self._next_prune_at = now + PRUNE_EVERY_S
+        self.notifier.send_due(now)
+
+    def sweep(self, now: float) -> dict[Watch, Condition]:
+        """Bring the alarms up to date, and return the condition of each machine."""
+        self._next_sweep_at = now + SWEEP_S
+        conditions = self.states.update_watches(now)
+        by_machine: dict[tuple[str, str], set[str]] = {}
+        for watch, condition in conditions.items():
+            report = self.states.reports.get((watch.job, watch.node))
+            is_behind = report is not None and report.has_more and condition.state in WATCHED_STATES
+            by_machine.setdefault((watch.machine, watch.model), set()).add("unknown" if is_behind else condition.state)
+        self._raise_alarms(now, conditions, by_machine)
+        self._end_alarms(now, by_machine, {watch.node for watch, each in conditions.items() if each.state == "unknown"})
+        self._announce(self.unix_time(now))
+        self._announce_ends(self.unix_time(now), by_machine)
+        return conditions
+
+    def ask_nodes(self, now: float) -> None:
+        """Ask for the reports that are missing, and for those whose receipt has new settings to bring."""
+        self._next_ask_at = now + ASK_EVERY_S
+        time = self.unix_time(now)
+        due = {}
+        for job, name in self.table.watches:
+            node = self._nodes.get(name)
+            if (
+                node
+                and node.online
+                and node.profile.reports_alarms
+                and job in node.workers
+                and node.workers[job].sources
+            ):
+                report = self.states.fresh_report(now, job, node)
+                if report is None or not self.settings.are_applied(time, name, report.worker):
+                    due[name] = node
+        for node in due.values() if self.states.is_connected else ():
+            self._send(node, AlarmReceipt(0, time))
+
+    def _send(self, node: Node, receipt: AlarmReceipt) -> None:
+        self._effects.emit(SendToNode(node.node, node.profile.site, receipt))
+
+    # -- what nothing watches --------------------------------------------------------------
+
+    def _suspicions(self, time: float, conditions: Mapping[Watch, Condition]) -> Iterator[tuple[AlarmRecord, float]]:
+        """Yield the alarms that the present state calls for, each with the time that it must last first."""
+        unknown: dict[tuple[str, str], list[str]] = {}
+        for watch, condition in conditions.items():
+            node = self._nodes.get(watch.node)
+            if condition.grace_s < inf:
+                alarm = AlarmRecord(
+                    kind="unwatched", machine=watch.machine, node=watch.node, site=watch.site, started_at=time
+                )
+                alarm.model, alarm.reason = watch.model, condition.reason
+                yield alarm, condition.grace_s
+            elif not self.states.is_connected:
+                unknown.setdefault(("", ""), []).append(watch.machine)
+            elif node is not None and node.state == OFFLINE:
+                unknown.setdefault((watch.node, watch.site), []).append(watch.machine)
+        for (name, site), machines in unknown.items():
+            alarm = AlarmRecord(kind="unreachable", machine=name or BROKER, node=name, site=site, started_at=time)
+            alarm.reason = f"nothing is known of {format_list(sorted(set(machines)), 3)}"
+            yield alarm, UNREACHABLE_GRACE_S
+
+    def _raise_alarms(
+        self, now: float, conditions: Mapping[Watch, Condition], states: Mapping[tuple[str, str], set[str]]
+    ) -> None:
+        time = self.unix_time(now)
+        ongoing = {
+            (each.kind, each.machine, each.model) for each in self.records.recent.values() if each.ended_at is None
+        }
+        earlier, self._suspected_since = self._suspected_since, {}
+        for alarm, grace_s in self._suspicions(time, conditions):
+            key = (alarm.kind, alarm.machine, alarm.model)
+            if key in ongoing or not WATCHED_STATES.isdisjoint(states.get(key[1:], ())):
+                continue
+            since = self._suspected_since[key] = earlier.get(key, now)
+            if now >= since + grace_s:
+                alarm.started_at = self.unix_time(since)
+                self.records.begin(alarm, time)
+
+    def _end_alarms(self, now: float, states: Mapping[tuple[str, str], set[str]], unknown_nodes: set[str]) -> None:
+        earlier, self._orphaned_since = self._orphaned_since, {}
+        for record in [record for record in self.records.recent.values() if record.ended_at is None]:
+            its_states = states.get((record.machine, record.model), set())
+            if record.kind == "unreachable":
+                is_over = record.node not in unknown_nodes if record.node else self.states.is_connected
+            elif record.kind == "unwatched":
+                is_over = not its_states or not WATCHED_STATES.isdisjoint(its_states)
+            else:
+                is_over = its_states <= {"normal", "unlearned", "watched", "withheld"}
+            if not is_over:
+                continue
+            since = self._orphaned_since[record.number] = earlier.get(record.number, now)
+            awaits_node = any(part.key and part.ended_at is None for part in record.parts)
+            if now >= since + ORPHAN_GRACE_S * awaits_node:
+                if record.is_from_model and its_states <= {"withheld"}:
+                    record.reason = "it was still going on when the reports ended"
+                self.records.end(record, self.unix_time(since))
+
+    # -- messages --------------------------------------------------------------------------
+
+    def _is_silenced(self, record: AlarmRecord, time: float) -> bool:
+        machines = [record.machine]
+        if record.kind == "unreachable":
+            groups = (watches for (_, node), watches in self.table.watches.items() if node == record.node)
+            machines = [watch.machine for watches in groups for watch in watches.values()] or machines
+        return all(self.table.silenced_until(machine, record.site, time) for machine in machines)
+
+    def _announce(self, time: float) -> None:
+        """An alarm that outlasts a silence is announced when that ends."""
+        for record in [each for each in self.records.recent.values() if each.due_message in ("alarm", "worse")]:
+            if record.verdict is not None:
+                continue
+            if self._is_silenced(record, time) or (record.ended_at and self._is_silenced(record, record.ended_at)):
+                if not record.silenced:
+                    record.silenced = True
+                    self.records.save(record)
+                continue
+            is_worse, is_over = record.due_message == "worse", not record.may_recur(time)
+            title = f"Alarm {record.number}{' is worse' * is_worse}: {record.machine}"
+            text = f"{record.text}.{f' It ended after {_duration(record)}.' if is_over else ''}"
+            self.notifier.add(Notice("alarm", title, text, time if is_worse else record.started_at))
+            record.due_message, record.silenced = "" if is_over else "end", False
+            self.records.save(record)
+
+    def _announce_ends(self, time: float, states: Mapping[tuple[str, str], set[str]]) -> None:
+        """An alarm has ended once no recurrence can join it, not even one that its node has yet to report."""
+        for record in list(self.records.recent.values()):
+            if record.ended_at is None or (record.may_recur(time) and record.verdict is None):
+                continue
+            if record.due_message and "unknown" in states.get((record.machine, record.model), ()):
+                continue
+            if record.due_message in ("end", "worse") and not self._is_silenced(record, time):
+                title = f"Alarm {record.number} has ended: {record.machine}"
+                self.notifier.add(Notice("end", title, f"For {_duration(record)}: {record.text}.", record.ended_at))
+            if record.due_message:
+                record.due_message = ""
+                self.records.save(record)
+            del self.records.recent[record.number]
+
+
+def _duration(record: AlarmRecord) -> str:
+    return duration_words((record.ended_at or record.started_at) - record.started_at)

@@ -1,0 +1,181 @@
+"""Works out which machines should be watched, and the state of each. Only a fresh report makes one normal."""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import inf
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from fog_common.wire.api.alarms import MachineState
+from fog_common.wire.api.states import CANCELLED, FAILED, FINISHED, PAUSED, RUNNING
+from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.serving.alarms import (
+    METERED_REPORT_EVERY_S,
+    REPORT_EVERY_S,
+    SILENT_GRACE_S,
+    AlarmReport,
+    MachineId,
+    MachineReport,
+    WatchReport,
+    connecting_grace_s,
+)
+from fog_common.wire.serving.source_problems import is_healthy, state_text
+from fog_common.wire.serving.sources import MAX_MACHINES, MAX_PROBLEM_CHARS
+from fog_common.wire.text import printable
+from fog_coordinator.alarms.consent import missing_consent
+from fog_coordinator.alarms.machine_table import MachineTable, Watch
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import JobTable
+from fog_coordinator.state.jobs.source_reports import MAX_REPORT_AGE_S, sources_on
+from fog_coordinator.state.jobs.worker_reports import READY, worker_of
+from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import NodeTable
+
+RESTART_GRACE_S: Final = 60.0
+LOADING_GRACE_S: Final = 900.0
+WATCHED_STATES: Final = frozenset(("alarm", "unsettled", "unlearned", "watched", "normal", "withheld"))
+
+_REASONS: Final[dict[str, str]] = {
+    "unwatched": "its source gives the model nothing",
+    "unsettled": "its answers waver between normal and alarm",
+    "unlearned": "the model has not learned it, and judges it by the fleet's baseline; record it and train again",
+    "starting": "the model waits for its first input",
+    "watched": "the model runs, but has not said whether it is good",
+}
+
+
+class Condition(NamedTuple):
+    state: MachineState
+    reason: str = ""
+    grace_s: float = inf
+    """After this long, the coordinator itself raises the alarm that the machine is not watched."""
+    score: float | None = None
+
+
+class ReceivedReport(NamedTuple):
+    at: float
+    worker: WatchReport
+    machines: dict[MachineId, MachineReport]
+    has_more: bool
+
+
+class MachineStates:
+    def __init__(self, table: MachineTable, nodes: NodeTable, jobs: JobTable) -> None:
+        self._table = table
+        self._nodes = nodes
+        self._jobs = jobs
+        self.reports: dict[tuple[str, str], ReceivedReport] = {}
+        """By job and node."""
+        self.is_connected = False
+
+    def job(self, name: str) -> Job | None:
+        entry = self._jobs.get(name)
+        return entry.job if entry is not None and entry.job.source_names else None
+
+    def on_report(self, now: float, node: Node, report: AlarmReport) -> None:
+        """A node is believed only about the sources that it reads for a job."""
+        for worker in report.workers:
+            job = self.job(worker.job)
+            if job is None or job.state in (PAUSED, FINISHED, CANCELLED) or not job.involves(node.node):
+                continue
+            sources = sources_on(job, node)
+            machines = {each.machine: each for each in worker.machines if each.machine.source in sources}
+            self.reports[job.id, node.node] = ReceivedReport(now, worker, machines, report.has_more)
+            known = dict(self._table.watches.get((job.id, node.node), {}))
+            counts = Counter(machine.source for machine in known)
+            for machine in machines:
+                if machine not in known and counts[machine.source] < 2 * MAX_MACHINES:
+                    counts[machine.source] += 1
+                    self._add_watch(job, node, machine)
+            # A source stands for its machines only until they have names.
+            for unnamed in {MachineId(machine.source) for machine in machines} - machines.keys():
+                if unnamed in known:
+                    self._table.remove_watch(known[unnamed])
+
+    def update_watches(self, now: float) -> dict[Watch, Condition]:
+        """Follow the jobs, and return the condition of each machine."""
+        running = [entry.job for entry in self._jobs.placed if entry.job.state == RUNNING and entry.job.source_names]
+        for job in running:
+            for node in filter(None, map(self._nodes.get, job.roster)):
+                known = {machine.source for machine in self._table.watches.get((job.id, node.node), ())}
+                for source in sorted(sources_on(job, node).keys() - known):
+                    self._add_watch(job, node, MachineId(source))
+        conditions = {watch: self._condition(now, watch) for watch in self._table.all_watches()}
+        watched = {
+            (watch.model, watch.machine) for watch, each in conditions.items() if each and each.state in WATCHED_STATES
+        }
+        kept = {}
+        for watch, condition in conditions.items():
+            if condition is None or (not condition.grace_s and (watch.model, watch.machine) in watched):
+                self._table.remove_watch(watch)
+            elif not watch.is_forgotten:
+                kept[watch] = condition
+            elif condition.state in WATCHED_STATES:
+                self._table.put_watch(replace(watch, is_forgotten=False))
+        self.reports = {key: report for key, report in self.reports.items() if key in self._table.watches}
+        return kept
+
+    def fresh_report(self, now: float, job: str, node: Node) -> ReceivedReport | None:
+        report, worker = self.reports.get((job, node.node)), node.workers.get(job)
+        if report is None or worker is None or report.worker.incarnation != worker.incarnation:
+            return None
+        is_metered = node.metered or (node.link is not None and node.link.metered)
+        return report if now < report.at + (METERED_REPORT_EVERY_S if is_metered else REPORT_EVERY_S) + 60 else None
+
+    def _add_watch(self, job: Job, node: Node, machine: MachineId) -> None:
+        if job.serving is not None:
+            kind = sources_on(job, node)[machine.source]
+            self._table.put_watch(Watch(job.id, job.serving.model, node.node, node.profile.site, machine, kind))
+
+    def _condition(self, now: float, watch: Watch) -> Condition | None:
+        """Return None if somebody has stopped the model."""
+        job, node = self.job(watch.job), self._nodes.get(watch.node)
+        if job is None or job.state in (PAUSED, FINISHED, CANCELLED):
+            return None
+        if job.state == FAILED:
+            return Condition("unwatched", f"the job {job.id} has failed", 0.0)
+        if node is None or node.revoked:
+            return Condition("unwatched", f"{watch.node} has left the fleet", 0.0)
+        if watch.id.source not in (node.profile.sources or ()):
+            remedy = "add it under `sources` in its agent.yaml"
+            return Condition("unwatched", f"{node.node} has no source {watch.id.source}; {remedy}", 0.0)
+        if node.drain:
+            return Condition("unwatched", f"{node.node} is drained", 0.0)
+        if not (node.online and self.is_connected) or node.awaits_heartbeat:
+            return Condition("unknown", f"{node.node} cannot be reached")
+        if node.profile.site != watch.site:
+            return None  # it is added again with its new name
+        worker = worker_of(job, node)
+        if worker is not None and worker.phase == "starting" and not worker.problems:
+            return Condition("starting", f"{node.node} is loading the model", LOADING_GRACE_S)
+        if worker is None or worker.phase != READY or worker.age_s > MAX_REPORT_AGE_S:
+            reason = f"the model does not run on {node.node}; `fogctl job status {job.id}` says why"
+            return Condition("unwatched", reason, LOADING_GRACE_S if worker and worker.fetching else RESTART_GRACE_S)
+        if node.profile.reports_alarms:
+            return self._reported_condition(now, watch, job, node)
+        return _condition_of_source(watch, job, node, worker)
+
+    def _reported_condition(self, now: float, watch: Watch, job: Job, node: Node) -> Condition:
+        if (report := self.fresh_report(now, job.id, node)) is None:
+            return Condition("unknown", f"{node.node} has not reported on it", RESTART_GRACE_S)
+        if (machine := report.machines.get(watch.id)) is None:
+            return Condition("unwatched", f"{node.node} gets nothing from it", _connecting_grace_s(watch, job))
+        return Condition(machine.state, _REASONS.get(machine.state, ""), score=machine.score)
+
+
+def _condition_of_source(watch: Watch, job: Job, node: Node, worker: WorkerState) -> Condition:
+    """Judge by the heartbeat alone, since the node reports no alarms."""
+    source = next((source for source in worker.sources or () if source.name == watch.id.source), None)
+    if source is None or source.state == "connecting":
+        return Condition("starting", _REASONS["starting"], _connecting_grace_s(watch, job))
+    if not is_healthy(source):
+        return Condition("unwatched", printable(f"its source {state_text(source)}", MAX_PROBLEM_CHARS), SILENT_GRACE_S)
+    if reason := missing_consent(job, node):
+        return Condition("withheld", f"its node {reason}")
+    return Condition("watched", _REASONS["watched"])
+
+
+def _connecting_grace_s(watch: Watch, job: Job) -> float:
+    return connecting_grace_s(watch.kind, job.serving.active.export.signature if job.serving else None)

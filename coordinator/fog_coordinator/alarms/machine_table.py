@@ -1,0 +1,112 @@
+"""The stored facts about machines: which should be watched, how sensitive they are, and their silences."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from blake3 import blake3
+from msgspec import Struct
+
+from fog_common.wire.api.alarms import Silence
+from fog_common.wire.serving.alarms import MachineId
+from fog_common.wire.serving.sources import SourceKind
+from fog_coordinator.state.effects import EffectQueue, JournalRow
+
+TABLE: Final = "machines"
+KEEP_SILENCE_S: Final = 7 * 86_400.0
+"""An alarm that is reported late may have happened during a silence that has ended."""
+
+
+class Watch(Struct, frozen=True, tag="watch"):
+    """A machine that a job has had on a node. It outlives the node and its source, so that their loss is noticed."""
+
+    job: str
+    model: str
+    node: str
+    site: str
+    id: MachineId
+    kind: SourceKind
+    is_forgotten: bool = False
+    """Nobody misses it until it is watched again."""
+
+    @property
+    def machine(self) -> str:
+        return self.id.full_name(self.node, self.site)
+
+
+class Sensitivity(Struct, frozen=True, tag="sensitivity"):
+    machine: str
+    threshold: float = 1.0
+    hold_s: float | None = None
+
+
+class StoredSilence(Struct, frozen=True, tag="silence"):
+    silence: Silence
+
+
+decode_machine_row = msgspec.msgpack.Decoder(Watch | Sensitivity | StoredSilence).decode
+
+
+class MachineTable:
+    def __init__(self, rows: Iterable[bytes], effects: EffectQueue) -> None:
+        self._effects = effects
+        self.watches: dict[tuple[str, str], dict[MachineId, Watch]] = {}
+        """By job and node."""
+        self._sensitivities: dict[str, Sensitivity] = {}
+        self._silences: dict[tuple[str, str], Silence] = {}
+        for row in map(decode_machine_row, rows):
+            if isinstance(row, Watch):
+                self.watches.setdefault((row.job, row.node), {})[row.id] = row
+            elif isinstance(row, Sensitivity):
+                self._sensitivities[row.machine] = row
+            else:
+                self._silences[row.silence.machine, row.silence.site] = row.silence
+
+    def all_watches(self) -> list[Watch]:
+        return [watch for watches in self.watches.values() for watch in watches.values()]
+
+    def put_watch(self, watch: Watch) -> None:
+        self.watches.setdefault((watch.job, watch.node), {})[watch.id] = watch
+        self._write(("watch", watch.job, watch.node, watch.id), watch)
+
+    def remove_watch(self, watch: Watch) -> None:
+        del self.watches[watch.job, watch.node][watch.id]
+        if not self.watches[watch.job, watch.node]:
+            del self.watches[watch.job, watch.node]
+        self._write(("watch", watch.job, watch.node, watch.id), None)
+
+    def sensitivity(self, machine: str) -> Sensitivity:
+        return self._sensitivities.get(machine) or Sensitivity(machine)
+
+    def put_sensitivity(self, sensitivity: Sensitivity) -> None:
+        self._sensitivities[sensitivity.machine] = sensitivity
+        is_default = sensitivity == Sensitivity(sensitivity.machine)
+        self._write(("sensitivity", sensitivity.machine), None if is_default else sensitivity)
+
+    def silences(self, time: float) -> list[Silence]:
+        return [silence for silence in self._silences.values() if time < silence.until]
+
+    def silenced_until(self, machine: str, site: str, time: float) -> float | None:
+        """Return the end of the silence that covers a machine at this time, if any does."""
+        silences = filter(None, (self._silences.get((machine, "")), self._silences.get(("", site))))
+        return max((each.until for each in silences if each.since <= time < each.until), default=None)
+
+    def put_silence(self, silence: Silence) -> None:
+        """Begin a silence, or move the end of one that holds."""
+        key = (silence.machine, silence.site)
+        if (earlier := self._silences.get(key)) and earlier.since < silence.since < earlier.until:
+            silence = msgspec.structs.replace(silence, since=earlier.since)
+        self._silences[key] = silence
+        self._write(("silence", *key), StoredSilence(silence))
+
+    def prune(self, time: float) -> None:
+        for key, silence in list(self._silences.items()):
+            if silence.until < time - KEEP_SILENCE_S:
+                del self._silences[key]
+                self._write(("silence", *key), None)
+
+    def _write(self, key: tuple[object, ...], row: Struct | None) -> None:
+        digest = blake3(msgspec.msgpack.encode(key)).hexdigest()[:32]
+        self._effects.write(JournalRow(TABLE, (digest,), None if row is None else msgspec.msgpack.encode(row)))

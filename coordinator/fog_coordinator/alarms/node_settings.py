@@ -1,0 +1,69 @@
+"""Makes and signs the settings of a worker's machines."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from fog_common.wire.serving.alarms import MachineSettings, SignedSettings, WatchReport, WatchSettings, settings_digest
+from fog_coordinator.alarms.machine_table import MachineTable
+from fog_coordinator.alarms.records import AlarmRecords
+from fog_coordinator.fleet.fleet_state import FleetState
+from fog_coordinator.state.jobs.job import Job
+
+
+class NodeSettings:
+    def __init__(self, fleet_state: FleetState, table: MachineTable, records: AlarmRecords) -> None:
+        self._fleet_state = fleet_state
+        self._table = table
+        self._records = records
+
+    def are_applied(self, time: float, node: str, worker: WatchReport) -> bool:
+        return settings_digest(self._content(time, worker.job, node)) == worker.settings_digest
+
+    def signed(self, time: float, node: str, worker: WatchReport) -> SignedSettings:
+        settings = SignedSettings(worker.job, worker.challenge, self._content(time, worker.job, node))
+        if (keys := self._fleet_state.credentials.keys) is None:
+            return settings
+        return replace(settings, certificate=keys.certificate, signature=keys.sign(settings.bytes_to_sign(node)))
+
+    def learned_thresholds(self, job: Job) -> dict[int, float]:
+        """Return the threshold of each served version that has a known one."""
+        if (serving := job.serving) is None:
+            return {}
+        thresholds = {}
+        for number, served in sorted((serving.other_versions | {serving.active.version: serving.active}).items()):
+            version = self._fleet_state.models.get(serving.model, number)
+            if served.export.signature.baselines:
+                thresholds[number] = 1.0
+            elif (
+                version is not None
+                and version.card
+                and version.card.threshold
+                and 0 < version.card.threshold.score < 1e15
+            ):
+                thresholds[number] = version.card.threshold.score
+        return thresholds
+
+    def _content(self, time: float, job: str, node: str) -> bytes:
+        machines = []
+        for machine_id, watch in sorted(self._table.watches.get((job, node), {}).items()):
+            name = watch.machine
+            sensitivity = self._table.sensitivity(name)
+            is_closed: dict[str, bool] = {}
+            for record in self._records.latest(name, watch.model):
+                if record.may_recur(time):
+                    keys = (part.key for part in record.parts if part.node == node)
+                    is_closed = dict.fromkeys(keys, record.verdict is not None) | is_closed
+            settings = MachineSettings(
+                machine_id,
+                sensitivity.threshold,
+                sensitivity.hold_s,
+                self._table.silenced_until(name, watch.site, time) or 0.0,
+                tuple(key for key in is_closed if is_closed[key]),
+            )
+            if settings != MachineSettings(machine_id):
+                machines.append(settings)
+        entry = self._fleet_state.job_table.get(job)
+        thresholds = self.learned_thresholds(entry.job) if entry is not None else {}
+        return msgspec.msgpack.encode(WatchSettings(tuple(machines), thresholds))

@@ -1,0 +1,255 @@
+"""The stored alarms, and the rules by which the episodes that nodes report become one record each."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from heapq import nsmallest
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from fog_common.wire.api.alarms import Alarm, AlarmKind, Verdict
+from fog_common.wire.serving.alarms import MAX_CAUSES, Episode, have_same_cause, join_s
+from fog_common.wire.text import printable
+from fog_coordinator.state.effects import EffectQueue, JournalRow
+
+TABLE: Final = "alarms"
+MAX_RECORDS: Final = 100_000
+KEEP_S: Final = 90 * 86_400.0
+PRUNED_AT_ONCE: Final = 1000
+MAX_PARTS: Final = 32
+JOINABLE_RECORDS: Final = 16
+"""A recurrence is compared with this many of its machine's latest alarms."""
+MUCH_HIGHER: Final = 3.0
+MIN_RISE_S: Final = 60.0
+
+
+class Part(Struct, array_like=True, gc=False):
+    """An episode within a record. The one without a key is what the coordinator has seen itself."""
+
+    node: str
+    key: str
+    revision: int = 0
+    count: int = 0
+    ended_at: float | None = None
+
+
+class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
+    """See `Alarm` for the fields."""
+
+    number: int = 0
+    kind: AlarmKind
+    machine: str
+    node: str
+    site: str
+    model: str = ""
+    version: int = 0
+    started_at: float
+    ended_at: float | None = None
+    peak: float | None = None
+    notable_peak: float = 0.0
+    """The peak of its first rise, or the last one that was much higher."""
+    causes: tuple[str, ...] = ()
+    reason: str = ""
+    count: int = 0
+    span_s: float = 0.0
+    parts: tuple[Part, ...] = ()
+    silenced: bool = False
+    due_message: str = "alarm"
+    """The next message that it causes: `alarm`, `worse`, `end`, or none."""
+    acknowledged_by: str = ""
+    closed_by: str = ""
+    closed_at: float | None = None
+    verdict: Verdict | None = None
+    fault: str = ""
+    note: str = ""
+
+    @property
+    def is_from_model(self) -> bool:
+        return self.kind in ("anomaly", "class")
+
+    @property
+    def is_open(self) -> bool:
+        return self.verdict is None and (self.ended_at is None or self.is_from_model)
+
+    def may_recur(self, time: float) -> bool:
+        return self.ended_at is None or time <= self.ended_at + join_s(self.span_s)
+
+    @property
+    def text(self) -> str:
+        if self.kind == "anomaly":
+            size = "an anomaly" if self.peak is None else f"{self.peak:.{int(self.peak < 10)}f} × the threshold"
+            what = size + (f", because of {' and '.join(self.causes[:2])}" if self.causes else "")
+        elif self.kind == "class":
+            what = " and ".join(self.causes)
+        else:
+            what = "not watched" if self.kind == "unwatched" else "cannot be reached"
+        return what + (f", {self.count} times" if self.count > 1 else "") + (f" ({self.reason})" if self.reason else "")
+
+    def to_api(self) -> Alarm:
+        fields = {name: getattr(self, name) for name in Alarm.__struct_fields__ if name not in ("open", "episodes")}
+        episodes = tuple(part.key for part in self.parts if part.key and part.node == self.node)
+        return Alarm(**fields, open=self.is_open, episodes=episodes)
+
+
+decode_alarm = msgspec.msgpack.Decoder(AlarmRecord).decode
+
+
+class AlarmRecords:
+    """All records. `recent` has those that go on, may recur, or still owe a message. Times are Unix times."""
+
+    def __init__(self, rows: Iterable[bytes], effects: EffectQueue) -> None:
+        self._effects = effects
+        self.by_number: dict[int, AlarmRecord] = {}
+        self.by_machine: dict[str, list[AlarmRecord]] = {}
+        self.recent: dict[int, AlarmRecord] = {}
+        self._by_episode: dict[tuple[str, str], AlarmRecord] = {}
+        for record in sorted(map(decode_alarm, rows), key=lambda record: record.number):
+            self._index(record)
+            self._by_episode.update(((part.node, part.key), record) for part in record.parts if part.key)
+            if record.due_message or record.ended_at is None:
+                self.recent[record.number] = record
+        self._last_number = max(self.by_number, default=0)
+
+    def open_records(self) -> list[AlarmRecord]:
+        return [record for record in self.by_number.values() if record.is_open]
+
+    def latest(self, machine: str, model: str) -> Iterator[AlarmRecord]:
+        """Yield a machine's few latest records, the newest first."""
+        records = self.by_machine.get(machine, ())[-JOINABLE_RECORDS:]
+        return (record for record in reversed(records) if record.model == model)
+
+    def save(self, record: AlarmRecord) -> None:
+        self.recent[record.number] = record
+        self._effects.write(JournalRow(TABLE, (record.number,), msgspec.msgpack.encode(record)))
+
+    def add_episode(self, node: str, site: str, episode: Episode, time: float) -> None:
+        """Take a report of an episode, which may be a repetition or overtaken. No time of it may lie after `time`."""
+        causes = tuple(printable(cause) for cause in episode.causes)
+        new = AlarmRecord(
+            kind=episode.kind,
+            machine=episode.machine.full_name(node, site),
+            node=node,
+            site=site,
+            model=episode.model,
+            version=episode.version,
+            started_at=min(episode.started_at, time),
+            causes=causes,
+        )
+        if (record := self._by_episode.get((node, episode.key))) is None:
+            record = self._joined(new, episode.ended_at or time)
+            part = self._add_part(record, Part(node, episode.key))
+        else:
+            part = next(part for part in record.parts if (part.node, part.key) == (node, episode.key))
+            if episode.revision <= part.revision:
+                return
+            if (began_at := _news_since_closing(record, part, episode)) is not None:
+                new.started_at = min(began_at, time)
+                self.end(record, new.started_at)
+                record = self._add(new)
+                part = self._add_part(record, Part(node, episode.key, count=min(part.count, episode.count - 1)))
+        record.count += max(0, episode.count - part.count)
+        part.revision, part.count = episode.revision, max(part.count, episode.count)
+        part.ended_at = None if episode.ended_at is None else max(record.started_at, min(episode.ended_at, time))
+        record.span_s, record.reason = episode.span_s, printable(episode.reason)
+        is_highest = (episode.peak or 0.0) >= (record.peak or 0.0)
+        merged = (*causes, *record.causes) if is_highest else (*record.causes, *causes)
+        record.causes = tuple(dict.fromkeys(merged))[:MAX_CAUSES]
+        if episode.peak is not None and is_highest:
+            is_worse = _is_much_worse(record, episode)
+            if is_worse or not record.notable_peak or _is_first_rise(record, episode):
+                record.notable_peak = episode.peak
+            if is_worse and record.due_message == "end":
+                record.due_message, record.acknowledged_by = "worse", ""
+            record.peak = episode.peak
+        self._save_parts(record)
+
+    def begin(self, new: AlarmRecord, time: float) -> None:
+        """Record something that the coordinator sees itself, and that no record has yet."""
+        record = self._joined(new, time)
+        record.count += record.ended_at is not None or not record.parts
+        part = next((part for part in record.parts if not part.key), None) or self._add_part(record, Part("", ""))
+        part.ended_at, record.reason = None, new.reason
+        self._save_parts(record)
+
+    def end(self, record: AlarmRecord, time: float) -> None:
+        for part in record.parts:
+            if part.ended_at is None:
+                part.ended_at = max(time, record.started_at)
+        self._save_parts(record)
+
+    def prune(self, time: float) -> None:
+        """Delete old records. The newest stays, so that no number is used twice."""
+        records = (record for record in self.by_number.values() if record.number != self._last_number)
+        self._delete([record for record in records if record.ended_at is not None and record.ended_at < time - KEEP_S])
+
+    def _joined(self, new: AlarmRecord, lasts_until: float) -> AlarmRecord:
+        """Return the record of which `new` is a recurrence, or else add it."""
+        for record in self.latest(new.machine, new.model):
+            is_alike = record.kind == new.kind and have_same_cause(record.causes, new.causes)
+            is_near = record.may_recur(new.started_at) and record.started_at <= lasts_until + join_s(record.span_s)
+            if is_alike and is_near and record.verdict is None and len(record.parts) < MAX_PARTS:
+                record.started_at = min(record.started_at, new.started_at)
+                return record
+        return self._add(new)
+
+    def _add(self, record: AlarmRecord) -> AlarmRecord:
+        if len(self.by_number) >= MAX_RECORDS:  # a node that floods pushes out only its own records
+            ((node, count),) = Counter(each.node for each in self.by_number.values()).most_common(1)
+            its_records = (each for each in self.by_number.values() if each.node == node)
+            surplus = min(PRUNED_AT_ONCE, 1 + count // 10)
+            self._delete(nsmallest(surplus, its_records, key=lambda each: (each.ended_at is None, each.number)))
+        self._last_number = record.number = self._last_number + 1
+        self._index(record)
+        return record
+
+    def _index(self, record: AlarmRecord) -> None:
+        self.by_number[record.number] = record
+        self.by_machine.setdefault(record.machine, []).append(record)
+
+    def _add_part(self, record: AlarmRecord, part: Part) -> Part:
+        if record.parts and record.ended_at is None:  # a second witness of the same occurrence
+            part.count = 1
+        record.parts += (part,)
+        if part.key:
+            self._by_episode[part.node, part.key] = record
+        return part
+
+    def _save_parts(self, record: AlarmRecord) -> None:
+        ends = [part.ended_at for part in record.parts if part.ended_at is not None]
+        record.ended_at = max(ends) if len(ends) == len(record.parts) else None
+        if record.ended_at is None and record.verdict is None and not record.due_message:
+            record.due_message = "alarm"
+        self.save(record)
+
+    def _delete(self, records: list[AlarmRecord]) -> None:
+        for record in records:
+            del self.by_number[record.number]
+            self.recent.pop(record.number, None)
+            for part in record.parts:
+                if self._by_episode.get((part.node, part.key)) is record:
+                    del self._by_episode[part.node, part.key]
+            self._effects.write(JournalRow(TABLE, (record.number,), None))
+        for machine in {record.machine for record in records}:
+            if kept := [record for record in self.by_machine.pop(machine) if record.number in self.by_number]:
+                self.by_machine[machine] = kept
+
+
+def _is_first_rise(record: AlarmRecord, episode: Episode) -> bool:
+    """The score of any fault rises until the model's windows have filled with it."""
+    return episode.peak_at <= record.started_at + max(MIN_RISE_S, 1.5 * episode.span_s)
+
+
+def _is_much_worse(record: AlarmRecord, episode: Episode) -> bool:
+    return 0 < MUCH_HIGHER * record.notable_peak <= (episode.peak or 0.0) and not _is_first_rise(record, episode)
+
+
+def _news_since_closing(record: AlarmRecord, part: Part, episode: Episode) -> float | None:
+    """Return when something began that the verdict cannot have meant, or None."""
+    if record.closed_at is None:
+        return None
+    if episode.count > part.count and episode.recurred_at > record.closed_at:
+        return episode.recurred_at
+    return episode.peak_at if _is_much_worse(record, episode) else None

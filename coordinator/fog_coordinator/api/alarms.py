@@ -1,0 +1,201 @@
+"""Answers the requests about alarms and machines."""
+
+from __future__ import annotations
+
+import difflib
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from typing import get_args
+
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.alarms import AlarmList, Machine, MachineList, MachineState, Silence
+from fog_common.wire.api.requests import CloseAlarms, ForgetMachine, ListAlarms, SilenceAlarms, TuneMachine
+from fog_common.wire.serving.sources import SOURCE_KINDS
+from fog_common.wire.text import format_list, printable
+from fog_coordinator.alarms.consent import missing_consent, raises_alarms
+from fog_coordinator.alarms.machine_states import WATCHED_STATES, Condition
+from fog_coordinator.alarms.machine_table import Sensitivity, Watch
+from fog_coordinator.alarms.records import AlarmRecord
+from fog_coordinator.core import Core
+from fog_coordinator.state.jobs.job import Job
+
+
+def list_alarms(core: Core, now: float, request: ListAlarms) -> AlarmList:
+    conditions = _conditions(core, now)
+    stored = core.alarms.records
+    records: Iterable[AlarmRecord] = stored.by_number.values()
+    if request.machine:
+        known = {*stored.by_machine, *(watch.machine for watch in conditions)}
+        records = stored.by_machine.get(_full_name(request.machine, known), ())
+    if request.state != "all":
+        records = [record for record in records if record.is_open == (request.state == "open")]
+    newest = sorted(records, key=lambda record: record.started_at)[::-1]
+    return replace(_listed(core, now, newest[request.offset : request.offset + request.limit]), total=len(newest))
+
+
+def require_alarm(core: Core, number: int) -> AlarmRecord:
+    if (record := core.alarms.records.by_number.get(number)) is None:
+        raise ConfigError(f"there is no alarm {number}; `fogctl alarms list --all` lists them")
+    return record
+
+
+def acknowledge(core: Core, now: float, user: str, numbers: Sequence[int]) -> AlarmList:
+    records = [require_alarm(core, number) for number in dict.fromkeys(numbers)]
+    for record in records:
+        record.acknowledged_by = record.acknowledged_by or user
+        core.alarms.records.save(record)
+    return _listed(core, now, records)
+
+
+def close(core: Core, now: float, user: str, request: CloseAlarms) -> AlarmList:
+    if request.fault and request.verdict != "fault":
+        raise ConfigError(f"fault: the verdict {request.verdict} names no fault; write it in the note")
+    records = [require_alarm(core, number) for number in dict.fromkeys(request.alarms)]
+    for record in records:
+        record.verdict, record.fault = request.verdict, printable(request.fault)
+        record.note = printable(request.note) or record.note
+        record.closed_by, record.closed_at = user, record.closed_at or core.alarms.unix_time(now)
+    core.alarms.ask_nodes(now)
+    return acknowledge(core, now, user, request.alarms)
+
+
+def silence(core: Core, now: float, user: str, request: SilenceAlarms) -> MachineList:
+    if bool(request.machine) == bool(request.site):
+        raise ConfigError("name either a machine or a site")
+    table, time = core.alarms.table, core.alarms.unix_time(now)
+    known: list[Watch | Silence] = [*_conditions(core, now), *table.silences(time)]
+    sites = {*(node.profile.site for node in core.node_table), *(each.site for each in known)} - {""}
+    if request.site and request.site not in sites:
+        raise ConfigError(f"there is no site {request.site}; the fleet has {format_list(sorted(sites)) or 'none'}")
+    machine = request.machine and _full_name(request.machine, {each.machine for each in known} - {""})
+    until, note = time + request.duration_s, printable(request.note)
+    table.put_silence(Silence(machine=machine, site=request.site, since=time, until=until, user=user, note=note))
+    core.alarms.ask_nodes(now)
+    listed = list_machines(core, now)
+    return replace(listed, machines=tuple(m for m in listed.machines if m.machine == machine or m.site == request.site))
+
+
+def tune(core: Core, now: float, user: str, request: TuneMachine) -> MachineList:
+    if request.threshold is None and request.hold_s is None and not request.reset:
+        raise ConfigError("give a threshold or a hold time, or reset both")
+    owned = _owned_watches(core, now, user, request)
+    name = owned[0][0].machine
+    problems = [_tuning_problem(core, watch, job, request) for watch, job in owned]
+    if all(problems) and (request.threshold is not None or request.hold_s is not None):
+        raise Refused(f"{name} cannot be set: {problems[0]}")
+    old = Sensitivity(name) if request.reset else core.alarms.table.sensitivity(name)
+    hold_s = old.hold_s if request.hold_s is None else request.hold_s
+    core.alarms.table.put_sensitivity(Sensitivity(name, request.threshold or old.threshold, hold_s))
+    core.alarms.ask_nodes(now)
+    return list_machines(core, now, name)
+
+
+def forget(core: Core, now: float, user: str, request: ForgetMachine) -> MachineList:
+    conditions = _conditions(core, now)
+    watches = [watch for watch, _ in _owned_watches(core, now, user, request)]
+    missed = [watch for watch in watches if watch not in conditions or conditions[watch].state not in WATCHED_STATES]
+    if not missed:
+        raise Refused(f"{watches[0].machine} is still watched; silence it, or remove its source first")
+    for watch in missed:
+        core.alarms.table.put_watch(replace(watch, is_forgotten=True))
+    return list_machines(core, now)
+
+
+def list_machines(core: Core, now: float, name: str = "") -> MachineList:
+    alarms, time = core.alarms, core.alarms.unix_time(now)
+    conditions = _conditions(core, now)
+    if name:
+        name = _full_name(name, {watch.machine for watch in conditions})
+    open_counts = Counter((record.machine, record.model) for record in alarms.records.open_records())
+    pending = {
+        (job, node)
+        for (job, node), report in alarms.states.reports.items()
+        if not alarms.settings.are_applied(time, node, report.worker)
+    }
+    machines = []
+    for watch, reported in conditions.items():
+        machine = watch.machine
+        if name and machine != name:
+            continue
+        condition = _with_alarms(reported, alarms.records.latest(machine, watch.model), time)
+        sensitivity = alarms.table.sensitivity(machine)
+        job_hold_s = core.job_table[watch.job].job.spec["method"].get("hold_s")
+        is_unconfirmed = (watch.job, watch.node) not in alarms.states.reports and sensitivity != Sensitivity(machine)
+        machines.append(
+            Machine(
+                machine=machine,
+                node=watch.node,
+                site=watch.site,
+                source=watch.id.source,
+                model=watch.model,
+                job=watch.job,
+                camera=SOURCE_KINDS[watch.kind].gives == "photos",
+                state=condition.state,
+                reason=condition.reason,
+                score=condition.score,
+                open_alarms=open_counts[machine, watch.model],
+                threshold=sensitivity.threshold,
+                hold_s=job_hold_s if sensitivity.hold_s is None else sensitivity.hold_s,
+                settings_pending=is_unconfirmed or (watch.job, watch.node) in pending,
+                silenced_until=alarms.table.silenced_until(machine, watch.site, time),
+            )
+        )
+    machines.sort(key=lambda each: (get_args(MachineState).index(each.state), each.machine, each.model))
+    return MachineList(now=time, machines=tuple(machines), silences=tuple(alarms.table.silences(time)))
+
+
+def _conditions(core: Core, now: float) -> dict[Watch, Condition]:
+    """A coordinator that cannot write gives no alarm a number."""
+    return core.alarms.sweep(now) if core.disk_status.writable else core.alarms.states.update_watches(now)
+
+
+def _with_alarms(condition: Condition, records: Iterable[AlarmRecord], time: float) -> Condition:
+    """A machine is not normal in a pause of its alarm, such as a clogged pump that rests."""
+    for record in records:
+        if record.is_from_model and record.is_open and record.may_recur(time):
+            if condition.state in ("normal", "unlearned", "watched"):
+                return condition._replace(state="unsettled", reason=f"alarm {record.number} has paused, and may recur")
+        elif record.kind == "unwatched" and record.ended_at is None and condition.state in ("unwatched", "starting"):
+            return condition._replace(state="unwatched", reason=record.reason) if condition.grace_s else condition
+    return condition
+
+
+def _tuning_problem(core: Core, watch: Watch, job: Job, request: TuneMachine) -> str | None:
+    if not raises_alarms(job):
+        return f"{watch.model} raises no alarms; serve it with `--alarm CLASS`"
+    if (node := core.node_table.get(watch.node)) is not None and (reason := missing_consent(job, node)):
+        return f"{watch.node} {reason}"
+    if request.threshold is not None and not core.alarms.settings.learned_thresholds(job):
+        return f"{watch.model} has no threshold that was learned here; change its hold time instead"
+    if request.hold_s is not None and watch.kind == "folder" and job.spec["method"].get("hold_s") is None:
+        return "each photo of its folder is judged by itself, so a hold time would hide defects"
+    return None
+
+
+def _owned_watches(core: Core, now: float, user: str, request: TuneMachine | ForgetMachine) -> list[tuple[Watch, Job]]:
+    core.alarms.sweep(now)
+    watches = core.alarms.table.all_watches()
+    name = _full_name(request.machine, {watch.machine for watch in watches})
+    owned = [(watch, core.job_table[watch.job].job) for watch in watches if watch.machine == name]
+    for _, job in owned:
+        if reason := core.operators.refusal(user, request.command, request.required_role, job.user):
+            raise Refused(reason)
+    return owned
+
+
+def _listed(core: Core, now: float, records: Sequence[AlarmRecord]) -> AlarmList:
+    alarms = tuple(record.to_api() for record in records)
+    return AlarmList(now=core.alarms.unix_time(now), alarms=alarms, total=len(alarms))
+
+
+def _full_name(name: str, known: Collection[str]) -> str:
+    """Return the one machine that a person may mean, or raise ConfigError."""
+    fitting = [name] if name in known else sorted(each for each in known if f"/{name}/" in f"/{each}/")
+    if len(fitting) == 1:
+        return fitting[0]
+    if fitting:
+        raise ConfigError(f"{printable(name)} fits {format_list(fitting)}; give the whole name")
+    similar = "".join(f", did you mean {each}?" for each in difflib.get_close_matches(name, known, n=1))
+    raise ConfigError(f"there is no machine {printable(name)}{similar or ';'} `fogctl alarms machines` lists them")

@@ -1,0 +1,110 @@
+"""Finds what needs attention about machines: their alarms, and everything that would keep an alarm from a person."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from fog_common.wire.api.alarms import Alarm, Machine
+from fog_common.wire.api.attention import AttentionItem, Severity
+from fog_common.wire.api.requests import ListAlarms
+from fog_common.wire.text import duration_words
+from fog_coordinator.alarms.consent import raises_alarms
+from fog_coordinator.api.alarms import list_alarms, list_machines
+from fog_coordinator.attention.wording import names, sentence
+from fog_coordinator.core import Core
+
+MAX_ALARMS: Final = 5
+MAX_SILENCES: Final = 5
+_STATES: Final[dict[str, tuple[Severity, str]]] = {
+    "alarm": ("warning", "Still in alarm, although that was closed"),
+    "unwatched": ("problem", "Not watched"),
+    "unknown": ("warning", "State unknown"),
+    "withheld": ("warning", "No alarm would be shown"),
+    "unsettled": ("warning", "Unsettled"),
+    "unlearned": ("warning", "Not learned"),
+    "starting": ("waiting", "Not watched yet"),
+}
+
+
+def alarm_items(core: Core, now: float) -> Iterator[AttentionItem]:
+    """Yield the open alarms first."""
+    listed = list_alarms(core, now, ListAlarms(limit=MAX_ALARMS))
+    yield from (_alarm_item(core, alarm) for alarm in listed.alarms)
+    if hidden := listed.total - len(listed.alarms):
+        text = f"{hidden} more {'alarm is' if hidden == 1 else 'alarms are'} open."
+        yield AttentionItem(
+            kind="alarm", severity="problem", text=text, next_step="List them.", command="fogctl alarms"
+        )
+    for address, count, problem in core.alarms.notifier.failures():
+        yield AttentionItem(
+            kind="notification",
+            severity="problem",
+            text=sentence(f"Messages do not reach address {address}, with {count} waiting: {problem}"),
+            next_step="Check the service, and `notify` in the coordinator's configuration.",
+            command="fogctl alarms test",
+        )
+    machines = list_machines(core, now)
+    yield from _machine_items(core, machines.machines)
+    for silence in machines.silences[:MAX_SILENCES]:
+        subject = silence.machine or f"the site {silence.site}"
+        text = f"{silence.user} has silenced {subject} for another {duration_words(silence.until - machines.now)}"
+        yield AttentionItem(
+            kind="silence",
+            severity="waiting",
+            text=sentence(f"{text}: {silence.note}" if silence.note else text),
+            next_step="It ends by itself, or with `fogctl alarms silence --end`.",
+        )
+
+
+def _alarm_item(core: Core, alarm: Alarm) -> AttentionItem:
+    remarks = (
+        "quiet now" if alarm.ended_at is not None else "",
+        f"seen by {alarm.acknowledged_by}" if alarm.acknowledged_by else "",
+        "silenced" if alarm.silenced else "",
+    )
+    place = alarm.machine if alarm.machine.startswith(alarm.node) else f"{alarm.machine} on {alarm.node}"
+    needs_verdict = alarm.kind in ("anomaly", "class")
+    return AttentionItem(
+        kind="alarm",
+        severity="problem",
+        text=sentence("; ".join(filter(None, (f"Alarm {alarm.number}, {place}: {alarm.text}", *remarks)))),
+        next_step="Look at it, and close it with a verdict." if needs_verdict else "Mend it, and it ends by itself.",
+        command=f"fogctl alarms show {alarm.number}",
+        model=alarm.model,
+        nodes=(alarm.node,) if alarm.node else (),
+        since=alarm.started_at - core.wall_clock.offset_s,
+    )
+
+
+def _machine_items(core: Core, machines: Sequence[Machine]) -> Iterator[AttentionItem]:
+    """Yield the machines that are not normal, unless an alarm or an offline node says so already."""
+    recent = core.alarms.records.recent.values()
+    reported = {(record.machine, record.model, record.is_from_model) for record in recent if record.is_open}
+    groups: dict[tuple[str, str], list[Machine]] = {}
+    for machine in machines:
+        node = core.node_table.get(machine.node)
+        is_offline = machine.state == "unknown" and node is not None and node.state == "offline"
+        has_alarm = (machine.machine, machine.model, machine.state in ("alarm", "unsettled")) in reported
+        if (
+            machine.state in _STATES
+            and not (is_offline or has_alarm)
+            and raises_alarms(core.job_table[machine.job].job)
+        ):
+            groups.setdefault((machine.state, machine.job), []).append(machine)
+    for (state, job), group in groups.items():
+        severity, finding = _STATES[state]
+        first = group[0]
+        reason = f"for {first.machine}, {first.reason}" if len(group) > 1 and first.reason else first.reason
+        yield AttentionItem(
+            kind="machine",
+            severity=severity,
+            text=sentence(f"{finding}: {names([each.machine for each in group])}{f' ({reason})' if reason else ''}"),
+            next_step="If a machine is gone for good, `fogctl alarms forget` says so."
+            if state == "unwatched"
+            else "See the state of each machine.",
+            command="fogctl alarms machines",
+            model=first.model,
+            job=job,
+            nodes=tuple(dict.fromkeys(each.node for each in group)),
+        )
