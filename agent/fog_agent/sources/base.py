@@ -77,7 +77,7 @@ class SensorHealth(SourceHealth, frozen=True, kw_only=True):
 class Source(Protocol):
     """A source that reconnects by itself. Nothing that it receives makes a method raise, and `health` names it instead.
 
-    One thread calls either `read` or `examples`, again and again. Any thread may call `health` and `close`.
+    One thread calls either `read` or `examples`, again and again. Any thread may call the methods after them.
     """
 
     def start(self) -> None:
@@ -93,6 +93,14 @@ class Source(Protocol):
 
         A camera returns only its newest frame, or its next part. The signature changes when a rollout switches the
         model's version, and it has passed `source_mismatch`.
+        """
+        ...
+
+    def whole_picture(self, max_side: int, timeout_s: float) -> bytes | None:
+        """Return the newest upright frame or photo, not cut to the region, as a baseline RGB JPEG without metadata.
+
+        It takes nothing away from `read` or `examples`. The result is None for a sensor, before the first picture,
+        while a camera is disconnected, and after `timeout_s`.
         """
         ...
 

@@ -32,7 +32,9 @@ from fog_agent.sources.decoder_messages import (
     Report,
     Take,
     Taken,
+    TakeWhole,
     VideoKind,
+    WholePicture,
     receive_message,
     send_message,
 )
@@ -87,6 +89,8 @@ class Camera:
         """When the decoder should answer the open request, if there is one."""
         self._request = Take(0.0)
         self._reply = Taken()
+        self._picture_reply: list[bytes | None] | None = None
+        """Where the reply to the open `TakeWhole` goes, if there is one."""
         self._totals = Report()
         self._faults: Counter[str] = Counter()
 
@@ -113,6 +117,18 @@ class Camera:
         inputs = model_inputs(pixels, signature, self._place)
         framing = (taken.seen, taken.size, self._settings.region)
         return [Example(taken.time, taken.arrived_at, inputs, {}, *framing, taken.problem, taken.part)]
+
+    def whole_picture(self, max_side: int, timeout_s: float) -> bytes | None:
+        deadline = time.monotonic() + timeout_s
+        reply: list[bytes | None] = []
+        with self._changed:
+            if not self._changed.wait_for(lambda: self._picture_reply is None, timeout_s) or self._connection is None:
+                return None
+            self._picture_reply = reply
+            with contextlib.suppress(OSError):  # the supervisor notices a decoder that has gone
+                send_message(self._connection, TakeWhole(max_side))
+            self._changed.wait_for(lambda: self._picture_reply is not reply, deadline - time.monotonic())
+        return reply[0] if reply else None
 
     def health(self) -> SourceHealth:
         with self._changed:
@@ -221,7 +237,7 @@ class Camera:
                 pass
             finally:
                 with self._changed:
-                    self._process = self._connection = self._reply_due_at = None
+                    self._process = self._connection = self._reply_due_at = self._picture_reply = None
                     self._changed.notify_all()
                 process.kill()
                 process.wait()
@@ -252,6 +268,10 @@ class Camera:
                     if isinstance(message, Taken):
                         self._reply = message
                         self._reply_due_at = None
+                        self._changed.notify_all()
+                    elif isinstance(message, WholePicture) and self._picture_reply is not None:
+                        self._picture_reply.append(message.jpeg)
+                        self._picture_reply = None
                         self._changed.notify_all()
                     elif isinstance(message, Report):
                         self._add(message)

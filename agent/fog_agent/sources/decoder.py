@@ -1,6 +1,7 @@
 """The program that decodes one camera. A `Camera` starts it with a socket as its standard input.
 
-The main thread decodes and reports. A second thread converts the newest frame whenever the camera asks for one.
+The main thread decodes and reports. Two more convert a frame whenever the camera asks for one, so that a request
+for the whole picture is answered while another waits for a part.
 """
 
 from __future__ import annotations
@@ -10,12 +11,27 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from fractions import Fraction
 from io import BufferedIOBase
 
-from fog_agent.sources.decoder_messages import Crashed, Message, Open, Take, Taken, receive_message, send_message
+from fog_agent.sources.decoder_messages import (
+    Crashed,
+    Message,
+    Open,
+    Take,
+    Taken,
+    TakeWhole,
+    WholePicture,
+    receive_message,
+    send_message,
+)
 from fog_agent.sources.frame_converter import FrameConverter
-from fog_agent.sources.frame_reader import FrameReader, NewestFrame, WaitingParts
-from fog_agent.sources.image_rows import jpeg_bytes
+from fog_agent.sources.frame_reader import ArrivedFrame, FrameReader
+from fog_agent.sources.image_rows import jpeg_bytes, preview_jpeg
+
+_receiving = threading.Lock()
+_converting = threading.Lock()
+"""PyAV changes a frame's colour tags while it converts it."""
 
 
 def main() -> None:
@@ -32,8 +48,9 @@ def main() -> None:
     reader = FrameReader(
         settings.kind, settings.address, settings.rate, send, settings.tls_ca, settings.size, settings.parts
     )
-    arguments = (requests, send, reader.frames, FrameConverter(settings.region))
-    threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()
+    arguments = (requests, send, reader, FrameConverter(settings.region))
+    for _ in range(2):
+        threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()
     with _ending_the_process(send):
         reader.run()
 
@@ -51,18 +68,34 @@ def _ending_the_process(send: Callable[[Message], None]) -> Iterator[None]:
 def _answer_requests(
     requests: BufferedIOBase,
     send: Callable[[Message], None],
-    frames: NewestFrame | WaitingParts,
+    reader: FrameReader,
     converter: FrameConverter,
 ) -> None:
     with _ending_the_process(send):
-        while isinstance(request := receive_message(requests), Take):
-            send(_take(request, frames, converter))
+        while True:
+            with _receiving:
+                request = receive_message(requests)
+            if isinstance(request, TakeWhole):
+                send(WholePicture(_whole_picture(reader, request.max_side)))
+            elif isinstance(request, Take):
+                send(_take(request, reader, converter))
 
 
-def _take(request: Take, frames: NewestFrame | WaitingParts, converter: FrameConverter) -> Taken:
-    arrived = frames.take(request.timeout_s)
-    if arrived is None:
-        return Taken()
+def _whole_picture(reader: FrameReader, max_side: int) -> bytes | None:
+    if (frame := reader.last_frame) is None:
+        return None
+    with _converting:
+        image = FrameConverter().image(frame, Fraction(max_side, max(frame.width, frame.height, max_side)))
+    return preview_jpeg(image, max_side)
+
+
+def _take(request: Take, reader: FrameReader, converter: FrameConverter) -> Taken:
+    arrived = reader.frames.take(request.timeout_s)
+    with _converting:
+        return Taken() if arrived is None else _convert(request, arrived, converter)
+
+
+def _convert(request: Take, arrived: ArrivedFrame, converter: FrameConverter) -> Taken:
     problem = "" if arrived.part else converter.problem(arrived.frame)
     image_input = request.declared_image or request.image
     if image_input is not None:

@@ -70,6 +70,16 @@ class Taken(Struct, frozen=True, tag=True):
     part: int = 0
 
 
+class TakeWhole(Struct, frozen=True, tag=True):
+    """Asks for a `WholePicture`. One of these and one `Take` may be open at a time."""
+
+    max_side: int
+
+
+class WholePicture(Struct, frozen=True, tag=True):
+    jpeg: bytes | None
+
+
 class Report(Struct, tag=True):
     """What the reading thread has seen. The counts are those since its previous report."""
 
@@ -92,7 +102,7 @@ class Crashed(Struct, frozen=True, tag=True):
     exception_type: str
 
 
-Message = Open | Take | Taken | Report | Crashed
+Message = Open | Take | Taken | TakeWhole | WholePicture | Report | Crashed
 _DECODER: Final = msgspec.msgpack.Decoder(Message)
 
 

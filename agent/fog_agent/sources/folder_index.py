@@ -51,7 +51,8 @@ class FolderIndex:
         self._old_until_ns = time.time_ns()
         self._has_polled = False
         self._folders: dict[str, _Folder] = {}
-        self._recent: list[str] = []
+        self.recent: list[str] = []
+        """The photos that were written last, newest first. The list is only replaced, so any thread may read it."""
         self._others: Iterator[str] = iter(())
         self._unread: set[str] = set()
         """The photos that were reported, but not yet marked as seen."""
@@ -68,10 +69,10 @@ class FolderIndex:
         identity = (root_status.st_dev, root_status.st_ino)
         changed: dict[str, int] = {}
         self._walk(root_status, now, changed)
-        for path in [*self._recent, *self._next_others()]:
+        for path in [*self.recent, *self._next_others()]:
             self._look_at(path, changed)
         latest = heapq.nlargest(RECENT_FILES, changed, key=changed.__getitem__)
-        self._recent = list(dict.fromkeys(latest + self._recent))[:RECENT_FILES]
+        self.recent = list(dict.fromkeys(latest + self.recent))[:RECENT_FILES]
         if is_first_poll:
             changed = {}
         elif identity != self._identity:

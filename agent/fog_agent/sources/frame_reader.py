@@ -151,6 +151,8 @@ class FrameReader:
         parts: PartSettings | None = None,
     ) -> None:
         self.frames = WaitingParts() if parts else NewestFrame(rate)
+        self.last_frame: av.VideoFrame | None = None
+        """The newest frame of this connection, whether or not it went into `frames`."""
         self._finder = PartFinder[ArrivedFrame](parts.region, parts.rate, self._count) if parts else None
         self._part_count = parts.counted if parts else 0
         self._played_s = 0.0
@@ -186,6 +188,7 @@ class FrameReader:
                     self._sleep_until(opened_at + self._snapshot_every_s)
             except (av.FFmpegError, OSError, EOFError, NoVideo) as error:
                 self.frames.clear()
+                self.last_frame = None
                 self._keep_part(self._finder.finish() if self._finder else None)
                 self._report.problem = explain(self._kind, error)
                 self._send_report()
@@ -281,8 +284,10 @@ class FrameReader:
         if is_back:  # so that the source is live by the time that its frame is taken
             self._send_report()
         arrived = ArrivedFrame(frame, time.time() - age_s, now)
+        part = self._finder.follow(now if file_s is None else file_s, frame, arrived) if self._finder else None
+        self.last_frame = frame  # only now, because two threads must not convert one frame at once
         if self._finder:
-            self._keep_part(self._finder.follow(now if file_s is None else file_s, frame, arrived))
+            self._keep_part(part)
         elif age_s < self._silence_limit_s():
             self._report.dropped += self.frames.put(arrived)
         self._report_if_due(now)

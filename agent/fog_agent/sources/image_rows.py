@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 WHOLE_IMAGE: Final[Region] = (0.0, 0.0, 1.0, 1.0)
 JPEG_QUALITY: Final = 92
+PREVIEW_QUALITY: Final = 75
 
 
 def region_box(region: Region, width: int, height: int) -> tuple[int, int, int, int]:
@@ -61,4 +62,14 @@ def model_inputs(pixels: NDArray[Any], signature: Signature, place: MachinePlace
 def jpeg_bytes(image: Image) -> bytes:
     file = BytesIO()
     image.convert("L" if image.mode == "L" else "RGB").save(file, "JPEG", quality=JPEG_QUALITY)
+    return file.getvalue()
+
+
+def preview_jpeg(image: Image, max_side: int) -> bytes:
+    """Return a baseline RGB JPEG without metadata, for a person to look at. It may change `image`."""
+    image = image if image.mode == "RGB" else image.convert("RGB")
+    image.thumbnail((max_side, max_side))
+    image.info = {}  # Pillow would copy a comment
+    file = BytesIO()
+    image.save(file, "JPEG", quality=PREVIEW_QUALITY)
     return file.getvalue()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import stat
@@ -16,13 +17,20 @@ from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.base import MAX_UNUSABLE_PHOTOS, Example, Photo
 from fog_agent.sources.blank_pictures import HALF_COPIED, is_half_copied, may_be_blank, photo_problem
 from fog_agent.sources.folder_index import FolderIndex, file_stamp
-from fog_agent.sources.image_rows import WHOLE_IMAGE, jpeg_bytes, model_inputs, region_box, seen_region
+from fog_agent.sources.image_rows import WHOLE_IMAGE, jpeg_bytes, model_inputs, preview_jpeg, region_box, seen_region
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth
 from fog_learning.data.errors import DataError
-from fog_learning.data.images.pixels import BadImage, decode_photo, fit_image, load_upright_and_size, open_image
+from fog_learning.data.images.pixels import (
+    OVERSAMPLING,
+    BadImage,
+    decode_photo,
+    fit_image,
+    load_upright_and_size,
+    open_image,
+)
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -72,6 +80,7 @@ class PhotoFolder:
         self._index = FolderIndex(config.folder, self._count)
         self._uploads: dict[str, _Upload] = {}
         self._watcher = threading.Thread(target=self._watch, name=f"folder-{name}", daemon=True)
+        self._previewing = threading.Lock()
         self._closed = threading.Event()
         self._changed = threading.Condition()
         """Guards everything below."""
@@ -95,6 +104,23 @@ class PhotoFolder:
         return self._take(
             timeout_s, limit, lambda arrival, content: self._example(arrival, content, signature), _unusable_example
         )
+
+    def whole_picture(self, max_side: int, timeout_s: float) -> bytes | None:
+        deadline = time.monotonic() + timeout_s
+        pictures: list[bytes | None] = [None]
+
+        def load() -> None:
+            try:
+                pictures.append(self._newest_picture(max_side))
+            finally:
+                self._previewing.release()
+
+        # A file server may hang. That holds up one thread, and never the caller.
+        if self._previewing.acquire(timeout=max(timeout_s, 0.0)):
+            loader = threading.Thread(target=load, name="folder-picture", daemon=True)
+            loader.start()
+            loader.join(deadline - time.monotonic())
+        return pictures[-1]
 
     def health(self) -> SourceHealth:
         with self._changed:
@@ -237,6 +263,18 @@ class PhotoFolder:
         if content.startswith(_POSTSCRIPT_STARTS):
             raise BadImage("is not an image")
         return content
+
+    def _newest_picture(self, max_side: int) -> bytes | None:
+        """Return the newest photo that is complete and readable, even if it came before the start."""
+        side = math.ceil(max_side / OVERSAMPLING)
+        for path in self._index.recent:
+            with contextlib.suppress(OSError, DataError, MemoryError):
+                content = self._content(path, file_stamp(os.lstat(os.path.join(self._root, path))))
+                if content and _wait_for_rest_s(content) < UNFINISHED_WAIT_S:
+                    with open_image(content) as image:
+                        upright, _ = load_upright_and_size(image, ImageInput(size=(side, side)))
+                        return preview_jpeg(upright, max_side)
+        return None
 
     def _example(self, arrival: _Arrival, content: bytes, signature: Signature) -> Example:
         image_input = signature.accepted_image

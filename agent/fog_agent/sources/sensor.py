@@ -96,6 +96,9 @@ class Sensor:
         self._machines = self._machines | answered
         return examples
 
+    def whole_picture(self, max_side: int, timeout_s: float) -> bytes | None:
+        return None
+
     def health(self) -> SourceHealth:
         state: SourceStatus
         with self._changed:

@@ -13,10 +13,12 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from io import BytesIO
 
 import numpy as np
 import psutil
 import pytest
+from PIL import Image
 
 from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources import camera as camera_module
@@ -45,6 +47,7 @@ def test_a_missing_file_is_played_in_a_loop_once_it_is_there_and_its_region_is_t
     with started_camera(video=str(tmp_path / "clip.mkv"), region=[0.5, 0, 1, 1], rate=100) as camera:
         assert "no such file" in wait_for_health(camera, lambda health: health.state == "failed").problem
         assert camera.read(0) == []
+        assert camera.whole_picture(64, TIMEOUT_S) is None
         image = np.hstack([plain_image(RED), plain_image(BLUE)])
         write_clip(tmp_path / "new.mkv", [image] * 3).rename(tmp_path / "clip.mkv")
         wait_for_colour(camera, BLUE)
@@ -214,9 +217,23 @@ def test_parts_wait_for_a_slow_taker_and_a_new_decoder_counts_on(tmp_path):
     clip = write_clip(tmp_path / "belt.mp4", filmed(moving(step=56)))
     with started_camera(video=str(clip), parts=True) as camera:
         wait_for_health(camera, lambda health: health.received >= 15)
+        assert camera.whole_picture(64, TIMEOUT_S)
         first, second = (camera.examples(image_signature(), TIMEOUT_S, 1)[0] for _ in range(2))
         assert (first.part, second.part) == (1, 2)
         assert len(camera.read(TIMEOUT_S)) == 1
         os.kill(camera.decoder_pid, signal.SIGKILL)
         wait_for_health(camera, lambda health: "decoder_crashed" in health.faults)
         assert camera.examples(image_signature(), TIMEOUT_S, 1)[0].part > 3
+
+
+def test_an_empty_belt_gives_its_whole_picture_while_a_part_is_waited_for(tmp_path):
+    clip = write_clip(tmp_path / "belt.mkv", [np.hstack([plain_image(RED), plain_image(BLUE)])] * 3)
+    with ThreadPoolExecutor() as threads, started_camera(video=str(clip), parts=True, region=[0.5, 0, 1, 1]) as camera:
+        waiting = threads.submit(camera.read, 10 * TIMEOUT_S)
+        wait_for_health(camera, lambda health: health.received > 1)
+        camera.whole_picture(8, 0)  # nobody else gets the late reply
+        small, full = threads.map(lambda side: Image.open(BytesIO(camera.whole_picture(side, TIMEOUT_S))), (64, 999))
+        assert (small.size, full.size) == ((64, 24), (128, 48))
+        assert has_colour(np.asarray(full)[:, :48].transpose(2, 0, 1), RED)
+        assert not waiting.done()
+    assert camera.whole_picture(64, TIMEOUT_S) is None

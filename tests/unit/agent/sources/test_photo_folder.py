@@ -289,3 +289,28 @@ def test_a_photo_that_moves_while_it_waits_for_the_model_is_answered(tmp_path):
     folder.poll()
     (tmp_path / "a.jpg").rename(tmp_path / "b.jpg")
     assert folder.files() == ["b.jpg"]
+
+
+@pytest.mark.parametrize("mode", ["RGB", "L", "CMYK"])
+def test_the_whole_picture_is_the_newest_complete_photo_upright_and_without_metadata(tmp_path, mode):
+    (tmp_path / "old.png").write_bytes(encoded(image_format="PNG"))
+    folder = Watched(tmp_path, region=(0.0, 0.0, 0.5, 0.1))
+    assert Image.open(BytesIO(folder.source.whole_picture(4000, TIMEOUT_S))).size == (160, 120)
+    photo = Image.open(BytesIO(encoded(orientation=6))).convert(mode)
+    photo.save(tmp_path / "new.jpg", exif=photo.getexif(), comment="secret", icc_profile=b"secret", progressive=True)
+    folder.poll()
+    (tmp_path / "half.jpg").write_bytes(encoded()[:2000].ljust(20_000, b"\0"))
+    folder.poll()
+    picture = Image.open(BytesIO(folder.source.whole_picture(80, TIMEOUT_S)))
+    assert (picture.size, picture.mode, [name for name, _ in picture.applist]) == ((60, 80), "RGB", ["APP0"])
+    assert "progressive" not in picture.info
+    assert folder.files() == ["new.jpg"]
+
+
+def test_an_empty_or_hanging_folder_has_no_whole_picture(tmp_path, monkeypatch):
+    source = Watched(tmp_path).source
+    assert source.whole_picture(80, TIMEOUT_S) is None
+    is_back = threading.Event()
+    monkeypatch.setattr(source, "_newest_picture", lambda _: is_back.wait(TIMEOUT_S))
+    assert [source.whole_picture(80, 0) for _ in range(2)] == [None, None]
+    is_back.set()
