@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from fog_common.errors import Refused as Refused
     from fog_common.errors import TimedOut as TimedOut
     from fog_common.errors import Unreachable as Unreachable
+    from fog_common.wire.api.alarms import Alarm as Alarm
+    from fog_common.wire.api.alarms import Machine as Machine
     from fog_common.wire.api.data_stats import DataStats as DataStats
     from fog_common.wire.api.datasets import FleetDataset as FleetDataset
     from fog_common.wire.api.fleet import NodeSummary as NodeSummary
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from fog_common.wire.api.plans import DryRun as DryRun
     from fog_common.wire.api.retraining import LoopStatus as LoopStatus
     from fog_common.wire.api.serving import DriftAccepted as DriftAccepted
+    from fog_common.wire.data.evidence import Evidence as Evidence
     from fog_common.wire.serving.monitoring import DriftState as DriftState
     from fog_learning import load as load
     from fog_learning.serving.inference.photo_answers import Box as Box
@@ -54,6 +57,7 @@ if TYPE_CHECKING:
     from fog_learning.training.metrics import Count as Count
     from fog_learning.training.metrics import class_counts as class_counts
     from fog_learning.training.torch_learner.learner import TorchLearner as TorchLearner
+    from foglearn.alarms import Alarms as Alarms
     from foglearn.bundled_files import write_examples as write_examples
     from foglearn.connection import Fleet as Fleet
     from foglearn.connection import connect as connect
@@ -72,6 +76,8 @@ deprecation.install()  # lets modules that have moved be imported by their old n
 
 _NAMES_BY_MODULE: Final = {
     "fog_common.errors": ("ConfigError", "FogError", "JobFailed", "Refused", "TimedOut", "Unreachable"),
+    "fog_common.wire.api.alarms": ("Alarm", "Machine"),
+    "fog_common.wire.data.evidence": ("Evidence",),
     "fog_common.wire.api.data_stats": ("DataStats",),
     "fog_common.wire.api.datasets": ("FleetDataset",),
     "fog_common.wire.api.fleet": ("NodeSummary",),
@@ -91,6 +97,7 @@ _NAMES_BY_MODULE: Final = {
     "fog_learning.training.metrics": ("Count", "class_counts"),
     "fog_learning.training.local_loop": ("SupervisedLearner",),
     "fog_learning.training.torch_learner.learner": ("TorchLearner",),
+    "foglearn.alarms": ("Alarms",),
     "foglearn.bundled_files": ("write_examples",),
     "foglearn.connection": ("Fleet", "connect", "local_fleet"),
     "foglearn.jobs": ("Job",),

@@ -33,6 +33,7 @@ from fog_common.wire.data.data_stats import MIN_ROWS
 from fog_common.wire.serving.monitoring import DriftState
 from fog_learning.core.registry import METHODS
 from foglearn import submission
+from foglearn.alarms import Alarms
 from foglearn.client import Client
 from foglearn.data_stats import READ_TIMEOUT_S, data_stats
 from foglearn.drift import accept_drift, read_serving
@@ -58,6 +59,7 @@ class Fleet:
 
     Attributes:
         models: The coordinator's model registry.
+        alarms: The alarms and the machines.
         address: HOST:PORT of the broker.
     """
 
@@ -65,6 +67,7 @@ class Fleet:
         self._client = client
         self._exit_stack = opened
         self.models = Registry(client)
+        self.alarms = Alarms(client)
         self.address = client.settings.broker.address_text
 
     def __repr__(self) -> str:
@@ -265,6 +268,7 @@ class Fleet:
         sources: str | Iterable[str] = (),
         events: str | None = None,
         hold: float | None = None,
+        alarm: str | Iterable[str] = (),
         count: str | Iterable[str] = (),
         min_score: float | None = None,
         precision: str = "float32",
@@ -285,6 +289,7 @@ class Fleet:
                 that have one of them serve.
             events: The broker on which the answers for `sources` are published, by its name in agent.yaml.
             hold: Publish only changes that have lasted for this many seconds; by default every answer.
+            alarm: The classes that are not good. They raise alarms, as anomalies always do.
             count: The classes that a detector reports for `sources`; by default all.
             min_score: The score from which a detector's box counts for `sources`; by default the model's own.
             precision: float32, float16 or int8. If necessary, a node first converts the version to ONNX.
@@ -312,6 +317,7 @@ class Fleet:
         job = submission.serving_job(model, has_sources=bool(source_names))
         source_keys = {"sources": source_names or None, "events": events, "hold_s": hold, "min_score": min_score}
         source_keys["count_classes"] = ([count] if isinstance(count, str) else list(count)) or None
+        source_keys["alarm_classes"] = ([alarm] if isinstance(alarm, str) else list(alarm)) or None
         job["method"] |= {key: value for key, value in source_keys.items() if value is not None}
         if select:
             job["nodes"] = {"select": select}

@@ -22,6 +22,7 @@ SECTIONS: Final = {
         Command("train", "train:train", "Train a model on a data set of the nodes, or on a folder here."),
         Command("serve", "serving:serve", "Run a trained model on the nodes."),
         Command("status", "status:status", "Show what needs attention, the nodes and the served models."),
+        Command("alarms", "alarms:app", "List, explain and answer the alarms of the machines.", default="list"),
         Command("ui", "ui:ui", "Show the fleet in a browser."),
         Command("label", "label:label", "Label a served model's examples in a browser."),
         Command("docs", "docs:docs", "Search and read the manual.", connects=False),

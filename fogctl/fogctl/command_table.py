@@ -29,6 +29,8 @@ class Command(NamedTuple):
     """Whether a function gets the options for connecting to the coordinator."""
     more_subcommands: tuple[str, ...] = ()
     """Functions of other modules that belong to the group."""
+    default: str = ""
+    """The subcommand that runs if none is named."""
 
 
 class CommandTable:

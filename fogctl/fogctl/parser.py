@@ -44,6 +44,14 @@ class UsageError(Exception):
 class _Group(TyperGroup):
     """A command with subcommands, such as `fogctl job`."""
 
+    default_command = ""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        names_no_command = not args or (args[0].startswith("-") and args[0] not in ("-h", "--help"))
+        if self.default_command and names_no_command and not ctx.resilient_parsing:
+            args = [self.default_command, *args]
+        return super().parse_args(ctx, args)
+
     def get_params(self, ctx: Any) -> list[Any]:
         return skip_needless_conversions(super().get_params(ctx))
 
@@ -151,6 +159,7 @@ def _parser_of(entry: Command, hidden: bool = False) -> Any:
         builders[name] = partial(_parser_of, Command(name, subcommand, summary=""))
     group = _Group(name=entry.name, help=target.info.help, no_args_is_help=True, hidden=hidden)
     group.commands = _LazyCommands(builders)  # type: ignore[assignment]
+    group.default_command = entry.default
     return group
 
 

@@ -31,6 +31,7 @@ def serving_spec(
     sources: Sequence[str] = (),
     hold: float | None = None,
     count_classes: Sequence[str] = (),
+    alarm_classes: Sequence[str] = (),
     **method_keys: Any,
 ) -> dict[str, Any]:
     """Build and validate the serving job that these options describe.
@@ -51,6 +52,8 @@ def serving_spec(
         document = document.with_override("--hold", "method.hold_s", hold)
     if count_classes:
         document = document.with_override("--count", "method.count_classes", list(count_classes))
+    if alarm_classes:
+        document = document.with_override("--alarm", "method.alarm_classes", list(alarm_classes))
     document = document.with_override("--precision", "model.precision", precision)
     for key, value in method_keys.items():
         if value is not None:

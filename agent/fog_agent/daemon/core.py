@@ -19,6 +19,7 @@ from fog_agent.daemon.effects import (
     AnswerRecordingQuery,
     Effect,
     ForwardExampleQuery,
+    HandleAlarmReceipt,
     Log,
     MeasureDataset,
     RenewCertificate,
@@ -66,6 +67,7 @@ from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.data.recordings import RecordingAnswer, RecordingQuery
 from fog_common.wire.security.enrolment import Renewal, TrustUpdate
 from fog_common.wire.security.privacy import PrivacyLedgerState
+from fog_common.wire.serving.alarms import AlarmReceipt
 from fog_common.wire.serving.deployment import Release
 from fog_common.wire.serving.devices import DeviceTable
 from fog_common.wire.text import printable
@@ -436,6 +438,8 @@ class AgentCore:
             self._effects.append(self._answer_recording_query(message))
         elif isinstance(message, ExampleQuery):
             self._effects.append(self._answer_example_query(message))
+        elif isinstance(message, AlarmReceipt):
+            self._effects.append(HandleAlarmReceipt(message))
         elif isinstance(message, Renewal):
             self._effects.append(RenewCertificate(message.certificate))
         elif isinstance(message, TrustUpdate):
@@ -817,7 +821,7 @@ class AgentCore:
         refusal = self.revoked_operators.refusal(query.user) or policy.labeller_refusal(query.user)
         if not refusal and not (order.job in self.jobs and self.jobs[order.job].running):
             refusal = f"it does not serve the model at present; `fogctl job status {order.job}` says why"
-        if not refusal and order.action not in ("open", "label") and self.link.traffic_counter.refusal:
+        if not refusal and order.action not in ("open", "label", "erase") and self.link.traffic_counter.refusal:
             refusal = "it has used its monthly limit of bytes; raise `policy.month.bytes` in its agent.yaml"
         if refusal:
             return SendControl(ExampleAnswer(self.node, order.ticket, refusal=printable(refusal, 500)))

@@ -15,6 +15,7 @@ from fog_common.wire.data.data_stats import StatsQuery
 from fog_common.wire.data.examples import ExampleQuery
 from fog_common.wire.data.recordings import RecordingQuery
 from fog_common.wire.security.revoked_operators import RevokedOperators
+from fog_common.wire.serving.alarms import AlarmReceipt
 
 
 class SaveIncarnation(Struct, frozen=True, tag=True):
@@ -152,6 +153,12 @@ class ForwardExampleQuery(Struct, frozen=True, tag=True):
     query: ExampleQuery
 
 
+class HandleAlarmReceipt(Struct, frozen=True, tag=True):
+    """Pass a receipt to the `AlarmSender`, and its settings to the workers."""
+
+    receipt: AlarmReceipt
+
+
 class RenewCertificate(Struct, frozen=True, tag=True):
     """Check a certificate that the coordinator has sent, and use it from the next connection on."""
 
@@ -198,6 +205,7 @@ Effect = (
     | MeasureDataset
     | AnswerRecordingQuery
     | ForwardExampleQuery
+    | HandleAlarmReceipt
     | RenewCertificate
     | TrustCas
     | Log

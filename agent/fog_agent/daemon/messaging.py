@@ -26,6 +26,7 @@ from fog_common.wire.control.logs import LogChunk
 from fog_common.wire.control.messages import Announce, ControlMessage, Heartbeat, HeartbeatDelta, Presence, Probe
 from fog_common.wire.data.data_stats import StatsAnswer
 from fog_common.wire.data.examples import ExampleAnswer
+from fog_common.wire.serving.alarms import AlarmReport
 
 PublishEffect = SendControl | PublishPresence | ProbeLink | SendFileFrame
 """The effects of the core that publish a message."""
@@ -84,8 +85,8 @@ class AgentMessaging:
             case SendControl(message):
                 if isinstance(message, Announce):  # the node introduces itself, so the next heartbeat is a full one
                     self._delta_writer.reset()
-                # A lost answer to an operator's query is requested again. The other messages need QoS 1.
-                qos = 0 if isinstance(message, LogChunk | StatsAnswer | ExampleAnswer) else 1
+                # A lost answer to an operator's query is requested again, and a report of alarms is repeated.
+                qos = 0 if isinstance(message, LogChunk | StatsAnswer | ExampleAnswer | AlarmReport) else 1
                 return self._encode(self._control_topic, message, qos)
             case PublishPresence(presence):
                 return self._encode(self._presence_topic, presence, qos=1, retain=True)

@@ -29,16 +29,17 @@ from fog_agent.daemon.node.log_sender import LogSender
 from fog_agent.daemon.node.privacy_ledgers import PrivacyLedgerReader
 from fog_agent.daemon.node.revocation_check import check_in_background
 from fog_agent.daemon.node.state_folder import StateDir
-from fog_agent.daemon.node.traffic_file import TrafficFile
+from fog_agent.daemon.node.traffic_file import BOOT_ID_PATH, TrafficFile
 from fog_agent.daemon.node.unsealing import UnsealingFinished, unseal_in_background
 from fog_agent.daemon.recording.datasets import RecordedDatasets, find_recorded_datasets
 from fog_agent.daemon.revoked_operators import RevocationsChecked
 from fog_agent.daemon.supervisor import EXIT_CANNOT_START
 from fog_agent.daemon.worker_processes import WorkerEvent, WorkerExited, WorkerProcesses, WorkerReported
+from fog_agent.shared.alarm_policy import alarm_store_file
 from fog_agent.shared.capture_config import stored_models
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_agent.shared.http_config import HttpConfig
-from fog_agent.shared.pipe_frames import LinkLimits
+from fog_agent.shared.pipe_frames import AlarmUpdate, LinkLimits
 from fog_agent.shared.traffic_budget import Date
 from fog_agent.shared.training_policy import TrainingThrottler
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, Received
@@ -47,6 +48,7 @@ from fog_common.errors import WireError
 from fog_common.system.child_process import resident_bytes
 from fog_common.system.inbox import Inbox, StopRequested
 from fog_common.system.log_throttle import LogThrottle
+from fog_common.system.sysfs import read_string
 from fog_common.system.systemd_notify import WatchdogNotifier, notify
 from fog_common.wire.control.logs import LogChunk
 from fog_common.wire.control.messages import Heartbeat, Profile
@@ -56,6 +58,7 @@ from fog_common.wire.data.examples import ExampleAnswer
 from fog_common.wire.data.recordings import RecordingAnswer
 
 if TYPE_CHECKING:
+    from fog_agent.daemon.node.alarm_files import AlarmFiles
     from fog_agent.daemon.recording.manager import RecordingManager
 
 log = logging.getLogger(__name__)
@@ -119,6 +122,7 @@ class Daemon:
         self._configured_datasets = datasets(config)
         self._recorded = RecordedDatasets()
         self._recordings: RecordingManager | None = None
+        self._alarms: AlarmFiles | None = None
         self._contents: dict[str, DatasetContents] = {}
         self._generation = 0
         """It rises with each change of the recorded data sets."""
@@ -149,6 +153,7 @@ class Daemon:
         if self._configured_datasets:
             inspect_in_background(self._configured_datasets, self._inbox.put, config.memory_mb)
         self._on_recorded_datasets(find_recorded_datasets(config, self._state_dir.folder), time.monotonic())
+        self._open_alarms()
         self._core.on_start(self._assignment_files.read(), time.monotonic())
         if self._recorded.names:
             self._recording_manager()  # goes on with those that have not ended
@@ -172,8 +177,11 @@ class Daemon:
                 if self._recordings is not None:
                     self._recordings.readers = self._core.dataset_readers
                 self._perform_effects(now)
+                self._report_alarms(now)
         finally:
             self._workers.kill_all()
+            if self._alarms is not None:
+                self._alarms.wait(1.0)
             if self._recordings is not None:
                 self._recordings.close()
             self._bus.close(self._messaging.last_will)
@@ -198,6 +206,8 @@ class Daemon:
                 self._core.on_profile(self._measure_profile())
                 self._measure_link(now)
                 self._messaging.on_bus_event(now, event)
+                if self._alarms is not None:
+                    self._alarms.sender.on_connected()
             case Disconnected():
                 self._messaging.on_bus_event(now, event)
             case Received():
@@ -212,8 +222,12 @@ class Daemon:
             # `incarnation` is the number of the worker's start, and `hint` is a detail for the operator.
             case WorkerExited(job, incarnation, exit_code, hint):
                 self._workers.on_exited(job)
+                self._core.on_warning(f"alarms {job}", None, now)
                 self._next_sample_at = now  # the next heartbeat is the last one that counts for the job
                 self._core.on_worker_exited(job, incarnation, exit_code, now, hint)
+            case AlarmUpdate(worker, episodes, problem) if self._alarms is not None:
+                self._alarms.sender.on_update(now, worker, episodes)
+                self._core.on_warning(f"alarms {worker.job}", None if problem == self._alarms.problem else problem, now)
             case DatasetsInspected(contents, generation):
                 for dataset in contents:
                     if self._changed_in.get(dataset.name, 0) == generation:
@@ -283,6 +297,25 @@ class Daemon:
             self._recordings.start()
         return self._recordings
 
+    def _open_alarms(self) -> None:
+        """SQLite is imported only by an agent that may have alarms."""
+        config, folder = self._config, self._state_dir.folder
+        if (config.policy.alarms is not None and config.sources) or alarm_store_file(folder).exists():
+            from fog_agent.daemon.node.alarm_files import AlarmFiles
+
+            boot_id = read_string(BOOT_ID_PATH) or ""
+            self._alarms = AlarmFiles(config.node, folder, config.policy.alarms, boot_id, time.monotonic(), time.time())
+            self._workers.set_alarm_clock(self._alarms.sender.clock)
+
+    def _report_alarms(self, now: float) -> None:
+        if (alarms := self._alarms) is None:
+            return
+        alarms.sender.is_metered = self._core.metered
+        if self._core.connected and (report := alarms.sender.take_report(now)):
+            self._publish(do.SendControl(report))
+        alarms.save_if_due(now)
+        self._core.on_warning("alarms", alarms.problem, now)
+
     def _receive(self, event: Received, now: float) -> None:
         self._sampler.increment("ctl_received_bytes", len(event.payload))
         try:
@@ -311,7 +344,8 @@ class Daemon:
 
     def _next_wake_at(self) -> float:
         times = (time.monotonic() + MAX_SLEEP_S, self._core.next_timer(), self._next_sample_at, self._watchdog.next_at)
-        return min(time for time in times if time is not None)
+        report_at = self._alarms.sender.next_timer() if self._alarms is not None and self._core.connected else None
+        return min(time for time in (*times, report_at) if time is not None)
 
     def _run_housekeeping(self, now: float, timer_due: bool) -> None:
         """Measure (sample) the node, expire captured requests, and report to systemd.
@@ -435,6 +469,11 @@ class Daemon:
                         self._recording_manager().submit(recording_query)
                     case do.ForwardExampleQuery(example_query):
                         self._workers.forward(example_query)
+                    case do.HandleAlarmReceipt(receipt) if self._alarms is not None:
+                        self._alarms.sender.on_receipt(time.monotonic(), time.time(), receipt)
+                        self._workers.set_alarm_clock(self._alarms.sender.clock)
+                        for settings in receipt.settings:
+                            self._workers.forward(settings)
                     case do.RenewCertificate(certificate):
                         self._renewer.start_renewal(certificate)
                     case do.TrustCas(trust_list, table_signers):

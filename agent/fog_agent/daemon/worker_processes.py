@@ -34,12 +34,15 @@ from fog_agent.daemon.node.worker_logs import MAX_LINE_BYTES, LogFile
 from fog_agent.daemon.supervised_job import exit_reason
 from fog_agent.daemon.supervisor import EXIT_CANNOT_START
 from fog_agent.shared import pipe, withheld_errors
+from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.config import AgentConfig
 from fog_agent.shared.hardware_probes import on_sd_card
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.pipe_frames import (
     EXIT_NEEDS_FULL_WORKER,
+    AlarmUpdate,
     Assign,
+    Frame,
     LinkLimits,
     OtherWorkers,
     StateReport,
@@ -58,6 +61,7 @@ from fog_common.system.memory import machine_memory
 from fog_common.wire.control.link_report import TransferState
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
+from fog_common.wire.serving.alarms import SignedSettings
 from fog_common.wire.text import printable
 
 log = logging.getLogger(__name__)
@@ -142,7 +146,7 @@ class WorkerExited(Struct, frozen=True):
     hint: str = ""
 
 
-WorkerEvent = WorkerReported | WorkerExited | ExampleAnswer
+WorkerEvent = WorkerReported | WorkerExited | ExampleAnswer | AlarmUpdate
 
 
 class Process(Protocol):
@@ -176,6 +180,7 @@ class WorkerProcesses:
         self._running: dict[str, _WorkerProcess] = {}
         self._throttle = Throttle()
         self._link_limits = LinkLimits()
+        self._alarm_clock = AlarmClock()
         self._warm_spawner = WarmSpawner(state_dir / "spawner.sock") if config.warm_spawner else None
 
     def start(self, job: str, incarnation: int, torch_free: bool = False, http: HttpConfig | None = None) -> None:
@@ -221,6 +226,8 @@ class WorkerProcesses:
             capture=config.policy.capture,  # which inference requests may be stored for labelling
             sources=config.sources,
             brokers=config.brokers,
+            alarms=config.policy.alarms,
+            alarm_clock=self._alarm_clock,
         )
         try:
             (self._state_dir / "logs").mkdir(parents=True, exist_ok=True)
@@ -261,9 +268,15 @@ class WorkerProcesses:
         if worker := self._running.get(job):
             worker.assign(desired)
 
-    def forward(self, query: ExampleQuery) -> None:
-        if worker := self._running.get(query.order.job):
-            worker.forward(query)
+    def set_alarm_clock(self, clock: AlarmClock) -> None:
+        if clock != self._alarm_clock:
+            self._alarm_clock = clock
+            for worker in self._running.values():
+                worker.forward(clock)
+
+    def forward(self, frame: ExampleQuery | SignedSettings) -> None:
+        if worker := self._running.get(frame.order.job if isinstance(frame, ExampleQuery) else frame.job):
+            worker.forward(frame)
 
     def stop(self, job: str) -> None:
         if worker := self._running.get(job):
@@ -315,7 +328,7 @@ class _WorkerProcess:
         self._pending_throttle: deque[Throttle] = deque(maxlen=1)
         self._pending_link_limits: deque[LinkLimits] = deque(maxlen=1)
         self._pending_other_workers: deque[OtherWorkers] = deque(maxlen=1)
-        self._pending_queries: deque[ExampleQuery] = deque(maxlen=MAX_PENDING_QUERIES)
+        self._pending_queries: deque[Frame] = deque(maxlen=MAX_PENDING_QUERIES)
         self._other_workers = OtherWorkers()
         self._writer_wakeups: queue.SimpleQueue[bool] = queue.SimpleQueue()
         """Wakes the `write` thread with True after each change, and ends it with False."""
@@ -358,8 +371,8 @@ class _WorkerProcess:
             self._pending_other_workers.append(others)
             self._writer_wakeups.put(True)
 
-    def forward(self, query: ExampleQuery) -> None:
-        self._pending_queries.append(query)
+    def forward(self, frame: Frame) -> None:
+        self._pending_queries.append(frame)
         self._writer_wakeups.put(True)
 
     def pids(self) -> list[int]:
@@ -474,7 +487,7 @@ class _WorkerProcess:
                 break
             if isinstance(frame, StateReport):
                 self._on_event(WorkerReported(self._setup.job, frame.state, frame.urgent, frame.link, frame.transfers))
-            elif isinstance(frame, ExampleAnswer):
+            elif isinstance(frame, ExampleAnswer | AlarmUpdate):
                 self._on_event(frame)
         if not self._exited.wait(EXIT_GRACE_S):
             process.kill()

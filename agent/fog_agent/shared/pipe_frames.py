@@ -1,7 +1,7 @@
 """The frames (messages) between a node's daemon and a worker, the process that it starts for one job.
 
-They travel over a Unix socket; see `pipe` for the encoding. The worker sends `StateReport` and `ExampleAnswer`, and
-the daemon sends all others.
+They travel over a Unix socket; see `pipe` for the encoding. The worker sends `StateReport`, `AlarmUpdate` and
+`ExampleAnswer`, and the daemon sends all others.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from fog_agent.shared.alarm_clock import AlarmClock
+from fog_agent.shared.alarm_policy import AlarmPolicy
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.module_trust import ModuleTrust
@@ -23,6 +25,7 @@ from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.consent import RowPolicies, Statistic
 from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
+from fog_common.wire.serving.alarms import Episode, SignedSettings, WatchReport
 
 METERED_KEEPALIVE_S: Final = 60
 EXIT_NEEDS_FULL_WORKER: Final = 4
@@ -93,6 +96,8 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     """The site's own brokers, by name."""
     ledger_names: dict[str, str] = {}
     """The source of each recorded data set, whose privacy ledger it shares."""
+    alarms: AlarmPolicy | None = None
+    alarm_clock: AlarmClock = AlarmClock()
 
     def machine_place(self, source: str, is_only_source: bool = True) -> MachinePlace:
         config = self.sources.get(source)
@@ -149,4 +154,25 @@ class StateReport(Struct, frozen=True, tag="state"):
     transfers: tuple[TransferState, ...] = ()
 
 
-Frame = WorkerSetup | Assign | Throttle | LinkLimits | OtherWorkers | Stop | StateReport | ExampleQuery | ExampleAnswer
+class AlarmUpdate(Struct, frozen=True, tag="alarms"):
+    """A worker's machines, and the episodes that have changed since its last update, in steady time."""
+
+    worker: WatchReport
+    episodes: tuple[Episode, ...] = ()
+    problem: str = ""
+
+
+Frame = (
+    WorkerSetup
+    | AlarmUpdate
+    | AlarmClock
+    | SignedSettings
+    | Assign
+    | Throttle
+    | LinkLimits
+    | OtherWorkers
+    | Stop
+    | StateReport
+    | ExampleQuery
+    | ExampleAnswer
+)

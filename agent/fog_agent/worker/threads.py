@@ -38,7 +38,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.shared import hardware_probes, pipe, withheld_errors
-from fog_agent.shared.pipe_frames import Assign, LinkLimits, OtherWorkers, StateReport, Stop, Throttle, WorkerSetup
+from fog_agent.shared.alarm_clock import AlarmClock
+from fog_agent.shared.pipe_frames import (
+    AlarmUpdate,
+    Assign,
+    LinkLimits,
+    OtherWorkers,
+    StateReport,
+    Stop,
+    Throttle,
+    WorkerSetup,
+)
 from fog_agent.worker import hosting
 from fog_agent.worker.backend_choice import open_initial_backend, with_providers
 from fog_agent.worker.checkpoint_store import (
@@ -96,6 +106,7 @@ from fog_common.wire.byte_counters import DISK_WRITTEN_COUNTER
 from fog_common.wire.control.link_report import LINK_RECEIVED_COUNTER, LINK_SENT_COUNTER, TransferState
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
+from fog_common.wire.serving.alarms import SignedSettings
 from fog_common.wire.serving.deployment import Deployment
 from fog_learning.core.backend import Backend
 from fog_learning.core.registry import METHODS, plan_of
@@ -106,6 +117,7 @@ from fog_learning.validation.job_reader import job_from
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
+    from fog_agent.worker.alarms.service import AlarmService
     from fog_agent.worker.events.feeds import Feeds
     from fog_agent.worker.http.startup import HttpFrontend
     from fog_agent.worker.labelling.service import LabellingService
@@ -205,6 +217,7 @@ class Worker:
         self._http: HttpFrontend | None = None
         self._feeds: Feeds | None = None
         """In a serving job with sources, passes their frames and readings to the model, and publishes its answers."""
+        self._alarms: AlarmService | None = None
         self._labelling: LabellingService | None = None
         self._privacy_guard: PrivacyGuard | None = None
         """Wraps the backend of a job with privacy settings, and enforces them on its ops."""
@@ -318,6 +331,10 @@ class Worker:
                 self._apply_link_limits()
             case ExampleQuery():
                 self._submit_example_query(item)
+            case SignedSettings() | AlarmClock() if self._alarms is not None:
+                self._alarms.submit(item)
+            case AlarmClock():
+                self._setup = replace(self._setup, alarm_clock=item)
             case OtherWorkers(pids):
                 set_memory_limit(self._setup.memory_bytes, pids)
             case FeedbackReply(device, reply):
@@ -344,6 +361,8 @@ class Worker:
             self._inbox.put(None)
 
     def _shut_down(self) -> None:
+        if self._alarms is not None:
+            self._alarms.close()
         if self._feeds is not None:
             self._feeds.close()
         if self._http is not None:
@@ -578,6 +597,18 @@ class Worker:
             from fog_agent.worker.events.feeds import Feeds
 
             self._feeds = Feeds(self, self._setup, deployment.model, serving_settings)
+            if self._setup.alarms is not None:
+                from fog_agent.worker.alarms.service import AlarmService
+
+                self._alarms = AlarmService(
+                    self._setup,
+                    deployment.model,
+                    serving_settings,
+                    self._feeds.by_source,
+                    self._send_frame,
+                    time.monotonic(),
+                )
+                self._alarms.start()
             self._feeds.start()
 
     def _submit_example_query(self, query: ExampleQuery) -> None:
@@ -596,14 +627,15 @@ class Worker:
                 deployment.model,
                 self.monitor.require_store,
                 lambda: self._feeds.recent_events() if self._feeds else (0, []),
-                self._send_example_answer,
+                self._send_frame,
+                self._alarms.show if self._alarms is not None else None,
             )
             self._labelling.start()
         self._labelling.submit(query)
 
-    def _send_example_answer(self, answer: ExampleAnswer) -> None:
+    def _send_frame(self, frame: ExampleAnswer | AlarmUpdate) -> None:
         with self._core_lock, contextlib.suppress(OSError):  # the lock keeps it from mingling with a report
-            pipe.send(self._sock, answer)
+            pipe.send(self._sock, frame)
 
     def _submit_labels(self, device: str, payload: bytes) -> None:
         assert self.monitor is not None

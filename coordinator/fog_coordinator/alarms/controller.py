@@ -47,6 +47,8 @@ class AlarmController:
         self.notifier = Notifier(nonce, rows(notifier.TABLE), effects)
         self.states = MachineStates(self.table, self._nodes, fleet_state.job_table)
         self.settings = NodeSettings(fleet_state, self.table, self.records)
+        self.conditions: dict[Watch, Condition] = {}
+        """As of the last sweep."""
         self._suspected_since: dict[tuple[str, str, str], float] = {}
         """By kind, machine and model, what becomes an alarm if it lasts."""
         self._orphaned_since: dict[int, float] = {}
@@ -88,7 +90,7 @@ class AlarmController:
     def sweep(self, now: float) -> dict[Watch, Condition]:
         """Bring the alarms up to date, and return the condition of each machine."""
         self._next_sweep_at = now + SWEEP_S
-        conditions = self.states.update_watches(now)
+        conditions = self.conditions = self.states.update_watches(now)
         by_machine: dict[tuple[str, str], set[str]] = {}
         for watch, condition in conditions.items():
             report = self.states.reports.get((watch.job, watch.node))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import get_args
 
 from msgspec.structs import replace
@@ -104,10 +104,16 @@ def forget(core: Core, now: float, user: str, request: ForgetMachine) -> Machine
 
 
 def list_machines(core: Core, now: float, name: str = "") -> MachineList:
-    alarms, time = core.alarms, core.alarms.unix_time(now)
     conditions = _conditions(core, now)
     if name:
         name = _full_name(name, {watch.machine for watch in conditions})
+        conditions = {watch: condition for watch, condition in conditions.items() if watch.machine == name}
+    return machine_list(core, now, conditions)
+
+
+def machine_list(core: Core, now: float, conditions: Mapping[Watch, Condition]) -> MachineList:
+    """Describe these machines. It changes nothing."""
+    alarms, time = core.alarms, core.alarms.unix_time(now)
     open_counts = Counter((record.machine, record.model) for record in alarms.records.open_records())
     pending = {
         (job, node)
@@ -117,11 +123,11 @@ def list_machines(core: Core, now: float, name: str = "") -> MachineList:
     machines = []
     for watch, reported in conditions.items():
         machine = watch.machine
-        if name and machine != name:
+        if (job := alarms.states.job(watch.job)) is None:
             continue
         condition = _with_alarms(reported, alarms.records.latest(machine, watch.model), time)
         sensitivity = alarms.table.sensitivity(machine)
-        job_hold_s = core.job_table[watch.job].job.spec["method"].get("hold_s")
+        job_hold_s = job.spec["method"].get("hold_s")
         is_unconfirmed = (watch.job, watch.node) not in alarms.states.reports and sensitivity != Sensitivity(machine)
         machines.append(
             Machine(

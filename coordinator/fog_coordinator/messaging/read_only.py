@@ -69,6 +69,7 @@ class ReadOnlyExchange(Exchange):
         if self._next_sweep_at is not None and now >= self._next_sweep_at:
             self._next_sweep_at = now + self._core.rules.sweep_s
             self._core.node_table.expire_silent_nodes(now)
+            self._core.alarms.conditions = self._core.alarms.states.update_watches(now)
 
     def on_bus(self, now: float, event: BusEvent) -> None:
         super().on_bus(now, event)

@@ -13,9 +13,9 @@ from typing import Any, Final
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.serving.sources import SOURCE_KINDS, counting_mismatch, source_mismatch
+from fog_common.wire.serving.sources import SOURCE_KINDS, alarm_mismatch, counting_mismatch, source_mismatch
 from fog_common.wire.text import format_list
-from fog_common.wire.versions import source_refusal
+from fog_common.wire.versions import alarm_refusal, source_refusal
 from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import Refusal
 from fog_coordinator.state.jobs.job import Job
@@ -52,6 +52,8 @@ def _source_problems(job: Job, node: Node) -> Iterator[str]:
     if reason := source_refusal(node.profile.version):
         yield reason
         return
+    if job.spec["method"].get("alarm_classes") and (reason := alarm_refusal(node.profile.version)):
+        yield reason
     if not sources_on(job, node):
         wanted = " or ".join(job.source_names[:MAX_NAMED_SOURCES])
         present = format_list(sorted(node.profile.sources or ())) or "none"
@@ -84,8 +86,10 @@ def check_sources_fit(job: Job, version_ref: str, signature: Signature, node_tab
 
 
 def check_counting_fits(method: Mapping[str, Any], version_ref: str, signature: Signature) -> None:
-    """Raise Refused if the job's `method` section asks for objects that this version does not find."""
-    if reason := counting_mismatch(signature, method.get("count_classes", ()), method.get("min_score")):
+    """Raise Refused if the job's `method` section asks for objects or classes that this version does not find."""
+    counted = method.get("count_classes", ())
+    reason = counting_mismatch(signature, counted, method.get("min_score"))
+    if reason := reason or alarm_mismatch(signature, method.get("alarm_classes", ()), counted):
         raise Refused(f"{version_ref} {reason}")
 
 

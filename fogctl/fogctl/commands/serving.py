@@ -66,6 +66,14 @@ def serve(
             metavar="SECONDS", help="Publish only changes that have lasted for this long (default: every answer)."
         ),
     ] = None,
+    alarm: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--alarm",
+            metavar="CLASS",
+            help="The classes that are not good, such as rusty,bent. They raise alarms, as anomalies always do.",
+        ),
+    ] = None,
     count: Annotated[
         list[str] | None,
         typer.Option(
@@ -154,6 +162,7 @@ def serve(
         events=events,
         hold=hold,
         count_classes=count or (),
+        alarm_classes=alarm or (),
         min_score=min_score,
         **method_keys,
     )

@@ -36,7 +36,7 @@ UNSETTLED_HOLDS: Final = 2.0
 """A series is unsettled once its answers have contradicted the last event for this many hold times."""
 DOUBT_DECAY: Final = 0.25
 """How much of the doubt an agreeing answer takes back. So doubt grows if over a fifth of the answers disagree."""
-_DETAILS: Final = frozenset(("file", "series", "warning", "omitted"))
+_DETAILS: Final = frozenset(("file", "series", "warning", "omitted", "silenced"))
 
 
 def verdict(answer: Answer) -> bool | str | None:
@@ -89,6 +89,7 @@ class _Pace:
 @dataclass(slots=True)
 class _Series:
     pace: _Pace = field(default_factory=_Pace)
+    hold_s: float = 0.0
     current: Answer | None = None
     """The newest answer with the state of the last event."""
     newest_state: Hashable = None
@@ -129,8 +130,11 @@ class ChangeFilter:
         self._blind_event_at: float | None = None
         """When the frames without a picture become an event. It is infinite once they have."""
 
-    def event(self, answer: Answer) -> Answer | None:
-        """Take the next answer, and return the event that it makes, if any. A detector's has the lasting counts."""
+    def event(self, answer: Answer, own_hold_s: float | None = None) -> Answer | None:
+        """Take the next answer, and return the event that it makes, if any. A detector's has the lasting counts.
+
+        `own_hold_s` is that of the answer's machine. A filter that passes every answer goes on doing so.
+        """
         if answer.is_blind:
             return self._blind_event(answer)
         self._blind_event_at = None
@@ -143,13 +147,16 @@ class ChangeFilter:
         self._series[name] = series
         if len(self._series) > MAX_SERIES:
             del self._series[next(iter(self._series))]
+        hold_s = (self._hold_s or 0.0) if own_hold_s is None else own_hold_s
+        if hold_s != series.hold_s:
+            series.hold_s, series.held_counts = hold_s, None
         before = series.current
         if self._hold_s is None:
             series.current = answer
         elif classes:
-            if not _changes_counts(series, answer, self._hold_s):
+            if not _changes_counts(series, answer, hold_s):
                 return None
-        elif _completes_change(series, answer, self._hold_s):
+        elif _completes_change(series, answer, hold_s):
             series.current = answer
         else:
             return None
@@ -185,8 +192,11 @@ class ChangeFilter:
 
         They may flicker. Or their times stand still, or a sensor that reports only changes sends no second reading.
         """
-        limit_s = UNSETTLED_HOLDS * (self._hold_s or 0.0)
-        return {name for name, each in self._series.items() if max(each.doubt_s, now - each.differs_since) > limit_s}
+        return {
+            name
+            for name, each in self._series.items()
+            if max(each.doubt_s, now - each.differs_since) > UNSETTLED_HOLDS * each.hold_s
+        }
 
 
 def _completes_change(series: _Series, answer: Answer, hold_s: float) -> bool:

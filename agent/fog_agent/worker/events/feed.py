@@ -30,6 +30,7 @@ from fog_agent.worker.events.blind_spots import BlindRun, KnownMachines
 from fog_agent.worker.events.messages import object_counts
 from fog_agent.worker.events.objects import object_fields
 from fog_agent.worker.events.publisher import Answer, EventPublisher
+from fog_agent.worker.events.sensitivity import Sensitivity
 from fog_agent.worker.events.status import STARTING
 from fog_agent.worker.events.throughput import Throughput
 from fog_agent.worker.http.worker_interface import InferenceWorker
@@ -48,7 +49,6 @@ from fog_common.wire.serving.sources import (
     source_mismatch,
 )
 from fog_common.wire.text import printable
-from fog_learning.serving.inference.baseline_answers import Deadband
 from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.input_warnings import warning_texts
@@ -86,6 +86,7 @@ class FeedPlan(Protocol):
     events: str | None
     hold_s: float | None
     count_classes: tuple[str, ...]
+    alarm_classes: tuple[str, ...]
     min_score: float | None
     deadline_s: float
     queue_requests: int
@@ -116,7 +117,9 @@ class Feed:
         self._reports_alarms = reports_alarms
         self._machines = machines or KnownMachines()
         self._blind_run = BlindRun(SOURCE_KINDS[kind].is_video)
-        self._deadband = Deadband()
+        self.sensitivity = Sensitivity()
+        self.on_answers: Callable[[Sequence[Example], Sequence[Answer], Signature], None] | None = None
+        """The feed's thread calls it with the examples of each answered request."""
         self._name = name
         self._kind: SourceKind = kind
         self._plan = plan
@@ -170,6 +173,12 @@ class Feed:
             events=self._publisher.delivery() if self._publisher is not None else None,
             counts=UNSET if counts is None else reported_counts(counts),
         )
+
+    def condition(self) -> tuple[SourceHealth, Signature | None]:
+        return self._health(), self._served_version()[1]
+
+    def whole_picture(self, max_side: int, timeout_s: float) -> bytes | None:
+        return None if self._source is None else self._source.whole_picture(max_side, timeout_s)
 
     def recent_events(self) -> tuple[int, list[tuple[str, Answer]]]:
         """Return the number of events so far, and the latest with this source's name, newest first.
@@ -244,7 +253,7 @@ class Feed:
         if answers:
             self._counts = None if answers[-1].is_blind else object_counts(answers[-1].fields)
             self._throughput.add(now, len(answers), lag_s=now - answers[0].arrived_at)
-            events = answers if self._publisher is None else self._publisher.add(answers)
+            events = answers if self._publisher is None else self._publisher.add(answers, self.sensitivity.by_series)
             if events:
                 count, latest = self._recent_events
                 self._recent_events = (count + len(events), (*latest, *events[-MAX_EVENTS:])[-MAX_EVENTS:])
@@ -286,9 +295,10 @@ class Feed:
             else:
                 self._failure = None
                 new_answers = _answers_of(request.id, group, reply, signatures[reply.version], self._plan)
-                if signatures[reply.version].baselines and SOURCE_KINDS[self._kind].gives == "readings":
-                    for answer in new_answers:
-                        self._deadband.apply(answer.fields.get("series", ""), answer.fields)
+                for answer in new_answers:
+                    self.sensitivity.apply(answer, signatures[reply.version])
+                if self.on_answers is not None:
+                    self.on_answers(group, new_answers, signatures[reply.version])
                 answers += new_answers
         return answers
 

@@ -26,8 +26,8 @@ class Feeds:
 
     def __init__(self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: FeedPlan) -> None:
         is_only_source = len(setup.sources.keys() & plan.sources) == 1
-        self._feeds = [
-            Feed(
+        self.by_source = {
+            name: Feed(
                 name,
                 config.kind,
                 plan,
@@ -42,7 +42,8 @@ class Feeds:
             )
             for name, config in setup.sources.items()
             if name in plan.sources
-        ]
+        }
+        self._feeds = list(self.by_source.values())
         self._reported_states: list[tuple[str, bool]] = []
 
     def start(self) -> None:

@@ -10,7 +10,7 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -22,6 +22,7 @@ from fog_agent.worker.events.discovery import discovery_messages
 from fog_agent.worker.events.disk_queue import DiskQueue, QueuedEvent
 from fog_agent.worker.events.machine_statuses import MachineStatus, MachineStatuses
 from fog_agent.worker.events.messages import MAX_MESSAGE_BYTES, Answer, Topics, event_payload
+from fog_agent.worker.events.sensitivity import DEFAULT_SETTINGS, SeriesSettings
 from fog_agent.worker.events.status import LOST, REPEAT_STATUS_S, STARTING, STOPPED, condition_of, status_payload
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Will
@@ -167,14 +168,15 @@ class EventPublisher:
         with self._lock:
             self._queue.close()
 
-    def add(self, answers: Sequence[Answer]) -> list[Answer]:
+    def add(self, answers: Sequence[Answer], settings: Mapping[str, SeriesSettings] = {}) -> list[Answer]:
         """Queue and return the events that these answers make. They are on disk by then, and this never raises."""
         with self._lock:
             events, payloads = [], []
             for answer in answers:
                 self._parts = answer.part or self._parts
                 try:
-                    if event := self._filter.event(answer):
+                    own_hold_s = settings.get(answer.fields.get("series", ""), DEFAULT_SETTINGS).hold_s
+                    if event := self._filter.event(answer, own_hold_s):
                         payloads.append(event_payload(self._topics, event))
                         events.append(event)
                 except (TypeError, ValueError) as error:

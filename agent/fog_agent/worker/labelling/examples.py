@@ -30,7 +30,6 @@ from fog_common.wire.data.examples import (
 )
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import printable
-from fog_learning.serving.inference.baseline_answers import cause_text
 from fog_learning.serving.inference.messages import InferTensors
 
 SMALL_PHOTO_SIDE: Final = 96
@@ -49,7 +48,7 @@ def shown_example(row: CapturedRow, tensors: InferTensors, signature: Signature)
     values: list[NamedValue] = []
     for rendered in render_inputs(tensors, signature):
         if "rgb" in rendered:
-            example = replace(example, jpeg=example.jpeg or _jpeg(**rendered))
+            example = replace(example, jpeg=example.jpeg or small_jpeg(**rendered))
         elif "wav" in rendered:  # a WAV file that is cut short still plays
             example = replace(example, wav=rendered["wav"][:MAX_SOUND_BYTES])
         elif "curves" in rendered:
@@ -62,20 +61,12 @@ def shown_example(row: CapturedRow, tensors: InferTensors, signature: Signature)
 
 
 def shown_event(source: str, event: Answer) -> RecentEvent:
-    fields = event.fields
-    if (
-        fields.get("anomaly") is True
-        and isinstance(causes := fields.get("causes"), list)
-        and causes
-        and isinstance(causes[0], dict)
-    ):
-        fields = fields | {"causes": cause_text(causes[0])}
-    values = dict(_flat_fields(fields))
+    values = dict(_flat_fields(event.fields))
     shown = dict(list(values.items())[:MAX_EVENT_VALUES])
     return RecentEvent(source, _unix_time(event.time), event.version, shown)
 
 
-def _jpeg(height: int, width: int, rgb: bytes) -> bytes:
+def small_jpeg(height: int, width: int, rgb: bytes) -> bytes:
     from PIL import Image
 
     image = Image.frombytes("RGB", (width, height), rgb)

@@ -31,17 +31,20 @@ from fog_common.errors import FogError, Refused, WireError
 from fog_common.identity.envelopes import seal_envelope
 from fog_common.identity.example_channel import decrypt, encrypt, wrap_for_one_time_key
 from fog_common.identity.keyring import Keyring
+from fog_common.wire.data.evidence import Evidence
 from fog_common.wire.data.examples import (
     MAX_ANSWER_BYTES,
     MAX_EVENTS,
     AnswerContent,
     Example,
+    ExampleAction,
     ExampleAnswer,
     ExampleLabel,
     ExampleQuery,
     OrderContent,
 )
 from fog_common.wire.security.signatures import SealedEnvelope
+from fog_common.wire.serving.alarms import CONSENT_LINE
 from fog_common.wire.text import printable
 from fog_common.wire.types import decode_checked
 
@@ -87,7 +90,9 @@ class LabellingService:
         require_store: Callable[[], CaptureStore],
         recent_events: RecentEvents,
         send: Callable[[ExampleAnswer], None],
+        show_evidence: Callable[[ExampleAction, OrderContent, float], Evidence] | None = None,
     ) -> None:
+        self._show_evidence = show_evidence
         self._setup = setup
         self._model = model
         self._require_store = require_store
@@ -189,6 +194,10 @@ class LabellingService:
         action = query.order.action
         if action == "events":
             return self._events(content.known_events), 0
+        if action in ("evidence", "history", "erase"):
+            if self._show_evidence is None:
+                raise Refused(f"it keeps no evidence; add `{CONSENT_LINE}` under `policy` in its agent.yaml")
+            return AnswerContent(evidence=self._show_evidence(action, content, time.monotonic())), 0
         store = self._require_store()
         if action == "label":
             return _store_labels(store, content.labels)

@@ -116,15 +116,34 @@ def reported_counts(counts: Mapping[str, int]) -> dict[str, int]:
     return reported
 
 
-def counted_classes(detector: Detector, count_classes: Sequence[str]) -> list[str]:
-    """Return the classes that the job's key `count_classes` chooses, or all if it is empty.
+def model_classes(signature: Signature) -> Sequence[str]:
+    return signature.detector.classes if signature.detector else signature.classes
 
-    An entry may hold several names with commas between them, unless a class has that very name.
-    """
+
+def chosen_classes(classes: Sequence[str], entries: Sequence[str]) -> list[str]:
+    """An entry may hold several names with commas between them, unless a class has that very name."""
     names = []
-    for entry in count_classes:
-        names += [entry] if entry in detector.classes else [name.strip() for name in entry.split(",")]
-    return list(dict.fromkeys(names or detector.classes))
+    for entry in entries:
+        names += [entry] if entry in classes else [name.strip() for name in entry.split(",")]
+    return list(dict.fromkeys(names))
+
+
+def counted_classes(detector: Detector, count_classes: Sequence[str]) -> list[str]:
+    """Return the classes that the job's key `count_classes` chooses, or all if it is empty."""
+    return chosen_classes(detector.classes, count_classes or detector.classes)
+
+
+def alarm_mismatch(signature: Signature, alarm_classes: Sequence[str], count_classes: Sequence[str]) -> str | None:
+    """Return why the job's key `alarm_classes` does not fit the model, worded to follow its name, or None."""
+    if alarm_classes and not model_classes(signature):
+        return "has no named classes, so serve it without method.alarm_classes (--alarm); anomalies are always alarms"
+    if missing := _missing_class(model_classes(signature), alarm_classes, "alarm_classes (--alarm)"):
+        return missing
+    if (detector := signature.detector) and not {*chosen_classes(detector.classes, alarm_classes)}.issubset(
+        counted_classes(detector, count_classes)
+    ):
+        return "alarms only on what it counts; name each class of --alarm with --count too"
+    return None
 
 
 def counting_mismatch(signature: Signature, count_classes: Sequence[str], min_score: float | None) -> str | None:
@@ -134,14 +153,17 @@ def counting_mismatch(signature: Signature, count_classes: Sequence[str], min_sc
     if not signature.detector:
         key = "count_classes (--count)" if count_classes else "min_score (--min-score)"
         return f"is not an object detector, so serve it without method.{key}"
-    classes = signature.detector.classes
-    missing = [name for name in counted_classes(signature.detector, count_classes) if name not in classes]
+    return _missing_class(signature.detector.classes, count_classes, "count_classes (--count)")
+
+
+def _missing_class(classes: Sequence[str], entries: Sequence[str], key: str) -> str | None:
+    missing = [name for name in chosen_classes(classes, entries) if name not in classes]
     if not missing:
         return None
     similar = difflib.get_close_matches(missing[0], classes, n=1)
     known = format_list([printable(name, MAX_CLASS_NAME_CHARS) for name in dict.fromkeys([*similar, *classes])])
     name = printable(missing[0], MAX_CLASS_NAME_CHARS)
-    return f"has no class {name!r}, which method.count_classes (--count) names; serve it with some of {known}"
+    return f"has no class {name!r}, which method.{key} names; serve it with some of {known}"
 
 
 def source_mismatch(kind: SourceKind, signature: Signature) -> str | None:

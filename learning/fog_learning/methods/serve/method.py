@@ -58,8 +58,8 @@ def check(job: JobFile, plan: Plan) -> None:
     plan.check()
     if plan.events and not plan.sources:
         raise ConfigError("method.events: events are the answers for a source; name one in `method.sources` (--source)")
-    if (plan.count_classes or plan.min_score is not None) and not plan.sources:
-        key = "count_classes" if plan.count_classes else "min_score"
+    key = next((key for key in ("count_classes", "min_score", "alarm_classes") if getattr(plan, key)), None)
+    if key and not plan.sources:
         raise ConfigError(f"method.{key}: it applies to what a source shows; name one in `method.sources` (--source)")
     if job.placement is not None and not plan.is_cut:
         raise ConfigError(
@@ -87,8 +87,8 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
         yield IneffectiveKeys("method", ("exit_loss",), "no exit is enabled", "set exits: all")
     if not plan.remember:
         yield IneffectiveKeys("method", ("remember_mb", "remember_s"), "with remember: 0 no answer is cached")
-    if not plan.events:
-        yield IneffectiveKeys("method", ("hold_s",), "no events are published", "name a broker in events")
+    if not plan.sources:
+        yield IneffectiveKeys("method", ("hold_s",), "no source is read", "name one in sources")
     if plan.max_batch == 1:
         yield IneffectiveKeys(
             "method", ("batch_wait_s",), "with max_batch: 1 every batch is full at once", "raise max_batch"

@@ -78,12 +78,17 @@ class Plan(CutKeys, frozen=True, forbid_unknown_fields=True, kw_only=True):
     hold_s: Annotated[float, Meta(ge=0, le=86_400)] | None = None
     """Publish an event only when the class, whether there is an anomaly, or a detector's count of a class has changed
     for this many seconds. Short interruptions only delay the event. `null` publishes every answer.
+    An alarm waits as long.
     """
     count_classes: Names = ()
     """The classes that a detector reports for `sources`. By default it reports all. Requests are not affected."""
     min_score: Annotated[float, Meta(gt=0, le=1)] | None = None
     """The score from which a detector's box counts for `sources`. `null` keeps the model's own, which requests always
     get.
+    """
+    alarm_classes: Names = ()
+    """The classes that are not good. When one of `sources` shows one, that is an alarm, and so is the answer `unknown`.
+    An anomaly is always an alarm.
     """
 
     @property

@@ -99,6 +99,9 @@ class Deadband:
     def __init__(self) -> None:
         self._in_alarm: dict[str, None] = {}
 
+    def forget(self, series: str) -> None:
+        self._in_alarm.pop(series, None)
+
     def apply(self, series: str, answer: dict[str, Any]) -> None:
         """Take the next answer of a series, and change its field `anomaly`."""
         if series in self._in_alarm:

@@ -1,0 +1,243 @@
+"""Follows one machine: when its alarms begin, recur and end, and what is kept of them. Does no I/O.
+
+All times are steady times.
+"""
+
+from __future__ import annotations
+
+import secrets
+from math import inf
+from typing import Any, Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_agent.sources.base import Example, MachineHealth
+from fog_agent.worker.alarms.observations import Finding, Observer
+from fog_agent.worker.alarms.traces import Point, Trace
+from fog_agent.worker.events.changes import ChangeFilter
+from fog_agent.worker.events.messages import Answer
+from fog_common.wire.data.baselines import MachinePlace
+from fog_common.wire.data.evidence import MAX_PHOTOS, EvidencePhoto
+from fog_common.wire.serving.alarms import (
+    MAX_CAUSES,
+    MAX_SPAN_S,
+    SILENT_GRACE_S,
+    Episode,
+    EpisodeKind,
+    MachineId,
+    MachineReport,
+    MachineSettings,
+    ReportedState,
+    have_same_cause,
+    join_s,
+)
+from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS
+from fog_common.wire.text import printable
+
+LEAD_POINTS: Final = 80
+MIN_LEAD_S: Final = 60.0
+"""Evidence begins this long before its alarm, or three times as long as the model looks back."""
+HISTORY_STEP_S: Final = 60.0
+PEAK_STEP: Final = 1.02
+"""A peak that is higher by less than this is not worth a report."""
+
+
+class KeptEvidence(Struct):
+    trace: Trace
+    cause_names: tuple[str, ...] = ()
+    cause_texts: tuple[str, ...] = ()
+    photos: list[EvidencePhoto] = []
+    """The one at the peak, and then those of the latest occurrences."""
+
+
+class LiveEpisode(Struct):
+    """An episode that goes on or may recur."""
+
+    episode: Episode
+    evidence: KeptEvidence | None
+    is_reported: bool = False
+    saved_revision: int = 0
+
+    def change(self, **fields: Any) -> None:
+        is_known = self.is_reported or self.saved_revision == self.episode.revision
+        self.episode = replace(self.episode, revision=self.episode.revision + is_known, **fields)
+        self.is_reported = False
+
+    def may_recur(self, at: float) -> bool:
+        return self.episode.ended_at is None or at <= self.episode.ended_at + join_s(self.episode.span_s)
+
+
+class SourceRules(Struct, frozen=True):
+    model: str
+    place: MachinePlace
+    hold_s: float | None
+    judges_items: bool
+    """Each answer is for another thing, so each bad one is an occurrence."""
+    keeps_evidence: bool
+
+    def machine_id(self, series: str) -> MachineId:
+        place = self.place
+        return (
+            MachineId(place.source, series) if place.names_machines else MachineId(place.source, place.machine, series)
+        )
+
+    def series_of(self, machine: MachineId) -> str:
+        return machine.name if self.place.names_machines else machine.series
+
+
+class WatchedMachine:
+    def __init__(self, rules: SourceRules, series: str) -> None:
+        self.id = rules.machine_id(series)
+        self.settings = MachineSettings(self.id)
+        self.episodes: list[LiveEpisode] = []
+        self.recent = Trace()
+        self.history: list[Trace] = []
+        """The stretches that are not stored yet."""
+        self.last_causes: tuple[str, ...] = ()
+        self.answered_at = -inf
+        self._rules = rules
+        self._series = series
+        self._filter = ChangeFilter(0.0)
+        self._signal: bool | None = None
+        self._score: float | None = None
+        self._is_learned = True
+        self._version = 0
+        self._observer: Observer | None = None
+        self._answers_per_span = 0.0
+        self._run_began_at, self._run_length = 0.0, 0
+        self._unhealthy_since: float | None = None
+
+    def follow(self, at: float, example: Example, answer: Answer, observer: Observer) -> None:
+        if observer is not self._observer:
+            self._use(observer)
+        self._run_began_at = self._run_began_at if self._run_length else at
+        self._run_length += 1
+        self.answered_at, self._version = at, answer.version
+        self._is_learned = not observer.signature.baselines or answer.fields.get("learned") is not False
+        finding = observer.finding(answer)
+        self._score = None if finding is None else finding.ratio
+        if self._rules.keeps_evidence and (observer.names or self._score is not None):
+            self._keep(at, observer.names, observer.point(example, self._score, self.settings.threshold))
+        if finding is None:
+            return
+        if not self._hold_s or self._filter.event(answer._replace(fields={"anomaly": finding.is_bad}), self._hold_s):
+            self._signal = finding.is_bad
+        if self._signal is False or self._rules.judges_items:
+            self.end(at, ("anomaly", "class"))
+        if self._signal and finding.is_bad:
+            self._on_bad_answer(at, example, answer, observer, finding)
+
+    def check(self, at: float, now: float, health: MachineHealth, connecting_grace_s: float) -> MachineReport:
+        """Follow the source's health, and return the state. An alarm is not over just because nothing is seen."""
+        if health.state == "live":
+            self._unhealthy_since = None
+            self.end(at, ("unwatched",))
+            score = None if self._score is None else float(f"{self._score:.3g}")
+            return MachineReport(self.id, self._live_state(now), score)
+        if self._unhealthy_since is None:
+            self._unhealthy_since = at
+            self._signal, self._score, self._run_length = None, None, 0
+            self._filter.forget()
+        is_connecting = health.state == "connecting"
+        is_overdue = at >= self._unhealthy_since + (connecting_grace_s if is_connecting else SILENT_GRACE_S)
+        if is_overdue and not self._ongoing("unwatched"):
+            reason = printable(health.problem, MAX_PROBLEM_CHARS) or "its source delivers nothing"
+            self._begin(self._unhealthy_since, "unwatched", ()).change(reason=reason)
+        return MachineReport(self.id, "starting" if is_connecting and not self._ongoing("unwatched") else "unwatched")
+
+    def end(self, at: float, kinds: tuple[EpisodeKind, ...] = ("anomaly", "class", "unwatched")) -> None:
+        for live in self.episodes:
+            if live.episode.ended_at is None and live.episode.kind in kinds:
+                live.change(ended_at=max(at, live.episode.recurred_at))
+
+    def _live_state(self, now: float) -> ReportedState:
+        if self._ongoing("anomaly") or self._ongoing("class"):
+            return "alarm"
+        if self._hold_s and self._filter.is_unsettled(now):
+            return "unsettled"
+        if not self._is_learned:
+            return "unlearned"
+        return "watched" if self._signal is None else "normal"
+
+    @property
+    def _hold_s(self) -> float:
+        hold_s = self._rules.hold_s if self.settings.hold_s is None else self.settings.hold_s
+        return 0.0 if self._rules.judges_items else hold_s or 0.0
+
+    @property
+    def _span_s(self) -> float:
+        """It is measured, because the rows that a model was trained on need not have times."""
+        interval_s = (self.answered_at - self._run_began_at) / (self._run_length - 1) if self._run_length > 1 else 0.0
+        return min(MAX_SPAN_S, max(0.0, self._answers_per_span * interval_s) + self._hold_s)
+
+    def _use(self, observer: Observer) -> None:
+        self._observer = observer
+        if windows := observer.signature.windows:
+            rows = windows.length
+            if baselines := observer.signature.baselines:
+                rows = max(rows, baselines.machine(self._rules.place.number_in(baselines, self._series)).long_rows)
+            self._answers_per_span = rows / windows.step
+
+    def _ongoing(self, kind: EpisodeKind) -> LiveEpisode | None:
+        return next(
+            (live for live in self.episodes if live.episode.ended_at is None and live.episode.kind == kind), None
+        )
+
+    def _begin(self, at: float, kind: EpisodeKind, causes: tuple[str, ...]) -> LiveEpisode:
+        for live in reversed(self.episodes):
+            old = live.episode
+            is_alike = old.kind == kind and have_same_cause(old.causes, causes)
+            if is_alike and live.may_recur(at) and old.key not in self.settings.closed:
+                live.change(ended_at=None, recurred_at=at, count=old.count + 1)
+                return live
+        episode = Episode(
+            key=secrets.token_hex(8),
+            revision=1,
+            model=self._rules.model,
+            version=self._version,
+            machine=self.id,
+            kind=kind,
+            started_at=at,
+            recurred_at=at,
+        )
+        has_evidence = self._rules.keeps_evidence and kind != "unwatched"
+        self.episodes.append(LiveEpisode(episode, KeptEvidence(self.recent.between(0, inf)) if has_evidence else None))
+        return self.episodes[-1]
+
+    def _on_bad_answer(self, at: float, example: Example, answer: Answer, observer: Observer, finding: Finding) -> None:
+        ongoing = self._ongoing(observer.kind)
+        live = ongoing or self._begin(at, observer.kind, finding.causes)
+        old = live.episode
+        is_peak = not old.peak_at or (finding.ratio or 0.0) > PEAK_STEP * (old.peak or 0.0)
+        merged = (*finding.causes, *old.causes) if is_peak else (*old.causes, *finding.causes)
+        causes = self.last_causes = tuple(dict.fromkeys(merged))[:MAX_CAUSES]
+        if ongoing and not is_peak and causes == old.causes:
+            return
+        live.change(causes=causes, span_s=max(old.span_s, round(self._span_s, 1)))
+        if is_peak:
+            live.change(peak=finding.ratio, peak_at=at)
+        if (evidence := live.evidence) is None:
+            return
+        if is_peak:
+            evidence.cause_names, evidence.cause_texts = causes, observer.cause_texts(answer)
+        if photo := observer.photo(at, example, answer, finding):
+            photos = evidence.photos
+            if is_peak and ongoing and photos and photos[0].at >= old.recurred_at:
+                del photos[0]
+            photos.insert(0 if is_peak else 1, photo)
+            del photos[MAX_PHOTOS:]
+
+    def _keep(self, at: float, names: tuple[str, ...], point: Point) -> None:
+        if self.recent.names != names:
+            self.recent = Trace(names)
+        self.recent.step_s = max(MIN_LEAD_S, 3 * self._span_s) / LEAD_POINTS
+        self.recent.add(at, point)
+        del self.recent.times[:-LEAD_POINTS], self.recent.points[:-LEAD_POINTS]
+        if not self.history or self.history[-1].names != names:
+            self.history.append(Trace(names, HISTORY_STEP_S))
+        self.history[-1].add(at, point)
+        for live in self.episodes:
+            if live.evidence is not None and live.evidence.trace.names == names and live.may_recur(at):
+                live.evidence.trace.add(at, point)
+                live.evidence.trace.thin()

@@ -1,0 +1,205 @@
+"""Connects a worker's `AlarmKeeper` with its feeds, its daemon, the coordinator's settings and the labellers."""
+
+from __future__ import annotations
+
+import logging
+import queue
+import secrets
+import threading
+import time
+import traceback
+from collections.abc import Callable, Mapping
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from fog_agent.shared.alarm_clock import AlarmClock
+from fog_agent.shared.alarm_store import AlarmStore
+from fog_agent.shared.pipe_frames import AlarmUpdate, WorkerSetup
+from fog_agent.worker.alarms.keeper import AlarmKeeper
+from fog_agent.worker.alarms.machine import SourceRules
+from fog_agent.worker.events.feed import Feed, FeedPlan
+from fog_agent.worker.events.sensitivity import SeriesSettings
+from fog_common.errors import FogError, Refused, WireError
+from fog_common.system.log_throttle import LogThrottle
+from fog_common.wire.data.evidence import MAX_PICTURE_SIDE, Evidence, EvidencePhoto
+from fog_common.wire.data.examples import ExampleAction, OrderContent
+from fog_common.wire.serving.alarms import (
+    SignedSettings,
+    WatchReport,
+    WatchSettings,
+    connecting_grace_s,
+    settings_digest,
+)
+from fog_common.wire.types import decode_checked
+
+log = logging.getLogger(__name__)
+
+TICK_S: Final = 1.0
+UPDATE_EVERY_S: Final = 5.0
+"""While nothing but scores changes."""
+PICTURE_TIMEOUT_S: Final = 5.0
+CLOSE_TIMEOUT_S: Final = 3.0
+
+_settings_decoder = msgspec.msgpack.Decoder(WatchSettings)
+
+
+class AlarmService:
+    """Exists only on a node with `policy.alarms`. Make it before the feeds start, which then have their settings."""
+
+    def __init__(
+        self,
+        setup: WorkerSetup,
+        model: str,
+        plan: FeedPlan,
+        feeds: Mapping[str, Feed],
+        send: Callable[[AlarmUpdate], None],
+        now: float,
+    ) -> None:
+        assert setup.alarms is not None
+        self._setup = setup
+        self._feeds = feeds
+        self._send = send
+        self._evidence_days = setup.alarms.evidence_days
+        self._rules = {
+            name: SourceRules(
+                model,
+                setup.machine_place(name, len(feeds) == 1),
+                plan.hold_s,
+                judges_items=setup.sources[name].parts
+                or (setup.sources[name].kind == "folder" and plan.hold_s is None),
+                keeps_evidence=self._evidence_days > 0,
+            )
+            for name in feeds
+        }
+        self._store = AlarmStore(Path(setup.state_dir))
+        self._keeper = AlarmKeeper(setup.job, self._rules, plan.alarm_classes, self._store, setup.alarm_clock, now)
+        self._settings_fact = f"settings of {model}"
+        self._settings = b""
+        self._settings_problem = ""
+        self._challenge = secrets.token_hex(12)
+        self._sent_essentials: object = None
+        self._sent_at = -inf
+        self._inbox = queue.SimpleQueue[SignedSettings | AlarmClock | None]()
+        self._thread = threading.Thread(target=self._run, name="alarms", daemon=True)
+        with self._keeper.noting_problems():
+            self._apply(self._store.fact(self._settings_fact, bytes) or b"", now)
+        for name, feed in feeds.items():
+            feed.on_answers = partial(self._keeper.follow, name)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def submit(self, frame: SignedSettings | AlarmClock) -> None:
+        self._inbox.put(frame)
+
+    def close(self) -> None:
+        self._inbox.put(None)
+        self._thread.join(CLOSE_TIMEOUT_S)
+
+    def step(self, now: float, frame: SignedSettings | AlarmClock | None = None) -> None:
+        """Tell the daemon what has changed, and only then wait for the disk."""
+        if isinstance(frame, AlarmClock):
+            self._keeper.clock = frame
+            self._apply(self._settings, now)
+        elif frame is not None and (frame.job, frame.challenge) == (self._setup.job, self._challenge):
+            self._take_settings(frame, now)
+        machines = []
+        for name, feed in self._feeds.items():
+            health, signature = feed.condition()
+            if signature is None and health.state == "live":
+                health = replace(health, state="connecting", problem="the model is not loaded")
+            machines += self._keeper.check(
+                now, name, health, connecting_grace_s(self._setup.sources[name].kind, signature)
+            )
+        episodes = self._keeper.take_changes()
+        essentials = (self._challenge, [(each.machine, each.state) for each in machines])
+        if episodes or essentials != self._sent_essentials or now >= self._sent_at + UPDATE_EVERY_S:
+            self._sent_essentials, self._sent_at = essentials, now
+            digest = settings_digest(self._settings)
+            report = WatchReport(self._setup.job, self._setup.incarnation, self._challenge, digest, tuple(machines))
+            self._send(AlarmUpdate(report, episodes, self._keeper.problem or self._settings_problem))
+        self._keeper.save(now)
+
+    def show(self, action: ExampleAction, order: OrderContent, now: float) -> Evidence:
+        """Carry out a labeller's order, or raise a FogError."""
+        if action == "erase":
+            self._keeper.erase(order.episodes)
+            return Evidence()
+        if not self._evidence_days:
+            raise Refused("it keeps no evidence; raise `policy.alarms.evidence_days` in its agent.yaml")
+        if action == "evidence":
+            gone = f"the evidence was erased, or is older than the {self._evidence_days:g} days that its node keeps it"
+            return self._keeper.evidence(order.episodes) or Evidence(problem=gone)
+        if order.source not in self._feeds:
+            raise Refused("it does not read that source")
+        history = self._keeper.history(now, order.source, order.machine, order.span_s)
+        if (config := self._setup.sources[order.source]).traits.gives != "photos":
+            return history
+        if (jpeg := self._feeds[order.source].whole_picture(MAX_PICTURE_SIDE, PICTURE_TIMEOUT_S)) is None:
+            return replace(history, problem="the camera has given no picture")
+        clock = self._keeper.clock
+        return replace(history, photos=(EvidencePhoto(clock.fleet_time(clock.steady(now)), jpeg, config.region),))
+
+    def _run(self) -> None:
+        log_throttle = LogThrottle()
+        is_closing = False
+        while not is_closing:
+            try:
+                frame = self._inbox.get(timeout=TICK_S)
+                is_closing = frame is None
+            except queue.Empty:
+                frame = None
+            try:
+                self.step(time.monotonic(), frame)
+            except (
+                Exception
+            ) as error:  # its text may quote a reading. Without updates, the coordinator raises an alarm.
+                if log_throttle.add()[1]:
+                    trace = "".join(traceback.format_tb(error.__traceback__))
+                    log.error("alarms cannot be followed error=%s\n%s", type(error).__name__, trace)
+        self._keeper.save(time.monotonic(), is_last=True)
+
+    def _take_settings(self, settings: SignedSettings, now: float) -> None:
+        try:
+            self._verify(settings)
+            self._apply(settings.content, now)
+        except FogError as error:
+            self._settings_problem = f"it refuses the settings of its machines: {error}"
+            return
+        self._challenge, self._settings_problem = secrets.token_hex(12), ""
+        with self._keeper.noting_problems():
+            self._store.set_facts({self._settings_fact: settings.content})
+
+    def _verify(self, settings: SignedSettings) -> None:
+        if self._setup.identity is None:
+            return
+        from fog_common.identity.keyring import Keyring
+
+        keys = Keyring.read(self._setup.identity)
+        signer = keys.verify_certificate(settings.certificate) if settings.certificate else None
+        content = settings.bytes_to_sign(self._setup.node)
+        if not (
+            signer and signer.kind == "coordinator" and keys.is_valid_signature(content, settings.signature, signer)
+        ):
+            raise WireError(
+                "the coordinator has not signed them; check its `identity`, and who can write to the broker"
+            )
+
+    def _apply(self, content: bytes, now: float) -> None:
+        settings = decode_checked(_settings_decoder, content, "the settings") if content else WatchSettings()
+        self._settings = content
+        self._keeper.set_settings(settings.machines)
+        ahead_s = self._keeper.clock.fleet_time(self._keeper.clock.steady(now)) - now
+        for name, feed in self._feeds.items():
+            rules = self._rules[name]
+            feed.sensitivity.learned_thresholds = settings.thresholds
+            feed.sensitivity.by_series = {
+                series: SeriesSettings(each.threshold, each.hold_s, each.silenced_until - ahead_s)
+                for each in settings.machines
+                if rules.machine_id(series := rules.series_of(each.machine)) == each.machine
+            }

@@ -1,0 +1,59 @@
+"""Applies each machine's threshold and silence to the answers of a source, before they become events."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import Final, NamedTuple
+
+from fog_agent.worker.events.messages import Answer
+from fog_common.wire.serving.deployment import Signature
+from fog_learning.serving.inference.baseline_answers import Deadband, cause_text
+
+
+class SeriesSettings(NamedTuple):
+    threshold: float = 1.0
+    """As a multiple of the learned one."""
+    hold_s: float | None = None
+    silenced_until: float = -inf
+    """By `time.monotonic`."""
+
+
+DEFAULT_SETTINGS: Final = SeriesSettings()
+
+
+class Sensitivity:
+    """Another thread may replace `by_series` and `learned_thresholds`."""
+
+    def __init__(self) -> None:
+        self.by_series: Mapping[str, SeriesSettings] = {}
+        self.learned_thresholds: Mapping[int, float] = {}
+        """By version."""
+        self._applied: Mapping[str, SeriesSettings] = {}
+        self._deadband = Deadband()
+
+    def apply(self, answer: Answer, signature: Signature) -> None:
+        """Change the answer's fields."""
+        if (by_series := self.by_series) is not self._applied:
+            for name in {*by_series, *self._applied}:
+                if (
+                    by_series.get(name, DEFAULT_SETTINGS).threshold
+                    != self._applied.get(name, DEFAULT_SETTINGS).threshold
+                ):
+                    self._deadband.forget(name)
+            self._applied = by_series
+        fields = answer.fields
+        series = fields.get("series", "")
+        settings = by_series.get(series, DEFAULT_SETTINGS)
+        if answer.arrived_at < settings.silenced_until:
+            fields.setdefault("silenced", True)
+        learned = 1.0 if signature.baselines else self.learned_thresholds.get(answer.version)
+        if not learned or "score" not in fields:
+            return
+        score, threshold = fields["score"], learned * settings.threshold
+        fields.update(ratio=None if score is None else score / threshold, threshold=threshold)
+        if settings.threshold != 1:
+            fields["anomaly"] = score is None or score > threshold
+        if signature.baselines and signature.windows:
+            self._deadband.apply(series, fields)
+            fields["cause"] = cause_text(fields["causes"][0]) if fields["anomaly"] and fields["causes"] else ""

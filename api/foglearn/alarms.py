@@ -1,0 +1,130 @@
+"""The alarms of a fleet and its machines, for Python and for `fogctl alarms`."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from typing import TYPE_CHECKING, Final, Literal
+
+from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.alarms import Alarm, Delivery, Machine, Silence, Verdict
+from fog_common.wire.api.requests import (
+    AcknowledgeAlarms,
+    ApiRequest,
+    CloseAlarms,
+    ForgetMachine,
+    ListAlarms,
+    ListMachines,
+    ReadAlarm,
+    ReplyBody,
+    SilenceAlarms,
+    TryNotifications,
+    TuneMachine,
+)
+from fog_common.wire.data.evidence import Evidence
+from foglearn.client import Client
+
+if TYPE_CHECKING:
+    from foglearn.labelling import Labeller
+
+POLL_S: Final = 0.25
+CONFIRM_WAIT_S: Final = 10.0
+DELIVERY_WAIT_S: Final = 90.0
+
+
+def ask(client: Client, request: ApiRequest[ReplyBody]) -> ReplyBody:
+    try:
+        return client.ask(request)
+    except ConfigError as error:
+        if f"unknown request {request.command!r}" in str(error):
+            raise Refused("the coordinator is too old to keep alarms; upgrade it") from None
+        raise
+
+
+class Alarms:
+    """The alarms of a fleet, as `Fleet.alarms`. A change needs the role `submit`, and is audited.
+
+    A machine is given by its whole name, such as `hall/pump-2`, or by a part of it that fits no other. An unknown
+    machine or alarm raises ConfigError.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._labeller: Labeller | None = None
+
+    def list(
+        self, state: Literal["open", "past", "all"] = "open", *, machine: str = "", limit: int = 100, offset: int = 0
+    ) -> tuple[Alarm, ...]:
+        """Return at most `limit` alarms (up to 1000), the newest first, after skipping `offset` of them."""
+        return ask(self._client, ListAlarms(state, machine, limit, offset)).alarms
+
+    def show(self, alarm: int) -> Alarm:
+        """Return the alarm with this number."""
+        return ask(self._client, ReadAlarm(alarm))
+
+    def evidence(self, alarm: int) -> Evidence:
+        """Fetch an alarm's curves or photos from its node. If there are none for you, its `problem` says why."""
+        return self._channels().evidence(self._client, self.show(alarm))
+
+    def erase_evidence(self, alarm: int) -> None:
+        """Erase an alarm's curves or photos on its node, or raise Refused. Only the node's labellers may."""
+        if problem := self._channels().evidence(self._client, self.show(alarm), erase=True).problem:
+            raise Refused(f"the evidence of alarm {alarm} is not erased: {problem}")
+
+    def acknowledge(self, alarm: int) -> Alarm:
+        """Record that you have seen an alarm. It stays open."""
+        return ask(self._client, AcknowledgeAlarms((alarm,))).alarms[0]
+
+    def close(self, alarm: int, verdict: Verdict, *, fault: str = "", note: str = "") -> Alarm:
+        """Close an alarm as `normal`, `expected` or a `fault`, which you can name. Closing it again corrects that."""
+        return ask(self._client, CloseAlarms((alarm,), verdict, fault, note)).alarms[0]
+
+    def machines(self) -> tuple[Machine, ...]:
+        """Return the machines that served models watch or should watch, the worst state first."""
+        return ask(self._client, ListMachines()).machines
+
+    def silence(self, machine: str = "", *, site: str = "", seconds: float, note: str = "") -> tuple[Silence, ...]:
+        """Hold back the messages for a machine or a site, and return all silences. 0 seconds end one."""
+        return ask(self._client, SilenceAlarms(seconds, machine, site, note)).silences
+
+    def set(
+        self, machine: str, *, threshold: float | None = None, hold: float | None = None, reset: bool = False
+    ) -> tuple[Machine, ...]:
+        """Change how readily a machine alarms, and wait a moment for its node. One that is offline follows later.
+
+        Args:
+            machine: Its name.
+            threshold: A multiple of the threshold that was learned. With 2, it takes twice the score to alarm.
+            hold: How many seconds an alarm must last before it counts.
+            reset: Return to the learned threshold and the job's hold time.
+
+        Returns:
+            The machine, once for each model that watches it.
+        """
+        client = self._client
+        machines = ask(client, TuneMachine(machine, threshold, hold, reset)).machines
+        deadline = client.now() + CONFIRM_WAIT_S
+        while client.now() < deadline and any(each.settings_pending and each.state != "unknown" for each in machines):
+            time.sleep(POLL_S)
+            machines = client.ask(ListMachines(machines[0].machine)).machines
+        return machines
+
+    def forget(self, machine: str) -> None:
+        """Stop missing a machine that is gone for good. It returns by itself if it is watched again."""
+        ask(self._client, ForgetMachine(machine))
+
+    def test(self) -> tuple[Delivery, ...]:
+        """Have the coordinator send a message to each of its addresses, and return how that went."""
+        request = TryNotifications(secrets.token_hex(12))
+        deadline = self._client.now() + DELIVERY_WAIT_S
+        while True:
+            deliveries = ask(self._client, request).deliveries
+            if self._client.now() >= deadline or all(each.state != "pending" for each in deliveries):
+                return deliveries
+            time.sleep(POLL_S)
+
+    def _channels(self) -> Labeller:
+        from foglearn.labelling import Labeller
+
+        self._labeller = self._labeller or Labeller()
+        return self._labeller

@@ -1,0 +1,193 @@
+"""`fogctl alarms` lists the fleet's alarms, takes the answers to them, and sets how readily a machine alarms."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fog_common.errors import ConfigError, FogError
+from fog_common.wire.api.alarms import MAX_LISTED_ALARMS, MAX_SILENCE_S, Verdict
+from fog_common.wire.api.requests import AcknowledgeAlarms, CloseAlarms, ListAlarms, ListMachines, SilenceAlarms
+from fog_common.wire.data.evidence import Evidence
+from fogctl.selection import parse_duration_s
+from fogctl.session import Session, command
+from fogctl.show.alarm_records import alarm_details, alarm_lines, machine_lines, silence_lines
+from foglearn.alarms import Alarms, ask
+
+app = typer.Typer(
+    help="List, explain and answer the alarms of the machines. Without a command, it lists the open ones."
+)
+
+NO_MACHINES = "No machine is watched; `fogctl serve MODEL --source NAME` begins to."
+Number = Annotated[int, typer.Argument(metavar="NUMBER", min=1, max=2**53, help="An alarm that `fogctl alarms` lists.")]
+Numbers = Annotated[
+    list[int], typer.Argument(metavar="NUMBER...", min=1, max=2**53, help="Alarms that `fogctl alarms` lists.")
+]
+MachineName = Annotated[
+    str, typer.Argument(metavar="MACHINE", help="Such as hall/pump-2, or a part of that name that fits no other.")
+]
+Note = Annotated[str, typer.Option("--note", metavar="TEXT", help="A remark for your colleagues.")]
+
+
+@command(app, "list")
+def list_alarms(
+    session: Session,
+    machine: MachineName = "",
+    everything: Annotated[bool, typer.Option("--all", help="Also list the alarms that are no longer open.")] = False,
+    limit: Annotated[int, typer.Option(min=1, max=MAX_LISTED_ALARMS, help="The most alarms to list.")] = 50,
+) -> None:
+    """List the open alarms, the newest first."""
+    with session.client() as client:
+        reply = ask(client, ListAlarms("all" if everything else "open", machine, limit))
+        watched = client.ask(ListMachines())
+    lines = alarm_lines(reply.alarms, reply.now) or ["No alarm is recorded." if everything else "No alarm is open."]
+    if hidden := reply.total - len(reply.alarms):
+        lines.append(f"and {hidden} older; name a machine, or raise --limit")
+    counts = ", ".join(f"{count} {state}" for state, count in Counter(each.state for each in watched.machines).items())
+    lines += ["", f"Machines: {counts} (`fogctl alarms machines`)" if counts else NO_MACHINES]
+    session.out.result(reply, [*lines, *silence_lines(watched.silences, watched.now)])
+
+
+@command(app, "show")
+def show(
+    session: Session,
+    number: Number,
+    out: Annotated[Path | None, typer.Option("--out", metavar="FOLDER", help="Write its photos there.")] = None,
+) -> None:
+    """Show why an alarm came, with the readings before and during it, or its photos."""
+    with session.client() as client:
+        alarms = Alarms(client)
+        alarm = alarms.show(number)
+        needs_verdict = alarm.kind in ("anomaly", "class")
+        evidence = alarms.evidence(number) if needs_verdict else Evidence()
+    lines = alarm_details(alarm, evidence)
+    if out is not None:
+        lines += _write_photos(evidence, out.expanduser(), number) or ["It has no photos to write."]
+    elif evidence.photos:
+        lines.append("`fogctl ui` shows its photos, and --out FOLDER writes them.")
+    if alarm.open and needs_verdict:
+        lines += ["", f"Next: `fogctl alarms close {number}` with --normal, --fault NAME or --expected"]
+    elif alarm.open:
+        lines += ["", "It ends when that is mended. For a machine that is gone for good, run `fogctl alarms forget`."]
+    session.out.result({"alarm": alarm, "evidence": evidence}, lines)
+
+
+@command(app, "ack")
+def acknowledge(session: Session, numbers: Numbers) -> None:
+    """Acknowledge alarms, so that others know that you have seen them. They stay open."""
+    with session.client() as client:
+        reply = ask(client, AcknowledgeAlarms(tuple(numbers)))
+    session.out.result(reply, alarm_lines(reply.alarms, reply.now))
+
+
+@command(app, "close")
+def close(
+    session: Session,
+    numbers: Numbers,
+    normal: Annotated[bool, typer.Option("--normal", help="Nothing was wrong.")] = False,
+    fault: Annotated[str | None, typer.Option(metavar="NAME", help="It was this fault, such as clog.")] = None,
+    expected: Annotated[bool, typer.Option("--expected", help="It was planned, such as a stop for service.")] = False,
+    note: Note = "",
+) -> None:
+    """Close alarms with a verdict. Closing one again corrects its verdict."""
+    if normal + expected + (fault is not None) != 1:
+        raise ConfigError("give one verdict: --normal, --fault NAME or --expected")
+    verdict: Verdict = "normal" if normal else "expected" if expected else "fault"
+    with session.client() as client:
+        reply = ask(client, CloseAlarms(tuple(numbers), verdict, fault or "", note))
+    session.out.result(reply, alarm_lines(reply.alarms, reply.now))
+
+
+@command(app, "silence")
+def silence(
+    session: Session,
+    machine: MachineName = "",
+    site: Annotated[str, typer.Option("--site", metavar="SITE", help="Silence a whole site instead.")] = "",
+    duration: Annotated[str, typer.Option("--for", metavar="TIME", help="How long, such as 30m, 2h or 7d.")] = "",
+    end: Annotated[bool, typer.Option("--end", help="End the silence now.")] = False,
+    note: Note = "",
+) -> None:
+    """Send no messages about a machine or a site for a time. Its alarms are still recorded, and its events go on."""
+    if end == bool(duration):
+        raise ConfigError("give either --for TIME, such as 2h, or --end")
+    duration_s = parse_duration_s(duration) or 0.0
+    if not end and not 1 <= duration_s <= MAX_SILENCE_S:
+        raise ConfigError(f"--for: expected a time from 1s to {MAX_SILENCE_S // 86_400}d, such as 2h, got {duration!r}")
+    with session.client() as client:
+        reply = ask(client, SilenceAlarms(duration_s, machine, site, note))
+    session.out.result(reply, silence_lines(reply.silences, reply.now) or ["Nothing is silenced."])
+
+
+@command(app, "machines")
+def machines(session: Session, machine: MachineName = "") -> None:
+    """Show the state, score and settings of each machine."""
+    with session.client() as client:
+        reply = ask(client, ListMachines(machine))
+    lines = machine_lines(reply.machines) if reply.machines else [NO_MACHINES]
+    session.out.result(reply, [*lines, *silence_lines(reply.silences, reply.now)])
+
+
+@command(app, "set")
+def set_sensitivity(
+    session: Session,
+    machine: MachineName,
+    threshold: Annotated[
+        float | None,
+        typer.Option(
+            metavar="FACTOR", min=0.01, max=1e6, help="A multiple of the learned threshold. 2 alarms less readily."
+        ),
+    ] = None,
+    hold: Annotated[
+        float | None, typer.Option(metavar="SECONDS", min=0, max=86_400, help="How long an alarm must last to count.")
+    ] = None,
+    reset: Annotated[
+        bool, typer.Option("--reset", help="Return to the learned threshold and the job's hold time.")
+    ] = False,
+) -> None:
+    """Change a machine's threshold or hold time while it is watched."""
+    with session.client() as client:
+        changed = Alarms(client).set(machine, threshold=threshold, hold=hold, reset=reset)
+    session.out.result({"machines": changed}, machine_lines(changed))
+
+
+@command(app, "forget")
+def forget(session: Session, machine: MachineName) -> None:
+    """Stop missing a machine that is gone for good. Its past alarms stay."""
+    with session.client() as client:
+        Alarms(client).forget(machine)
+    session.out.result({"machine": machine}, [f"{machine} is forgotten until it is watched again."])
+
+
+@command(app, "erase")
+def erase(session: Session, number: Number) -> None:
+    """Erase the readings or photos of an alarm on its node. Its record stays."""
+    with session.client() as client:
+        Alarms(client).erase_evidence(number)
+    session.out.result({"alarm": number}, [f"The evidence of alarm {number} is erased."])
+
+
+@command(app, "test")
+def try_addresses(session: Session) -> None:
+    """Send a test message to each address under `notify` in the coordinator's configuration."""
+    with session.client() as client:
+        deliveries = Alarms(client).test()
+    lines = [f"address {each.address}: {each.problem or each.state}" for each in deliveries]
+    if any(each.state != "sent" for each in deliveries):
+        raise FogError(f"not every address has taken the message: {'; '.join(lines)}")
+    session.out.result({"deliveries": deliveries}, lines)
+
+
+def _write_photos(evidence: Evidence, folder: Path, number: int) -> list[str]:
+    lines = []
+    for index, photo in enumerate(evidence.photos, 1):
+        file = folder / f"alarm-{number}-{index}.jpg"
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(photo.jpeg)
+        except OSError as error:
+            raise ConfigError(f"--out: {file} cannot be written: {error.strerror}") from None
+        lines.append(f"wrote {file}{f' ({photo.caption})' if photo.caption else ''}")
+    return lines
