@@ -72,7 +72,7 @@ PACKAGES: Final = {
     "foglearn-coordinator": Package(
         tuple(
             name
-            for extra in ("coordinator", "cluster")
+            for extra in ("coordinator", "cluster", "notify")
             for name in PROJECT["optional-dependencies"][extra]
             if not name.startswith("foglearn[")
         ),

@@ -32,6 +32,7 @@ ROLES: Final[dict[str, tuple[str, ...]]] = {
     "torch": ("torch",),
     "coordinator": ("coordinator",),
     "cluster": ("cluster",),
+    "notify": ("notify",),
     "onnx": ("onnx",),
     "serve": ("serve",),
     "serve-text": ("serve", "text"),

@@ -12,6 +12,7 @@ from fog_common.errors import ConfigError
 
 EXTRA_BY_LIBRARY: Final = {
     "amqtt": "sensor-demo",
+    "apprise": "notify",
     "av": "video",
     "gymnasium": "rl",
     "httptools": "serve",

@@ -34,6 +34,7 @@ from fog_common.ids import validate_id
 from fog_common.system.inbox import stop_on_signals
 from fog_common.system.logs import log_to_stderr
 from fog_coordinator.shell.config import CoordinatorConfig, load_config, read_config, state_dir
+from fog_coordinator.shell.message_sender import MessageSender
 from fog_coordinator.shell.object_store import describe_store_error, open_store
 from fog_coordinator.state.credentials import Credentials
 from fog_learning.core.registry import METHODS
@@ -121,6 +122,7 @@ def check(
         raise ConfigError("; ".join(warnings))
     METHODS.allow(settings.methods)
     _load_credentials(settings)
+    MessageSender(settings.notify)  # only to check the addresses
     check_plain_text(settings.broker)  # refuses a remote broker without TLS, unless `insecure` is set
     tls_context(settings.broker)  # only to check that the TLS files can be loaded
     folder = state_dir(settings)

@@ -17,6 +17,7 @@ send inference requests. A node's tier is thing, edge, fog or cloud, and its sit
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Final, Literal
@@ -25,18 +26,20 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig
-from fog_common.config import read
+from fog_common.config import Document, read
 from fog_common.config.empty_keys import empty_key_warnings
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.pem_files import resolve_pem_paths
 from fog_common.ids import Id
 from fog_common.system.credentials import resolve_config_path
-from fog_common.urls import without_password
+from fog_common.urls import REDACTED, without_password
 from fog_common.wire.api.access_control import NodeRecord, OperatorRole
 from fog_coordinator.state.timeouts import Rules
 
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
+MAX_ADDRESSES: Final = 20
+"""Each takes up to three threads, and systemd allows the service 128."""
 PERMISSIVE_IF_EMPTY: Final = {
     "nodes": (
         "admits every node",
@@ -209,6 +212,13 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """Set this if the broker is RabbitMQ. The coordinator then creates the users of nodes, devices and operators there,
     and blocks revoked ones.
     """
+    notify: tuple[str, ...] = ()
+    """Up to 20 addresses that get a message for each alarm and for its end, as URLs of Apprise, such as
+    `ntfys://HOST/TOPIC`. They need the extra `notify`. See `fogctl docs notifications`.
+    """
+
+    def __repr__(self) -> str:
+        return f"CoordinatorConfig({self.fleet})"
 
     @property
     def rules(self) -> Rules:
@@ -232,8 +242,14 @@ def load_config(path: str | Path) -> CoordinatorConfig:
 
 def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
     """Do as `load_config`, and also return a warning for each key of PERMISSIVE_IF_EMPTY that has no value."""
-    document = read(path)
-    config = resolve_pem_paths(document.to(CoordinatorConfig), path)
+    try:
+        document = read(path)
+        _check_addresses(document)
+        config = resolve_pem_paths(document.to(CoordinatorConfig), path)
+    except ConfigError as error:  # it may quote a misplaced address of `notify`, of which any part can be a token
+        for each in (error, *error.others):
+            each.args = (re.sub(r"://\S+?(?=['\":]?(\s|$))", f"://{REDACTED}", str(each)),)
+        raise
     if conflicting := sorted((config.nodes or {}).keys() & (config.operators or {}).keys()):
         raise ConfigError(f"{path}: operators: {conflicting[0]!r} is a node, too; give the operator a user of its own")
     if config.ca_key and config.identity is None:
@@ -245,6 +261,16 @@ def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
         config = replace(config, store=replace(config.store, tls_ca=tls_ca))
     config = replace(config, ca_key=resolve_config_path(Path(path).parent, config.ca_key))
     return config, list(empty_key_warnings(document, PERMISSIVE_IF_EMPTY).values())
+
+
+def _check_addresses(document: Document) -> None:
+    """Check the form of `notify` without quoting it."""
+    urls = document.root.get("notify", [])
+    if not isinstance(urls, list) or len(urls) > MAX_ADDRESSES:
+        raise document.error(("notify",), f"expected a list of up to {MAX_ADDRESSES} URLs, each on a line after `- `")
+    for key, value in document.root.items():
+        if key != "notify" and re.search(r" - \W{0,2}\w+://", str(value)):  # YAML joins them to the value above
+            raise document.error((key,), "a list of URLs follows this key; write `notify:` above it, or remove it")
 
 
 def state_dir(config: CoordinatorConfig, environ: Mapping[str, str] = os.environ) -> Path:

@@ -10,6 +10,7 @@ from fog_common.errors import ConfigError
 from fog_common.identity.pem_files import PEM_CONFIG_KEYS
 from fog_common.system.systemd_units import CONFIG_DIR, SystemdUnit, read_if_present
 from fog_coordinator.shell.config import load_config
+from fog_coordinator.shell.message_sender import MessageSender
 
 UNIT: Final = SystemdUnit("fog-coordinator")
 CREDENTIAL_KEYS: Final = (*PEM_CONFIG_KEYS, "broker.password_file", "ca_key", "store.tls_ca")
@@ -25,6 +26,7 @@ def plan_service_files(config_path: Path, prefix: Path = Path("/")) -> dict[Path
     """
     config = load_config(config_path)
     check_plain_text(config.broker)  # refuses a remote broker without TLS, unless `insecure` is set
+    MessageSender(config.notify)  # only to check the addresses
     if config.state_dir:
         raise ConfigError(
             f"{config_path}: state_dir: leave it out for a service, systemd gives it /var/lib/foglearn-coordinator"

@@ -34,6 +34,7 @@ from fog_coordinator.shell.config import CoordinatorConfig
 from fog_coordinator.shell.database import is_postgresql
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.lease import LEASE_S, Lease, LeaseLost
+from fog_coordinator.shell.message_sender import MessageSender
 from fog_coordinator.shell.metrics_page import MetricsPages, ScrapeRequest, ScrapeResult
 from fog_coordinator.shell.model_checker import ModelChecker
 from fog_coordinator.shell.object_store import open_store
@@ -78,6 +79,7 @@ class CoordinatorProcess:
         self._folder = folder
         self._inbox: Inbox[InboxItem] = Inbox()
         self._stopping = False
+        self._message_sender = MessageSender(config.notify)
         self._lease = Lease(config.journal) if is_postgresql(config.journal) else None
         self._results = ResultFolder(folder / "results")
         self._shared_files = (
@@ -259,4 +261,5 @@ class CoordinatorProcess:
             serves_metrics=bool(config.metrics.port),
             rabbitmq_users=self._rabbitmq_users,
             alarm_watcher=self._alarm_watcher,
+            message_sender=self._message_sender,
         ).run()

@@ -49,6 +49,7 @@ from fog_coordinator.shell.handover import StepDown
 from fog_coordinator.shell.internal_errors import FaultTracker
 from fog_coordinator.shell.journal import Journal, JournalError
 from fog_coordinator.shell.lease import LeaseLost
+from fog_coordinator.shell.message_sender import MessageOutcome, MessageSender
 from fog_coordinator.shell.metrics_page import ScrapeRequest, ScrapeResult
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
 from fog_coordinator.shell.result_folder import ResultFolder
@@ -62,6 +63,7 @@ from fog_coordinator.state.effects import (
     EraseResult,
     JournalRecord,
     JournalTables,
+    Notify,
     SendReply,
     SendToBroker,
     SendToNode,
@@ -84,7 +86,9 @@ SAVED_ROUND_FIELDS: Final = ("round", "closed_at", "updates", "examples", "numbe
 """The fields of each round that go into a result's JSON file. "numbers" holds the round's metrics."""
 
 
-InboxItem = BusEvent | StopRequested | StepDown | ScrapeRequest | CheckOutcome | UserListing | StoreSynced
+InboxItem = (
+    BusEvent | StopRequested | StepDown | ScrapeRequest | CheckOutcome | UserListing | StoreSynced | MessageOutcome
+)
 
 
 class Clock:
@@ -150,6 +154,7 @@ class Service:
         serves_metrics: bool = False,
         rabbitmq_users: RabbitMQUsers | None = None,
         alarm_watcher: AlarmWatcher | None = None,
+        message_sender: MessageSender | None = None,
     ) -> None:
         """Set up the service, in read-only mode if the journal cannot be written.
 
@@ -167,6 +172,8 @@ class Service:
         self._clock = clock
         self._rabbitmq_users = rabbitmq_users
         self._alarm_watcher = alarm_watcher
+        self._message_sender = message_sender or MessageSender()
+        core.alarms.notifier.addresses = self._message_sender.addresses
         core.term = LeaderTerm(journal.term)
         core.journal_warnings = journal.warnings
         self._incarnation = incarnation(clock(), journal.start_count)
@@ -337,6 +344,7 @@ class Service:
             readable = False
         self._core = core = self._make_core(tables)
         core.refused_senders = old_core.refused_senders
+        core.alarms.notifier.addresses = self._message_sender.addresses
         core.term = old_core.term
         core.journal_warnings = old_core.journal_warnings
         self._unshared_results = {}
@@ -401,6 +409,8 @@ class Service:
                     self._reject(error.reason, topic, error)
             case CheckOutcome() if not self._journal_problem:  # otherwise the next core starts the check again
                 self._call_guarded(lambda: self._core.registrar.on_checked(now, item))
+            case MessageOutcome(message, problem) if not self._journal_problem:
+                self._call_guarded(lambda: self._core.alarms.notifier.on_outcome(now, message, problem))
             case UserListing():
                 self._call_guarded(lambda: self._core.on_broker_users(now, item))
             case StoreSynced() if (shared_store := self._core.files.shared_store) is not None:
@@ -508,6 +518,8 @@ class Service:
                 self._share_result(effect)
             case CheckModel():
                 self._start_model_check(effect)
+            case Notify():
+                self._message_sender.submit(effect, self._inbox.put)
             case EraseResult(job):
                 self._results.delete(job)
             case EraseFiles():

@@ -21,4 +21,5 @@ def test_the_service_starts_without_heavy_libraries(tmp_path):
     command = [sys.executable, "-c", PROGRAM, "run", "--config", "coordinator.yaml", "--state-dir", "state"]
     modules = set(subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout.split())
     assert "sqlalchemy" in modules and (tmp_path / "state").is_dir()
+    assert "apprise" not in modules
     assert not modules & {"numpy", "obstore", "onnxruntime", "psycopg", "pydantic", "rich", "sqlalchemy.orm", "torch"}
