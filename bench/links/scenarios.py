@@ -24,7 +24,7 @@ from bench.links.fleet import NODE, ShapedFleet
 from bench.links.link import FLAP, LTE, POOR, SLOW, THIN
 from bench.links.rounds import RoundSpec, measure_capped, measure_flapping, measure_rate
 from bench.links.row import Row
-from bench.links.serving import measure_behind_nat, measure_monthly_bytes
+from bench.links.serving import measure_behind_nat, measure_monthly_bytes, measure_watching
 
 RESULT: Final = "row.json"
 
@@ -69,6 +69,7 @@ SCENARIOS: Final = {
     "serving": Scenario(17, partial(measure_monthly_bytes, 400, serves=True, metered=False)),
     "idle-metered": Scenario(16, partial(measure_monthly_bytes, 30, serves=False, metered=True)),
     "serving-metered": Scenario(17, partial(measure_monthly_bytes, 60, serves=True, metered=True)),
+    "watching-metered": Scenario(34, measure_watching),
     "capped": Scenario(2, partial(measure_capped, RoundSpec(LTE, 300), 800)),
     "nat": Scenario(6, measure_behind_nat),
 }

@@ -13,7 +13,9 @@ from typing import Final
 
 import msgspec
 import numpy as np
+import psutil
 
+from bench.alarms import hall
 from bench.links import local_requests
 from bench.links.fleet import NODE, START_TIMEOUT_S, ShapedFleet
 from bench.links.link import LTE, MONTH_S
@@ -69,6 +71,36 @@ def measure_monthly_bytes(max_mb: int, fleet: ShapedFleet, *, serves: bool, mete
     if serves:
         metrics["answers"] = (fleet.folder / "requests.log").read_text().count("status 200")
         bounds["an answer each second"] = metrics["answers"] >= MEASURE_S
+    return Row(text, "", metrics, missed_bounds(bounds))
+
+
+def measure_watching(fleet: ShapedFleet) -> Row:
+    """Measure the IP bytes and the disk writes of a metered node with ten quiet machines, each a source of its own."""
+    port, topics = 1884, {f"m{index}": f"hall/m{index}" for index in range(10)}
+    shaper = fleet.add_node(NODE, LTE, hall.agent_keys(fleet.folder, port, topics) | {"link": "metered"})
+    fleet.deployment.start(
+        "hall", "hall", *namespace_prefix(NODE), sys.executable, "-m", hall.__name__, str(port), "10"
+    )
+    fleet.api.train(hall.MODEL, task="anomalies", timeout=START_TIMEOUT_S)
+    fleet.api.serve(hall.MODEL, sources=topics, events="plant", hold=2, timeout=START_TIMEOUT_S)
+    fleet.pause(2 * SETTLE_S)
+    agent = psutil.Process(fleet.deployment.daemon(NODE, NODE).pid)
+
+    def totals() -> np.ndarray:
+        written = sum(process.io_counters().write_bytes for process in (agent, *agent.children(recursive=True)))
+        return np.array([time.monotonic(), shaper.ip_bytes, written])
+
+    before = totals()
+    fleet.pause(2 * MEASURE_S)
+    seconds, ip_bytes, written_bytes = (totals() - before).tolist()
+    metrics = {"month_mb": ip_bytes / seconds * MONTH_S / 1e6, "written_mb": written_bytes / seconds * 86_400 / 1e6}
+    scored = sum(machine.score is not None for machine in fleet.api.alarms.machines())
+    bounds = {
+        "50 MB a month": metrics["month_mb"] <= 50,
+        "50 MB written a day": 0 < metrics["written_mb"] <= 50,
+        "ten quiet machines": scored == len(topics) and not fleet.api.alarms.list("all"),
+    }
+    text = f"{metrics['month_mb']:.0f} MB in 30 days; it writes {metrics['written_mb']:.0f} MB a day to its disk"
     return Row(text, "", metrics, missed_bounds(bounds))
 
 

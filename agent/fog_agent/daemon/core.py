@@ -128,6 +128,8 @@ SERVING_HEARTBEATS_PER_REPORT: Final = 2
 """While only measurements and counters change, an idle or serving node sends one full heartbeat in this many. The
 others are empty.
 """
+WATCHING_HEARTBEATS_PER_REPORT: Final = 6
+"""For a metered node that reports alarms, which tell of a failed source at once."""
 TRANSFER_STALL_S: Final = 30.0
 """How long a transfer may make no progress on one connection before the agent probes its broker."""
 MIN_RATE_ANNOUNCE_INTERVAL_S: Final = 600.0
@@ -683,6 +685,8 @@ class AgentCore:
         running = [supervised for supervised in self.jobs.values() if supervised.running]
         if self.draining or self._download is not None or not all(map(is_serving_steadily, running)):
             return 1
+        if self.metered and self.profile.reports_alarms:
+            return WATCHING_HEARTBEATS_PER_REPORT
         return SERVING_HEARTBEATS_PER_REPORT if running else IDLE_HEARTBEATS_PER_REPORT
 
     def _apply_desired(self, desired: Desired, now: float) -> None:

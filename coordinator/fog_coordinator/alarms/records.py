@@ -86,7 +86,7 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
             what = " and ".join(self.causes)
         else:
             what = "not watched" if self.kind == "unwatched" else "cannot be reached"
-        return what + (f", {self.count} times" if self.count > 1 else "") + (f" ({self.reason})" if self.reason else "")
+        return what + (f", {self.count} times" if self.count > 1 else "") + (f"; {self.reason}" if self.reason else "")
 
     def to_api(self) -> Alarm:
         fields = {name: getattr(self, name) for name in Alarm.__struct_fields__ if name not in ("open", "episodes")}

@@ -69,7 +69,7 @@ def _alarm_item(core: Core, alarm: Alarm) -> AttentionItem:
         kind="alarm",
         severity="problem",
         text=sentence("; ".join(filter(None, (f"Alarm {alarm.number}, {place}: {alarm.text}", *remarks)))),
-        next_step="Look at it, and close it with a verdict." if needs_verdict else "Mend it, and it ends by itself.",
+        next_step="Look at it, and close it with a verdict." if needs_verdict else "It ends once that is mended.",
         command=f"fogctl alarms show {alarm.number}",
         model=alarm.model,
         nodes=(alarm.node,) if alarm.node else (),

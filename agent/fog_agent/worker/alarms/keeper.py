@@ -28,7 +28,7 @@ from fog_common.wire.text import printable
 
 SAVE_ALL_EVERY_S: Final = 900.0
 """A power cut loses at most so much of the history."""
-SAVE_BURST: Final = 40
+SAVE_BURST: Final = 100
 SAVE_CHANGES_EVERY_S: Final = 180.0
 """After a burst, the changes of an episode wait so long, to spare an SD card. A new episode never waits."""
 RETRY_S: Final = 10.0
@@ -81,14 +81,19 @@ class AlarmKeeper:
             for machine in self._all_machines():
                 machine.settings = self._settings.get(machine.id, MachineSettings(machine.id))
 
-    def follow(self, source: str, examples: Sequence[Example], answers: Sequence[Answer], signature: Signature) -> None:
+    def follow(self, source: str, examples: Sequence[Example], answers: Sequence[Answer], signature: Signature) -> bool:
+        """Return whether an episode has begun."""
+        has_begun = False
         with self._lock:
             if self._observer is None or self._observer.signature is not signature:
                 self._observer = Observer(signature, self._alarm_classes)
             for example, answer in zip(examples, answers, strict=True):
                 if not answer.is_blind:
                     machine = self._machine(source, example.details.get("series", ""))
+                    count = len(machine.episodes)
                     machine.follow(self.clock.steady(answer.arrived_at), example, answer, self._observer)
+                    has_begun |= len(machine.episodes) > count
+        return has_begun
 
     def check(self, now: float, source: str, health: SourceHealth, connecting_grace_s: float) -> list[MachineReport]:
         """Follow the health of a source, and return the state of each of its machines."""
@@ -121,15 +126,20 @@ class AlarmKeeper:
         at = self.clock.steady(now)
         with self._disk_lock:
             with self._lock:
-                due = [live for live in self._live_episodes() if live.saved_revision < live.episode.revision]
-                has_new = any(not live.saved_revision for live in due)
+                has_spare = self._saves.available(now) > SAVE_BURST / 2
+                due = [
+                    live
+                    for live in self._live_episodes()
+                    if live.has_unsaved_edge or (has_spare and live.has_unsaved_evidence(at))
+                ]
+                has_new = any(live.saved is None for live in due)
                 saves_all = is_last or now >= self._saved_all_at + SAVE_ALL_EVERY_S
                 if not (saves_all or (due and now >= self._retry_at and (has_new or self._saves.take(now, 1)))):
                     return
                 due = list(self._live_episodes()) if saves_all else due
                 rows = [(live.episode, msgspec.msgpack.encode(live.evidence) if live.evidence else b"") for live in due]
                 for live in due:
-                    live.saved_revision = live.episode.revision
+                    live.saved, live.saved_at = live.episode, at
                 history = self._take_history(at, None if saves_all else {live.episode.machine for live in due})
             self._saved_all_at = now if saves_all else self._saved_all_at
             self.problem = ""
@@ -138,7 +148,7 @@ class AlarmKeeper:
             if self.problem:
                 self._retry_at = now + RETRY_S
                 for live in due:
-                    live.saved_revision = 0
+                    live.saved = None
 
     def evidence(self, keys: Sequence[str]) -> Evidence | None:
         """Return the evidence of an alarm's episodes, or None if there is none."""

@@ -39,6 +39,7 @@ LEAD_POINTS: Final = 80
 MIN_LEAD_S: Final = 60.0
 """Evidence begins this long before its alarm, or three times as long as the model looks back."""
 HISTORY_STEP_S: Final = 60.0
+MIN_SAVE_PAUSE_S: Final = 5.0
 PEAK_STEP: Final = 1.02
 """A peak that is higher by less than this is not worth a report."""
 
@@ -57,12 +58,23 @@ class LiveEpisode(Struct):
     episode: Episode
     evidence: KeptEvidence | None
     is_reported: bool = False
-    saved_revision: int = 0
+    saved: Episode | None = None
+    saved_at: float = -inf
 
     def change(self, **fields: Any) -> None:
-        is_known = self.is_reported or self.saved_revision == self.episode.revision
+        is_known = self.is_reported or self.saved is self.episode
         self.episode = replace(self.episode, revision=self.episode.revision + is_known, **fields)
         self.is_reported = False
+
+    @property
+    def has_unsaved_edge(self) -> bool:
+        """Whether it has begun, recurred or ended since it was saved."""
+        return not self.saved or (self.saved.count, self.saved.ended_at) != (self.episode.count, self.episode.ended_at)
+
+    def has_unsaved_evidence(self, at: float) -> bool:
+        """It is saved less often as the alarm grows older, so that a power cut loses at most its last third."""
+        pause_s = max(MIN_SAVE_PAUSE_S, (self.saved_at - self.episode.started_at) / 2)
+        return self.episode.ended_at is None and self.episode.kind != "unwatched" and at >= self.saved_at + pause_s
 
     def may_recur(self, at: float) -> bool:
         return self.episode.ended_at is None or at <= self.episode.ended_at + join_s(self.episode.span_s)

@@ -8,7 +8,7 @@ import secrets
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -20,9 +20,11 @@ from msgspec.structs import replace
 from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_store import AlarmStore
 from fog_agent.shared.pipe_frames import AlarmUpdate, WorkerSetup
+from fog_agent.sources.base import Example
 from fog_agent.worker.alarms.keeper import AlarmKeeper
 from fog_agent.worker.alarms.machine import SourceRules
 from fog_agent.worker.events.feed import Feed, FeedPlan
+from fog_agent.worker.events.messages import Answer
 from fog_agent.worker.events.sensitivity import SeriesSettings
 from fog_common.errors import FogError, Refused, WireError
 from fog_common.system.log_throttle import LogThrottle
@@ -35,6 +37,7 @@ from fog_common.wire.serving.alarms import (
     connecting_grace_s,
     settings_digest,
 )
+from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.types import decode_checked
 
 log = logging.getLogger(__name__)
@@ -84,12 +87,13 @@ class AlarmService:
         self._challenge = secrets.token_hex(12)
         self._sent_essentials: object = None
         self._sent_at = -inf
+        self._is_closing = False
         self._inbox = queue.SimpleQueue[SignedSettings | AlarmClock | None]()
         self._thread = threading.Thread(target=self._run, name="alarms", daemon=True)
         with self._keeper.noting_problems():
             self._apply(self._store.fact(self._settings_fact, bytes) or b"", now)
         for name, feed in feeds.items():
-            feed.on_answers = partial(self._keeper.follow, name)
+            feed.on_answers = partial(self._follow, name)
 
     def start(self) -> None:
         self._thread.start()
@@ -98,6 +102,7 @@ class AlarmService:
         self._inbox.put(frame)
 
     def close(self) -> None:
+        self._is_closing = True
         self._inbox.put(None)
         self._thread.join(CLOSE_TIMEOUT_S)
 
@@ -145,13 +150,17 @@ class AlarmService:
         clock = self._keeper.clock
         return replace(history, photos=(EvidencePhoto(clock.fleet_time(clock.steady(now)), jpeg, config.region),))
 
+    def _follow(
+        self, source: str, examples: Sequence[Example], answers: Sequence[Answer], signature: Signature
+    ) -> None:
+        if self._keeper.follow(source, examples, answers, signature) and self._inbox.empty():
+            self._inbox.put(None)
+
     def _run(self) -> None:
         log_throttle = LogThrottle()
-        is_closing = False
-        while not is_closing:
+        while not self._is_closing:
             try:
                 frame = self._inbox.get(timeout=TICK_S)
-                is_closing = frame is None
             except queue.Empty:
                 frame = None
             try:

@@ -147,8 +147,9 @@ def join_s(span_s: float) -> float:
     return max(MIN_JOIN_S, span_s)
 
 
-def have_same_cause(causes: tuple[str, ...], others: tuple[str, ...]) -> bool:
-    return not causes or not others or not set(causes).isdisjoint(others)
+def have_same_cause(earlier: tuple[str, ...], later: tuple[str, ...]) -> bool:
+    """Whether the strongest cause of a later alarm has had a part in an earlier one."""
+    return not earlier or not later or later[0] in earlier
 
 
 def connecting_grace_s(kind: SourceKind, signature: Signature | None) -> float:

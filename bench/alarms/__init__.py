@@ -1,0 +1,1 @@
+"""Benchmarks of how alarms are kept, delivered and shown."""
