@@ -217,10 +217,17 @@ def _run_join_command(arguments: argparse.Namespace) -> int:
     prefix = arguments.prefix
     path = arguments.config or prefix / CONFIG_DIR / "agent.yaml"
     token = parse_enrolment_token(sys.stdin.readline() if arguments.line == "-" else arguments.line)
-    answer = join(token, path, arguments.keep_broker, prefix if arguments.install else None)
+    answer = join(token, path, arguments.keep_broker, prefix if arguments.install else None, arguments.alarms_for)
     print(  # noqa: T201
         f"{token.node} has joined fleet {token.fleet}: tier {answer.tier}, site {answer.site}; wrote {path}", flush=True
     )
+    if arguments.alarms_for:
+        print(  # noqa: T201
+            f"the node now reports its alarms, and shows their readings and photos, its cameras' pictures, its events "
+            f"and any captured examples to {', '.join(arguments.alarms_for)}; "
+            "`policy.alarms` and `policy.capture.labellers` in that file allow this",
+            flush=True,
+        )
     if answer.insecure:
         print("the fleet does not seal its jobs, so the file says `insecure: true`")  # noqa: T201
     if not arguments.install:
@@ -285,6 +292,16 @@ def _build_parser() -> argparse.ArgumentParser:
                 type=Path,
                 metavar="FILE",
                 help="Configuration file to create or complete (default: /etc/foglearn/agent.yaml).",
+            )
+            command.add_argument(
+                "--alarms-for",
+                action="append",
+                default=[],
+                metavar="OPERATOR",
+                help=(
+                    "Let this node report its alarms (`policy.alarms`), and show readings and pictures to this "
+                    "operator (`policy.capture.labellers`). Repeatable."
+                ),
             )
             command.add_argument(
                 "--keep-broker",

@@ -26,6 +26,7 @@ from fogctl.show.output import Output
 from foglearn.demo.plant import ALARM_TOPIC, READINGS_PER_S, Plant, mode_topic
 from foglearn.fleet.broker import Broker
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
+from foglearn.settings import Settings
 
 PUMP_BY_NODE: Final = {"agent-1": "pump-1", "agent-2": "pump-2"}
 MODEL: Final = "pumps"
@@ -60,7 +61,11 @@ def _agent_options(pump: str, broker: Broker) -> dict[str, Any]:
     return {
         "sources": {"pump": {"mqtt": {"broker": "plant", "topic": f"hall/{pump}/#", "time": "ts"}}},
         "brokers": {"plant": {"host": broker.host, "port": broker.port, "publish_under": ALARM_TOPIC}},
-        "policy": {"record": {"sources": ["pump"]}},
+        "policy": {
+            "record": {"sources": ["pump"]},
+            "alarms": {"evidence_days": 30},
+            "capture": {"labellers": [Settings().user]},
+        },
     }
 
 

@@ -193,3 +193,10 @@ def test_a_source_that_is_stuck_does_not_hold_up_the_check(run_check, monkeypatc
 def test_a_misspelt_source_in_the_policy_gets_a_warning(run_check, tmp_path):
     code, output = run_check(f"sources: {{gate: {{folder: {tmp_path}}}}}\npolicy: {{record: {{sources: [gaet]}}}}")
     assert code == 0 and "warning: policy.record.sources names gaet" in output
+
+
+def test_a_node_with_sources_is_told_how_to_allow_alarms(run_check, tmp_path):
+    sources = f"sources: {{gate: {{folder: {tmp_path}}}}}\n"
+    for text, is_told in ((sources, True), (sources + "policy: {alarms: {}}", False), ("", False)):
+        code, output = run_check(text)
+        assert (code, "add `alarms: {evidence_days: 30}`" in output) == (0, is_told)

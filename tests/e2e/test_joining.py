@@ -64,7 +64,9 @@ class JoinableFleet(SecureFleet):
         )
         assert code == 0, err
         commands = [shlex.split(line) for line in out.splitlines()]
-        assert all(words[:3] + words[4:] == ["sudo", "fog-agent", "join", "--install"] for words in commands)
+        consent = ["--alarms-for", "operator"] if "--alarms" in arguments else []
+        assert ("add --alarms" in " ".join(err.split())) != bool(consent)
+        assert all(words[:3] + words[4:] == ["sudo", "fog-agent", "join", "--install", *consent] for words in commands)
         return [parse_enrolment_token(words[3]) for words in commands]
 
     def machine(self, name: str, **keys: Any) -> Path:
@@ -238,7 +240,7 @@ def test_join_with_install_gives_the_service_its_ca_certificate_and_key(
     running: tuple[JoinableFleet, Client], capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(systemd_units, "HIDDEN_FOLDERS", ())  # the environment of the tests may be in a home folder
-    (line,) = running[0].enroll(capsys, "service")
+    (line,) = running[0].enroll(capsys, "service", "--alarms")
     assert agent.main(["join", line.text, "--install", "--prefix", str(tmp_path)]) == 0
     loaded = (tmp_path / systemd_units.UNIT_DIR / "fog-agent.service.d/credentials.conf").read_text()
     assert re.findall(r":/etc/foglearn/(.*)", loaded) == ["agent-ca.crt", "agent.crt", "agent.key"]

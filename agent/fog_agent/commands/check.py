@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from fog_agent.commands.broker_probe import probe_broker
+from fog_agent.commands.consent import HOW_TO_CONSENT
 from fog_agent.commands.provider_check import check_providers
 from fog_agent.commands.source_check import Finding, SiteCheck
 from fog_agent.daemon.certificate.renewer import with_renewed_certificate
@@ -205,10 +206,13 @@ def _check_policy(config: AgentConfig, sampler: NodeSampler) -> str:
             "set energy.idle_w, or remove the limit"
         )
     check_budgets(config)
+    text = config.policy.text
+    if config.sources and config.policy.alarms is None:
+        text += f"; alarms are withheld from the coordinator: to report them, {HOW_TO_CONSENT}"
     if unknown := [name for name in config.policy.record.sources if name not in config.sources]:
         hint = unknown_name_message(unknown[0], list(config.sources), "source")
-        return f"{config.policy.text}; warning: policy.record.sources names {unknown[0]}: {hint}"
-    return config.policy.text
+        return f"{text}; warning: policy.record.sources names {unknown[0]}: {hint}"
+    return text
 
 
 def _check_http(config: AgentConfig) -> str:

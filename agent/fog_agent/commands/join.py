@@ -13,12 +13,13 @@ import logging
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from fog_agent.commands import install
+from fog_agent.commands.consent import with_consent
 from fog_agent.commands.enrolment import EnrolmentClient, check_not_expired, one_time_broker
 from fog_agent.shared.config import AgentConfig
 from fog_common import config
@@ -28,7 +29,7 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.identity.enrolment_token import EnrolmentToken
 from fog_common.identity.keys import PrivateKey, certificate_pem, generate_key, private_key_pem, read_key
 from fog_common.identity.pem_files import resolve_pem_paths
-from fog_common.ids import CLOUD_SITE
+from fog_common.ids import CLOUD_SITE, validate_id
 from fog_common.system.bounded_reads import read_at_most
 from fog_common.system.credentials import write_text_atomically
 from fog_common.system.systemd_units import UNIT_DIR
@@ -37,7 +38,13 @@ from fog_common.wire.security.enrolment import EnrolAnswer
 PASSWORD_KEYS: Final = ("username", "password", "password_file")
 
 
-def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: Path | None = None) -> EnrolAnswer:
+def join(
+    token: EnrolmentToken,
+    path: Path,
+    keep_broker: bool = False,
+    prefix: Path | None = None,
+    alarms_for: Sequence[str] = (),
+) -> EnrolAnswer:
     """Enrol this node, and write its configuration, key and certificates.
 
     Args:
@@ -46,6 +53,7 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
         keep_broker: Whether to enrol at the broker that the file already names, and keep those settings.
         prefix: The root directory in which the service will be installed afterwards, if it will. The installation is
             checked before the token is used.
+        alarms_for: Operators to add to the labellers. With any, the policy also lets the node report its alarms.
 
     Returns:
         The coordinator's answer.
@@ -62,6 +70,8 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
     existing_settings = parse_mapping(text, str(path))
     document = config.compose(text, str(path)) if existing_settings else config.Document({}, str(path))
     existing_config = _existing_config(token, path, document, keep_broker)
+    if alarms_for:  # fail before the token is used
+        with_consent(text, [validate_id(name, "--alarms-for") for name in alarms_for])
     if prefix is not None:
         _check_installable(existing_config, path, prefix)
     with contextlib.ExitStack() as stack:
@@ -87,7 +97,8 @@ def join(token: EnrolmentToken, path: Path, keep_broker: bool = False, prefix: P
             raise
         check_not_expired(token, answer, time.time())  # the pending key stays: the token was used for it
         settings = _enrolled_settings(token, answer, path.stem, existing_settings.get("broker") or {}, keep_broker)
-        _write_enrolment_files(path, key, answer, replace_keys(text, settings))
+        text = replace_keys(text, settings)
+        _write_enrolment_files(path, key, answer, with_consent(text, alarms_for) if alarms_for else text)
         client.confirm_stored()
     return answer
 

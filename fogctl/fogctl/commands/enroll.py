@@ -65,6 +65,13 @@ def enroll(
             metavar="HOST", help="Address at which the nodes reach the broker (default: the one that fogctl uses)."
         ),
     ] = "",
+    alarms: Annotated[
+        bool,
+        typer.Option(
+            "--alarms",
+            help="Have the nodes report the alarms of their cameras and sensors, and show you the readings and pictures.",
+        ),
+    ] = False,
 ) -> None:
     """Enrol new nodes: print a command to run on each machine.
 
@@ -85,23 +92,29 @@ def enroll(
     )
     with session.client() as client:
         reply, tokens = issue_enrolment_tokens(client, request, address)
+        # The consent is not inside the token, so that the node's owner sees it and can leave it out.
+        consent = f" --alarms-for {_operator_name(client)}" if alarms else ""
+    commands = [f"sudo fog-agent join '{token.text}' --install{consent}" for token in tokens]
     join_entries = [
         {
             "node": issued.node,
             "tier": issued.tier,
             "site": issued.site,
             "line": token.text,
+            "command": command,
             "expires_at": issued.expires_at,
         }
-        for issued, token in zip(reply.tickets, tokens, strict=True)
+        for issued, token, command in zip(reply.tickets, tokens, commands, strict=True)
     ]
-    session.out.result(
-        {"lines": join_entries}, [f"sudo fog-agent join '{token.text}' --install" for token in tokens], wrap=False
-    )
+    session.out.result({"lines": join_entries}, commands, wrap=False)
     locations = ", ".join(dict.fromkeys(f"tier {issued.tier} at site {issued.site}" for issued in reply.tickets))
     session.out.note(
         f"{locations}; a line works once, within {format_duration(request.expires_s)}, and must stay secret until then"
     )
+    if not alarms:
+        session.out.note(
+            "for nodes with a camera or sensor, add --alarms; otherwise `fogctl alarms` cannot show theirs"
+        )
     if reply.tickets:
         clock_offset_s = max(issued.made_at for issued in reply.tickets) - time.time()
         if abs(clock_offset_s) > MAX_CLOCK_SKEW_S:
@@ -173,6 +186,14 @@ def issue_enrolment_tokens(
         )
         for issued in reply.tickets
     ]
+
+
+def _operator_name(client: Client) -> str:
+    """Return the name in the operator's certificate, by which a node knows a labeller."""
+    from fog_common.identity.keyring import Keyring
+
+    assert client.settings.identity is not None
+    return Keyring.read(client.settings.identity).local_holder.name
 
 
 def _parse_expiry_s(text: str) -> float:

@@ -18,7 +18,8 @@ from fog_agent.commands import join as joining
 from fog_agent.commands.enrolment import one_time_broker, unknown_user_reason, verify_answer
 from fog_agent.daemon.certificate import checker
 from fog_agent.daemon.certificate.renewer import CertificateRenewer, RenewalFinished, prepare_for_renewal
-from fog_agent.shared.config import AgentConfig
+from fog_agent.shared.alarm_policy import AlarmPolicy
+from fog_agent.shared.config import AgentConfig, load_config
 from fog_common.bus.base import BrokerConfig
 from fog_common.errors import Refused, WireError
 from fog_common.identity.authority import CertificateAuthority
@@ -90,6 +91,8 @@ def test_the_error_for_an_unknown_enrolment_key_depends_on_the_clock():
         ("state_dir: /srv\n", ["--install"], 2, "leave it out for a service"),
         ("# nothing\n", ["--keep-broker"], 2, "needs its own user to enrol"),
         ("# nothing\n", [], 3, "the line is still valid"),
+        ("", ["--alarms-for", "Ada L"], 2, "--alarms-for"),
+        ("duty: 0.5\n...\n", ["--alarms-for", "ada"], 2, "cannot edit this configuration"),
         ("node: 101\n", [], 2, "belongs to node '101', but"),
         ("labels: {room: 12}\nbroker: {port: '1884'}\n", [], 3, "the line is still valid"),
     ],
@@ -166,3 +169,44 @@ def test_a_certificate_of_another_ca_holder_or_key_or_an_older_one_is_not_stored
         with pytest.raises(WireError):
             checker.renew(files, certificate)
     assert read_certificate_der(files.certificate, "") == keyring.certificate
+
+
+@pytest.mark.parametrize(
+    ("text", "days", "others"),
+    [
+        ("", 30, ()),
+        ("duty: 0.5  # mine", 30, ()),
+        ("policy: {}  # mine\n", 30, ()),
+        ('{"duty": 0.5}', 30, ()),
+        ("policy:\r\n    # mine\r\n    alarms:\r\n    record: {sources: [007]}\r\n", 30, ()),
+        ("policy: {alarms: null, capture: {labellers: [ben, ada]}}  # mine\n", 30, ("ben",)),
+        ("policy:\n  alarms: {evidence_days: 0}\n  capture:\n    labellers:\n    - 007  # mine\n", 0, ("007",)),
+        ("policy:\n  capture:\n    models: ['*']  # mine\n    labellers: []\n", 30, ()),
+    ],
+)
+def test_join_adds_the_consent_when_asked_and_loses_nothing(tmp_path, monkeypatch, capsys, text, days, others):
+    (path := tmp_path / "agent.yaml").write_text(text)
+    monkeypatch.setattr(joining, "one_time_broker", lambda _: nullcontext())
+    monkeypatch.setattr(joining, "check_not_expired", Mock())
+
+    def join(*options: str) -> AgentConfig:
+        harness = EnrolmentHarness()
+        monkeypatch.setattr(
+            joining,
+            "EnrolmentClient",
+            lambda line, key, *_: nullcontext(Mock(request_certificate=lambda: harness.join(line, key))),
+        )
+        assert app.main(["join", harness.invite("pi-1").text, "--config", str(path), *options]) == 0
+        return load_config(path)
+
+    before = join()
+    assert (before.policy.alarms is not None) == ("evidence_days" in text)
+    path.write_text(text)
+    after = join("--alarms-for", "ada", "--alarms-for", "no")
+    assert "examples to ada, no" in capsys.readouterr().out
+    labellers = after.policy.capture.labellers
+    assert sorted(labellers) == sorted(["ada", "no", *others])
+    capture = replace(before.policy.capture, labellers=labellers)
+    assert after == replace(before, policy=replace(before.policy, alarms=AlarmPolicy(days), capture=capture))
+    assert join() == join("--alarms-for", "ada") == after
+    assert path.read_text().count("# mine") == text.count("# mine")
