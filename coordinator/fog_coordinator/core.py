@@ -216,7 +216,7 @@ class Core:
         self._announcement_queue = AnnouncementQueue()
         self.adoption = Adoption(fleet_state)
         self.log_relay = LogRelay(nonce, fleet_state.effects)
-        self.recording_relay = RecordingRelay(fleet_state.effects)
+        self.recording_relay = RecordingRelay(fleet_state.effects, credentials.keys)
         self.example_relay = ExampleRelay(fleet_state.effects, self.audit)
         self.stats_relay = StatsRelay(fleet_state.effects)
         self.ingress = InferenceAccess(fleet_state, self.operators)

@@ -10,9 +10,11 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_common.identity.interfaces import IdentityKeys
 from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.api.requests import ChangeRecording, ReadRecordings
 from fog_common.wire.api.states import OFFLINE
@@ -40,12 +42,15 @@ class OpenOrder(Struct):
     """For each of its nodes, when the order is sent next."""
     skipped: tuple[str, ...]
     answers: dict[str, RecordingAnswer] = {}
+    challenges: dict[str, bytes] = {}
+    """What each node with a certificate wants signed with the order."""
 
 
 class RecordingRelay:
     """The open orders. Messages to nodes are queued in `effects`, for the caller to send."""
 
-    def __init__(self, effects: EffectQueue) -> None:
+    def __init__(self, effects: EffectQueue, keys: IdentityKeys | None = None) -> None:
+        self._keys = keys
         self._effects = effects
         self._open_orders: dict[tuple[str, RecordingOrder], OpenOrder] = {}
         self._rate_limit = RateLimit(2 * QUERIES_PER_S, QUERIES_PER_S)
@@ -80,7 +85,11 @@ class RecordingRelay:
         """Store the answer of a node that was asked. The caller has verified the sender."""
         for (_, order), open_order in self._open_orders.items():
             if order.token == answer.token and answer.node in open_order.resend_at:
-                open_order.answers.setdefault(answer.node, answer)
+                if not answer.challenge or self._keys is None:
+                    open_order.answers.setdefault(answer.node, answer)
+                elif answer.challenge != open_order.challenges.get(answer.node):
+                    open_order.challenges[answer.node] = answer.challenge
+                    open_order.resend_at[answer.node] = 0.0
 
     def _poll(self, now: float, open_order: OpenOrder, node: Node) -> NodeRecordings | None:
         """Return the node's answer or why none will come, or None if it is too early to say."""
@@ -97,8 +106,16 @@ class RecordingRelay:
             return NodeRecordings(node=node.node, absent="no answer; the agent is cut off, or too old to record")
         if now >= open_order.resend_at[node.node] and self._rate_limit.try_acquire(now, node.node):
             open_order.resend_at[node.node] = now + RESEND_AFTER_S
-            self._effects.emit(SendToNode(node.node, node.profile.site, open_order.query))
+            query = open_order.query
+            if self._keys is not None and (challenge := open_order.challenges.get(node.node)):
+                query = signed_query(query, node.node, challenge, self._keys)
+            self._effects.emit(SendToNode(node.node, node.profile.site, query))
         return None
+
+
+def signed_query(query: RecordingQuery, node: str, challenge: bytes, keys: IdentityKeys) -> RecordingQuery:
+    query = replace(query, challenge=challenge, certificate=keys.certificate)
+    return replace(query, signature=keys.sign(query.bytes_to_sign(node)))
 
 
 def _selected_nodes(request: ChangeRecording | ReadRecordings, nodes: dict[str, Node]) -> list[Node]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -19,9 +20,9 @@ START = ChangeRecording("t1", "start", "day", "pump", duration_s=60.0)
 
 
 class Fleet:
-    def __init__(self) -> None:
+    def __init__(self, keys: Any = None) -> None:
         self.asked: list[str] = []
-        self.relay = RecordingRelay(self)
+        self.relay = RecordingRelay(self, keys)
         self.nodes = {}
         for name, site in (("pi-1", "hall"), ("pi-2", "hall"), ("pi-3", "yard"), ("old", "hall")):
             sources: Any = {} if name == "old" else {"sources": {"pump": "mqtt"}}
@@ -30,6 +31,7 @@ class Fleet:
 
     def emit(self, effect: Any) -> None:
         self.asked.append(effect.node)
+        self.last_query = effect.message
 
     def fetch(self, now: float, request: Any = START):
         return self.relay.fetch(now, "ada", False, self.nodes.values(), request)
@@ -79,3 +81,22 @@ def test_a_data_set_is_reported_once_jobs_can_name_it():
 def test_an_order_that_concerns_no_node_is_an_error(request_, error):
     with pytest.raises(ConfigError, match=error):
         Fleet().fetch(0.0, request_)
+
+
+def test_a_challenge_is_signed_at_the_next_poll_but_not_once_the_operator_has_given_up():
+    fleet = Fleet(Mock(sign=lambda statement: statement))
+    fleet.fetch(0.0)
+    fleet.relay.on_answer(RecordingAnswer("pi-1", "t1", refusal="unsigned", challenge=b"first"))
+    fleet.relay.on_answer(RecordingAnswer("pi-2", "t1"))  # an agent of 0.3.0
+    assert fleet.fetch(0.2).pending == ("pi-1",)
+    fleet.relay.on_answer(RecordingAnswer("pi-1", "t1", refusal="unsigned", challenge=b"second"))
+    fleet.fetch(ANSWER_TIMEOUT_S)
+    query = fleet.last_query
+    assert (query.challenge, query.signature) == (b"first", query.bytes_to_sign("pi-1"))
+
+
+def test_a_coordinator_without_keys_passes_on_why_the_node_refuses():
+    fleet = Fleet()
+    fleet.fetch(0.0)
+    fleet.relay.on_answer(RecordingAnswer("pi-1", "t1", refusal="unsigned", challenge=b"first"))
+    assert fleet.fetch(0.2).nodes[0].refusal == "unsigned"

@@ -6,6 +6,7 @@ import logging
 import subprocess
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from fog_agent.daemon.recording.datasets import RecordedDatasets, find_recorded_datasets
 from fog_agent.daemon.recording.recorder import NO_NUMBERS, RecorderSetup, room_for_recordings
 from fog_agent.daemon.recording.report import describe_dataset
+from fog_agent.daemon.recording.signed_orders import UNSIGNED, OrderCheck
 from fog_agent.daemon.recording.store import RECORDING_FORMAT, Recording, RecordingStore
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.errors import FogError, Refused
@@ -100,6 +102,7 @@ class RecordingManager:
         self._recorders: dict[tuple[str, int], tuple[RecorderProcess, Recording]] = {}
         """The recorder of each running recording, and the state from which it began."""
         self._failed_starts = Counter[tuple[str, int]]()
+        self._order_check = OrderCheck(config.node, config.identity) if config.identity else None
         self._done_tokens: list[str] = []
         self._inbox: Inbox[RecordingQuery | StopRequested] = Inbox()
         self._thread = threading.Thread(target=self._run, name="recordings", daemon=True)
@@ -142,6 +145,8 @@ class RecordingManager:
             if order.action != "list" and order.token not in self._done_tokens:
                 if refusal := self._config.policy.operator_refusal(query.user):
                     raise Refused(refusal)
+                if self._order_check and (challenge := self._order_check.challenge(query, time.monotonic())):
+                    return RecordingAnswer(self._config.node, order.token, refusal=UNSIGNED, challenge=challenge)
                 action = {"start": self._start, "stop": self._stop, "delete": self._delete}[order.action]
                 action(query, self._store.recordings(order.name))
                 self._done_tokens = [*self._done_tokens, order.token][-MAX_REMEMBERED_TOKENS:]

@@ -9,10 +9,19 @@ from __future__ import annotations
 import re
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, msgpack
 
 from fog_common.ids import Id
-from fog_common.wire.types import MAX_ITEMS, IdOrNone, NonNegativeFloat, NonNegativeInt, ShortStr, ShortStrs
+from fog_common.wire.types import (
+    MAX_ITEMS,
+    CertificateBytes,
+    IdOrNone,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortBytes,
+    ShortStr,
+    ShortStrs,
+)
 
 MAX_RECORDINGS: Final = 200
 """The most recordings that one node keeps."""
@@ -72,6 +81,17 @@ class RecordingQuery(Struct, frozen=True, tag="RecordingQuery"):
     order: RecordingOrder
     is_admin: bool = False
     """Whether the user may stop and delete the recordings of others."""
+    challenge: ShortBytes = b""
+    """That of the node's `RecordingAnswer`. With it come the coordinator's certificate and signature."""
+    certificate: CertificateBytes = b""
+    signature: ShortBytes = b""
+
+    def bytes_to_sign(self, node: str) -> bytes:
+        """The order's fields are listed, so that a new one does not break the signature for older agents."""
+        order = self.order
+        recording = (order.name, order.source, order.class_name, float(order.duration_s), order.number)
+        fields = (node, self.challenge, self.user, self.is_admin, order.token, order.action, *recording)
+        return b"foglearn recording order: " + msgpack.encode(fields)
 
 
 class RecordingState(Struct, frozen=True, kw_only=True):
@@ -127,3 +147,5 @@ class RecordingAnswer(Struct, frozen=True, tag="RecordingAnswer"):
     token: Id
     datasets: Annotated[tuple[RecordedDataset, ...], Meta(max_length=MAX_ITEMS)] = ()
     refusal: Reason = ""
+    challenge: ShortBytes = b""
+    """If set, the node has done nothing yet, and asks for the order with a signature that covers these bytes."""

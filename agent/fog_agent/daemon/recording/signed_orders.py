@@ -1,0 +1,76 @@
+"""Lets a node with a certificate carry out only those orders that the coordinator has just signed.
+
+The node answers an order with a random challenge, and the coordinator sends it again with a signature that covers the
+challenge. A challenge works once and briefly, so a broker can neither repeat an order nor keep it for later, whatever
+the date on the node. A child process checks the signature, so that the daemon needs no cryptography.
+"""
+
+from __future__ import annotations
+
+import secrets
+import sys
+from typing import Final
+
+import msgspec
+
+from fog_agent.daemon.node.run_in_child import run_module
+from fog_common.errors import FogError, Refused
+from fog_common.identity.config import IdentityConfig
+from fog_common.wire.data.recordings import RecordingQuery
+
+CHALLENGE_LIFETIME_S: Final = 60.0
+MAX_CHALLENGES: Final = 64
+UNSIGNED: Final = (
+    "the node has a certificate, and so takes only signed orders; upgrade the coordinator, "
+    "which also needs `identity:` in its configuration"
+)
+"""Only a coordinator that cannot answer the challenge passes this on."""
+
+
+class OrderCheck:
+    def __init__(self, node: str, identity: IdentityConfig) -> None:
+        self._node = node
+        self._identity = identity
+        self._challenges: dict[str, tuple[bytes, float]] = {}
+        """Each open challenge with its end, by the token of its order."""
+
+    def challenge(self, query: RecordingQuery, now: float) -> bytes | None:
+        """Return what the coordinator has yet to sign, or None if the order may be carried out. `now` is monotonic.
+
+        Raises:
+            Refused: The signature is wrong, or cannot be checked.
+        """
+        challenge, ends_at = self._challenges.pop(query.order.token, (b"", now))
+        if now >= ends_at:
+            challenge, ends_at = secrets.token_bytes(16), now + CHALLENGE_LIFETIME_S
+        if query.challenge != challenge:
+            self._challenges[query.order.token] = (challenge, ends_at)
+            if len(self._challenges) > MAX_CHALLENGES:
+                del self._challenges[next(iter(self._challenges))]
+            return challenge
+        if not _is_genuine_in_child(self._node, self._identity, query):
+            raise Refused("the order is not signed by this fleet's coordinator; check who controls the broker")
+        return None
+
+
+def _is_genuine_in_child(node: str, identity: IdentityConfig, query: RecordingQuery) -> bool:
+    output, failure = run_module(__name__, stdin=msgspec.msgpack.encode((node, identity, query)))
+    if failure:
+        raise Refused(f"the order's signature cannot be checked: {failure.public}; run `fog-agent check` on the node")
+    return output == b"genuine"
+
+
+def is_genuine(node: str, identity: IdentityConfig, query: RecordingQuery) -> bool:
+    from fog_common.identity.keyring import Keyring
+
+    keys = Keyring.read(identity)
+    try:
+        signer = keys.verify_certificate(query.certificate)
+    except FogError:
+        return False
+    return signer.kind == "coordinator" and keys.is_valid_signature(query.bytes_to_sign(node), query.signature, signer)
+
+
+if __name__ == "__main__":
+    arguments = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[str, IdentityConfig, RecordingQuery])
+    sys.stdout.write("genuine" if is_genuine(*arguments) else "forged")
