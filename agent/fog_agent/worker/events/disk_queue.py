@@ -6,6 +6,8 @@ space and JSON, so damage costs only the lines that it touches. The first line h
 
 An event is written at once, which is enough to survive the end of the process. To spare SD cards, files are synced
 only while events stay unacknowledged. What cannot be written waits in memory, and the write is tried again.
+The number of those events is kept in the name of an empty file, for which a full disk still has room. The next run
+counts them as dropped.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ _CHECKSUM_BYTES: Final = 9
 _PASSING_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """Errors that say nothing about a file, so that reading it is tried again."""
 _SEGMENT_NAME: Final = re.compile(r"(\d{12})-[0-9a-f]{8}\.events")
+_UNSAVED_NAME: Final = re.compile(r"(\d{1,12})\.unsaved")
 
 
 class _Header(msgspec.Struct):
@@ -88,6 +91,7 @@ class DiskQueue:
         """Where `take` goes on in the oldest segment."""
         self._write_problem: str | None = None
         self._read_problem: str | None = None
+        self._noted_unsaved = 0
         self.added = 0
         """How many events have entered the queue, including those found on disk."""
         self.acknowledged = 0
@@ -119,6 +123,8 @@ class DiskQueue:
             self._store(self._growing)
         while self._size > self._max_bytes and len(self._segments) > 1:
             self._remove_oldest_segment()
+        if self._write_problem is not None:
+            self._note_unsaved()
 
     def take(self, limit: int) -> list[QueuedEvent]:
         """Return up to `limit` of the oldest events that were not taken yet. They stay until they are acknowledged.
@@ -175,6 +181,7 @@ class DiskQueue:
             self._store(segment, sync=sync and segment.count > 0)
             if self._write_problem is not None:
                 break
+        self._note_unsaved()
 
     def close(self) -> None:
         """Sync the events that wait. An empty queue leaves no file."""
@@ -182,7 +189,22 @@ class DiskQueue:
             self._remove_oldest_segment()
         self.save(sync=True)
 
+    def _note_unsaved(self) -> None:
+        count = sum(map(_unsaved_count, self._segments))
+        if count == self._noted_unsaved:
+            return
+        note = self._folder / f"{self._noted_unsaved}.unsaved"
+        with contextlib.suppress(OSError):
+            if count:
+                note.touch(0o600)
+                note.rename(note.with_stem(str(count)))
+            else:
+                note.unlink(missing_ok=True)
+            self._noted_unsaved = count
+
     def _open_segments(self) -> None:
+        with contextlib.suppress(OSError):  # once the disk is full, it has no room for a folder
+            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
             paths = sorted(self._folder.iterdir())
         except (FileNotFoundError, NotADirectoryError):
@@ -191,6 +213,12 @@ class DiskQueue:
             self._read_problem = f"cannot read the events in {self._folder}: {error.strerror}"
             return
         for path in paths:
+            if lost := _UNSAVED_NAME.fullmatch(path.name):
+                log.warning("a restart has lost %s events that could not be written to %s", lost[1], self._folder)
+                self.added += int(lost[1])
+                self.dropped += int(lost[1])
+                with contextlib.suppress(OSError):
+                    path.unlink()
             if (name := _SEGMENT_NAME.fullmatch(path.name)) is None:
                 continue
             self._last_number = int(name[1])
@@ -287,6 +315,15 @@ class DiskQueue:
         self._take_offset = 0
         with contextlib.suppress(OSError):  # its events are then repeated after a restart
             segment.path.unlink()
+
+
+def _unsaved_count(segment: _Segment) -> int:
+    """Return how many waiting events have not begun in the file. A torn one is counted when it is read."""
+    if segment.content is None or segment.stored_bytes == segment.size:
+        return 0
+    if segment.stored_bytes <= segment.offset:
+        return segment.count
+    return segment.content.count(b"\n", segment.stored_bytes - 1) - 1
 
 
 def _checked_line(payload: bytes) -> bytes:

@@ -177,3 +177,31 @@ def test_no_event_is_lost_while_the_process_has_too_many_open_files(
         patch.setattr(Path, "read_bytes", refuse)
         assert deliver(queue) == []
     assert (deliver(queue), queue.dropped) == (events(0, 100), 0)
+
+
+@pytest.mark.parametrize("room", [0, 30, 64, 89, 100])
+@pytest.mark.parametrize("ending", ["killed", "closed", "delivered", "freed"])
+def test_a_restart_counts_the_events_that_a_full_disk_has_lost(
+    room: int, ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real_pwrite = os.pwrite
+
+    def pwrite(descriptor: int, content: bytes, offset: int) -> int:
+        if offset >= room:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return real_pwrite(descriptor, content[: room - offset], offset)
+
+    monkeypatch.setattr(os, "pwrite", pwrite)
+    queue = DiskQueue(tmp_path, SMALL)
+    queue.append(events(0, 60))
+    queue.append(events(60, 100))
+    delivered = deliver(queue) if ending == "delivered" else []
+    if ending == "freed":
+        room = SMALL
+    if ending != "killed":
+        queue.close()
+    restarted = DiskQueue(tmp_path, SMALL)
+    delivered += deliver(restarted)
+    assert (restarted.dropped, len(restarted)) == (100 - len(delivered), 0)
+    restarted.close()
+    assert list(tmp_path.iterdir()) == []
