@@ -77,5 +77,6 @@ def test_the_readme_leads_from_the_users_sensor_to_an_alarm(tmp_path: Path):
             assert "need none" in reader.commands.run("fog-agent check --config my-demo/agent-1.yaml").stdout
             pump.mode = "fault"
             reader.wait_for_demo('pump/sensor/events .*"anomaly":true.*"quantity":.*"baseline":"own","learned":true')
+        assert "Next: `fogctl serve pump --source sensor`" in reader.run("fogctl job watch pump")
         (recording,) = tmp_path.glob("my-demo/agent-1/recordings/pump/data/*.csv")
         assert "samples are anomalies" in reader.run(f"fogctl predict pump {recording} --alarms")

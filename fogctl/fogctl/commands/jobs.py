@@ -398,6 +398,7 @@ def follow_to_end(
     details: bool = False,
 ) -> None:
     """Show a job's progress until it ends, then print its summary. Raises an error unless the job finished."""
+    from fogctl.serve_hint import source_option
     from fogctl.show.summary import training_summary_lines
     from fogctl.watching import follow_job
 
@@ -408,7 +409,9 @@ def follow_to_end(
         raise KeyboardInterrupt(
             f"{job} keeps running; `fogctl job watch {job}` shows it, `fogctl job stop {job}` ends it with its model"
         ) from None
-    session.out.result(require_finished(final_status), training_summary_lines(final_status, details))
+    require_finished(final_status)
+    options = source_option(client, final_status) if final_status.version and not session.out.json else ""
+    session.out.result(final_status, training_summary_lines(final_status, details, serve_options=options))
 
 
 def _note_cell(job: JobSummary) -> str:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
+from fog_common.errors import FogError
 from fog_common.wire.api.attention import AttentionItem
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.jobs import JobSummary
@@ -14,6 +16,7 @@ from fog_common.wire.api.requests import ListJobs, ListModels, ListNodes
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ONLINE, RUNNING
 from fog_common.wire.text import format_list
+from fogctl.serve_hint import source_option
 from fogctl.session import Session
 from fogctl.show.attention import attention_text, read_attention
 from fogctl.show.layout import wrap_line
@@ -134,7 +137,10 @@ def _first_step(client: RequestClient, nodes: Sequence[NodeSummary]) -> str:
     rows = [row for row in client.ask(ListModels()).versions if row.job and not row.set_aside]
     if rows:
         newest = max(rows, key=lambda row: row.created_at)
-        return f"No model is served. Next: `fogctl serve {newest.model.partition(':')[0]}`"
+        command = f"fogctl serve {newest.model.partition(':')[0]}"
+        with contextlib.suppress(FogError):  # a version outlasts its job
+            command += source_option(client, brief_status(client, newest.job))
+        return f"No model is served. Next: `{command}`"
     if any(node.datasets for node in nodes):
         return "Next: see the nodes' data with `fogctl data list`, and train on it with `fogctl train NAME`."
     return "Next: name a folder under `datasets` in a node's agent.yaml, or record data with `fogctl data record`."

@@ -27,6 +27,7 @@ def training_summary_lines(
     details: bool = False,
     next_command: str | None = None,
     extra_rows: Sequence[tuple[str, str]] = (),
+    serve_options: str = "",
 ) -> list[str]:
     """Return the summary of an ended job. One without a report, such as a serving job, gets the table of its results.
 
@@ -35,6 +36,7 @@ def training_summary_lines(
         details: Whether the tables of all results and costs take the place of the line on costs.
         next_command: The command to suggest, or '' for none. By default it is the one that uses the model.
         extra_rows: Further rows for the table of the details.
+        serve_options: What follows `fogctl serve NAME`, if that is the default command.
     """
     if not status.report:
         return summary_lines(status, details, *extra_rows)
@@ -42,7 +44,7 @@ def training_summary_lines(
         lines = summary_lines(status, True, *extra_rows)
     else:
         lines = [*brief_result_lines(status), "", _cost_line(status)]
-    command = _next_command(status) if next_command is None else next_command
+    command = _next_command(status, serve_options) if next_command is None else next_command
     if command.startswith("fogctl serve") and not status.version.endswith(":1"):
         lines.append(f"This is {status.version}. If an earlier one is served: `fogctl rollout {status.version}`")
     return [*lines, f"Next: `{command}`"] if command else lines
@@ -72,10 +74,10 @@ def _cost_line(status: JobStatus) -> str:
     return f"Cost: {', '.join(costs)}. --details shows more."
 
 
-def _next_command(status: JobStatus) -> str:
+def _next_command(status: JobStatus, serve_options: str) -> str:
     """Return the command that serves the model. Custom code may have no export, so its result is fetched instead."""
     assert status.report
     has_one_model = bool(status.version) and not status.own_models and "learner" not in status.spec
     if has_one_model and status.state == FINISHED and status.report.kind != "metrics":
-        return f"fogctl serve {status.name}"
+        return f"fogctl serve {status.name}{serve_options}"
     return f"fogctl job result {status.job}"
