@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import queue
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -53,7 +53,10 @@ def start_agents(fleet: LocalFleet, datasets: Mapping[str, Mapping[str, str]]) -
     """Start the agents of a fleet that was made with `start_agents=False`. `datasets` has each node's paths by name."""
     capture = {"models": ["*"], "labellers": [Settings().user], "rows_per_minute": CAPTURED_PER_MINUTE}
     for node in fleet.tiers_and_sites():
-        options: dict[str, Any] = {"policy": {"capture": capture}, "datasets": datasets.get(node, {})}
+        options: dict[str, Any] = {
+            "policy": {"capture": capture, "alarms": {"evidence_days": 30}},
+            "datasets": datasets.get(node, {}),
+        }
         if node == fleet.agents[0]:
             _camera_folder(fleet).mkdir(exist_ok=True)
             broker = fleet.broker_config
@@ -98,8 +101,11 @@ def welcome_lines(fleet: LocalFleet, next_commands: Sequence[str], keeps_state: 
     ]
 
 
-def show_events_for_ever(fleet: LocalFleet, out: Output) -> None:
-    """Print the events of served models. Raises JobFailed if the broker or the coordinator exits."""
+def show_events_for_ever(fleet: LocalFleet, out: Output, welcome: Callable[[], None]) -> None:
+    """Print the events of served models. Raises JobFailed if the broker or the coordinator exits.
+
+    `welcome` invites Ctrl-C, so it is called last: a thread whose start is interrupted cannot be joined.
+    """
     messages = queue.SimpleQueue[Received]()
 
     def on_event(event: BusEvent) -> None:
@@ -110,6 +116,7 @@ def show_events_for_ever(fleet: LocalFleet, out: Output) -> None:
     bus.subscribe(f"{ALARM_TOPIC}/#", qos=1)
     with contextlib.closing(bus):
         bus.start()
+        welcome()
         while True:
             fleet.check_alive()
             with contextlib.suppress(queue.Empty):

@@ -347,7 +347,7 @@ def run_simulation_commands(collector: KeyCollector) -> None:
     fleet.tiers_and_sites.return_value = {name: ("edge", "home") for name in world.nodes}
     fleet.client_without_timeout.return_value = collector.client
     fleet.agents, fleet.folder = list(world.nodes), Path()
-    collector.patch.setattr("fogctl.staying_demo.show_events_for_ever", lambda *_: None)
+    collector.patch.setattr("fogctl.staying_demo.show_events_for_ever", lambda fleet, out, welcome: welcome())
     collector.patch.setattr("foglearn.demo.unequal_fleet.UnequalFleet", lambda *_, **__: fleet)
     collector.patch.setattr("foglearn.result.with_model_card", lambda content, card: (content,))
     collector.run_commands("demo --job digits.yaml --unequal --stay --ui --out demo")

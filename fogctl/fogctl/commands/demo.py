@@ -222,12 +222,15 @@ def demo(
         if not stays:
             lines += ["", "Next, with your own photos or table: `fogctl demo --data PATH`"]
         else:
-            with contextlib.suppress(KeyboardInterrupt):
+
+            def show_welcome() -> None:
                 session.out.result({**data, "broker_address": fleet.broker_config.address_text}, lines)
                 if not session.out.json:
                     welcome = staying_demo.welcome_lines(fleet, next_commands, keeps_state=state is not None)
                     session.out.result(None, ["", *welcome], wrap=False)
-                staying_demo.show_events_for_ever(fleet, session.out)
+
+            with contextlib.suppress(KeyboardInterrupt):
+                staying_demo.show_events_for_ever(fleet, session.out, show_welcome)
             return
     session.out.result(data, lines)
 
