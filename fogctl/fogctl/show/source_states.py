@@ -160,6 +160,9 @@ def describe_events(serving: ServingInfo) -> str:
     if serving.events is None:
         return "none are published"
     which = "each answer" if serving.hold_s is None else f"each change that lasts {serving.hold_s:g} s"
+    kinds = {source.kind for server in serving.nodes for source in server.sources}
+    if serving.hold_s is not None and any(SOURCE_KINDS[kind].is_video for kind in kinds):
+        which += " (each part, with `parts: true`)"  # a node does not report that key
     topics = format_list(_topic_filters(serving), 3)
     return f"{which}, on the broker {serving.events}" + (f", as {topics}" if topics else "")
 

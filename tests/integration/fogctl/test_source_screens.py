@@ -59,7 +59,8 @@ def test_a_job_without_sources_has_no_key_that_an_older_agent_would_refuse():
 def test_serve_says_where_the_events_appear(fogctl):
     out, _ = fogctl("serve m --source belt --events plant --hold 2")
     assert has_row(out, "node-1 belt live 5 0.08 s 0 0 40 sent") and "node-3" not in out
-    assert "events: each change that lasts 2 s, on the broker plant, as hall/alarms/+/m/belt/events\n" in out
+    assert "events: each change that lasts 2 s (each part, with `parts: true`), on the broker" in out
+    assert "on the broker plant, as hall/alarms/+/m/belt/events\n" in out
     assert "  mosquitto_sub -v -t hall/alarms/+/m/belt/+\nNext: " in out
 
 
