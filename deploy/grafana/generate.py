@@ -13,7 +13,7 @@ from typing import Final
 
 from panels import Json, bars, dashboard, heatmap, series, stat, table, variable
 
-from fog_common.telemetry.metrics import TRAINING_USES
+from fog_common.telemetry.metrics import MAX_EXPORTED_MACHINES, TRAINING_USES
 from fog_learning.core.method import Method, PrimaryMetric
 from fog_learning.core.registry import METHODS
 
@@ -537,6 +537,37 @@ def energy() -> Json:
     )
 
 
+def machine_panels() -> list[Json]:
+    return [
+        table(
+            "Machines",
+            {
+                "state": (f"max by (machine, state) (fog_machine_state{J})", ""),
+                "in alarm": (f"fog_machine_in_alarm{J}", "bool_yes_no"),
+                "score": (f"fog_machine_score{J}", "short"),
+                "open alarms": (f"fog_machine_open_alarms{J}", "short"),
+                "silenced": (f"fog_machine_silenced{J}", "bool_yes_no"),
+            },
+            about=f"The worst {MAX_EXPORTED_MACHINES}. If several models watch a machine, choose one job.",
+            by="machine",
+        ),
+        series(
+            "Highest scores",
+            "short",
+            (f"topk(20, fog_machine_score{J})", "{{machine}} {{job}}"),
+            about="As multiples of each machine's threshold, so a score above 1 is an anomaly.",
+        ),
+        series("Machines of the fleet", "short", (by("state", "fog_machines"), "{{state}}"), stack=True),
+        series("Open alarms of the fleet", "short", (by("kind", "fog_open_alarms"), "{{kind}}"), stack=True),
+        series(
+            "Messages about alarms",
+            "short",
+            ("fog_notifications_waiting", "waiting for {{address}}"),
+            ("fog_notifications_failing", "{{address}} fails"),
+        ),
+    ]
+
+
 def serving() -> Json:
     requests = rate("fog_serving_requests_total", "job", J)
     buckets = rate("fog_serving_latency_seconds_bucket", "job, stage, le", J)
@@ -545,7 +576,7 @@ def serving() -> Json:
     return dashboard(
         "foglearn-serving",
         "Serving",
-        "Requests, errors, latency, versions and rollouts of the jobs that serve a model.",
+        "Machines, requests, errors, latency, versions and rollouts of the jobs that serve a model.",
         [variable("job", "label_values(fog_serving_answering_nodes, job)", "Job")],
         [
             coordinator(),
@@ -574,6 +605,7 @@ def serving() -> Json:
                 "{{job}}",
                 red_above=1,
             ),
+            *machine_panels(),
             series(
                 "Requests by node",
                 "reqps",

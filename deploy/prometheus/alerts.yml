@@ -10,6 +10,15 @@ groups:
           summary: The coordinator does not answer.
           description: Running jobs continue, but no task can move and fogctl gets no answers. See `systemctl status fog-coordinator`.
 
+      - alert: FogNoLeader
+        # a standby answers too, but only a leader has this series; of several fleets, name each in a rule of its own
+        expr: absent(fog_coordinator_storage_up)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'No coordinator leads the fleet.'
+          description: 'No alarm is sent until one does. Check the coordinators, their database, and the targets of Prometheus.'
+
       - alert: FogBrokerUnreachable
         expr: fog_broker_up == 0
         for: 1m
@@ -180,6 +189,36 @@ groups:
             {{- else if eq $cause "stuck" }}A reading is stuck at one value, so check the sensor and its cable.
             {{- else }}Label some examples there to see whether the answers are still right, or run `fogctl drift --accept` if the change is normal.
             {{- end }} `fogctl job status {{ $labels.job }}` says more.
+
+      - alert: FogMachineAlarm
+        # one alert across a restart of the coordinator, a takeover and a change of node
+        expr: |
+          max by (fleet, site, job, machine) (max_over_time(fog_machine_in_alarm[2m])) == 1
+            unless on (fleet, machine) max_over_time(fog_machine_silenced[2m]) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.machine }} is in alarm.'
+          description: '`fogctl alarms` shows since when and why.'
+
+      - alert: FogMachineNotWatched
+        # not if another node watches it
+        expr: |
+          max by (fleet, site, job, machine) (fog_machine_state{state=~"unwatched|unknown"})
+            unless on (fleet, job, machine) fog_machine_state{state!~"unwatched|unknown|starting"}
+            unless on (fleet, machine) fog_machine_silenced == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Nothing is known to watch {{ $labels.machine }}.'
+          description: 'A fault would go unnoticed. `fogctl alarms machines` gives the reason.'
+
+      - alert: FogNotificationsFailing
+        expr: fog_notifications_failing == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Alarms do not reach address {{ $labels.address }}.'
+          description: 'They wait and are retried. `fogctl status` gives the reason.'
 
       - alert: FogSourceNotLive
         expr: fog_serving_source_live == 0

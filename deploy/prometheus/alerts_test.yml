@@ -413,3 +413,92 @@ tests:
             exp_annotations:
               summary: The requests to digits on pi-1 have changed.
               description: A reading is stuck at one value, so check the sensor and its cable. `fogctl job status digits` says more.
+
+  - name: a standby takes over, and later nobody leads
+    interval: 1m
+    input_series:
+      - {series: 'fog_coordinator_storage_up{instance="a"}', values: '1x2 stale'}
+      - {series: 'fog_coordinator_storage_up{instance="b"}', values: '_x4 1x3 stale'}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: FogNoLeader, exp_alerts: []}
+      - {eval_time: 6m, alertname: FogNoLeader, exp_alerts: []}
+      - eval_time: 11m
+        alertname: FogNoLeader
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: 'No coordinator leads the fleet.'
+              description: 'No alarm is sent until one does. Check the coordinators, their database, and the targets of Prometheus.'
+
+  - name: a clogged pump that starts and stops is one alert, also across a takeover
+    interval: 1m
+    input_series:
+      - {series: 'fog_machine_state{machine="pump",state="alarm"}', values: '_ 1 stale 1 stale'}
+      - {series: 'fog_machine_state{machine="pump",state="unsettled"}', values: '_ _ 1 stale 1 stale'}
+      - {series: 'fog_machine_in_alarm{machine="pump",instance="a"}', values: '0 1x3 stale'}
+      - {series: 'fog_machine_in_alarm{machine="pump",instance="b"}', values: '_x6 1x3 0x5'}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: FogMachineAlarm, exp_alerts: []}
+      - eval_time: 1m
+        alertname: FogMachineAlarm
+        exp_alerts:
+          - exp_labels: {severity: critical, machine: pump}
+            exp_annotations:
+              summary: 'pump is in alarm.'
+              description: '`fogctl alarms` shows since when and why.'
+      - {eval_time: 12m, alertname: FogMachineAlarm, exp_alerts: []}
+    promql_expr_test:
+      # it has been active since the first minute
+      - expr: max(ALERTS_FOR_STATE{alertname="FogMachineAlarm"})
+        eval_time: 9m
+        exp_samples: [{labels: '{}', value: 60}]
+
+  - name: an alarm alerts only once its silence has ended
+    interval: 1m
+    input_series:
+      - {series: 'fog_machine_in_alarm{machine="pump"}', values: '1x2 stale 1x9'}
+      - {series: 'fog_machine_silenced{machine="pump"}', values: '1x2 stale 1 0x8'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: FogMachineAlarm, exp_alerts: []}
+      - {eval_time: 3m, alertname: FogMachineAlarm, exp_alerts: []}
+      - eval_time: 7m
+        alertname: FogMachineAlarm
+        exp_alerts:
+          - exp_labels: {severity: critical, machine: pump}
+            exp_annotations:
+              summary: 'pump is in alarm.'
+              description: '`fogctl alarms` shows since when and why.'
+
+  - name: a machine is not watched; a silenced one, and one that another node watches, wake nobody
+    interval: 1m
+    input_series:
+      - {series: 'fog_machine_state{machine="pump",state="unknown"}', values: '1x2 stale'}
+      - {series: 'fog_machine_state{machine="pump",state="unwatched"}', values: '_x3 1x9'}
+      - {series: 'fog_machine_state{machine="saw",state="unwatched"}', values: '1x9'}
+      - {series: 'fog_machine_silenced{machine="saw"}', values: '1x9'}
+      - {series: 'fog_machine_state{machine="fan",node="pi-1",state="unknown"}', values: '1x9'}
+      - {series: 'fog_machine_state{machine="fan",node="pi-2",state="normal"}', values: '1x9'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FogMachineNotWatched, exp_alerts: []}
+      - eval_time: 6m
+        alertname: FogMachineNotWatched
+        exp_alerts:
+          - exp_labels: {severity: warning, machine: pump}
+            exp_annotations:
+              summary: 'Nothing is known to watch pump.'
+              description: 'A fault would go unnoticed. `fogctl alarms machines` gives the reason.'
+
+  - name: messages keep failing
+    interval: 1m
+    input_series:
+      - {series: 'fog_notifications_failing{address="1 (ntfy)"}', values: '1x9'}
+      - {series: 'fog_notifications_failing{address="2 (email)"}', values: '1 1 0x7'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FogNotificationsFailing, exp_alerts: []}
+      - eval_time: 6m
+        alertname: FogNotificationsFailing
+        exp_alerts:
+          - exp_labels: {severity: critical, address: 1 (ntfy)}
+            exp_annotations:
+              summary: 'Alarms do not reach address 1 (ntfy).'
+              description: 'They wait and are retried. `fogctl status` gives the reason.'

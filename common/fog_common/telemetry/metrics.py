@@ -8,7 +8,7 @@ samples.
 Metrics use base units: seconds, bytes, joules, watts, and ratios from 0 to 1. A value that is not known is absent,
 never 0.
 
-A label is either an id in the fleet (such as node, site, job, role, model or a job's camera) or a word from a small
+A label is either an id in the fleet (such as node, site, job, role, model, camera or machine) or a word from a small
 fixed set (such as plane, direction, state, op, use, budget, reason, codec or stage), or a version. It is never a round
 number, a task id or free text. This module does no I/O.
 """
@@ -50,6 +50,8 @@ class Metric(Struct, frozen=True):
 _NODE_LABELS = ("node", "site")
 _WORKER_LABELS = ("job", "node")
 _SOURCE_LABELS = ("job", "node", "source")
+_MACHINE_LABELS = ("job", "node", "site", "machine")
+MAX_EXPORTED_MACHINES: Final = 1000
 
 # A rollout switches a serving job to a new version of its model. Canaries are the nodes that try it first, by running
 # copies of requests through it ("shadowing"). A model that is split across nodes is a chain of segments, each made of
@@ -101,6 +103,35 @@ SERVING_METRICS: Final = (
         "shadowing) or `idle` (the job's share of the idle power). Both fall as requests become more frequent.",
         ("job", "source", "use"),
     ),
+    Metric("fog_machines", "gauge", "All machines that models should watch, by state.", ("state",)),
+    Metric("fog_open_alarms", "gauge", "All open alarms, by kind.", ("kind",)),
+    Metric(
+        "fog_machine_state",
+        "gauge",
+        f"1 for the machine's state. Only the worst {MAX_EXPORTED_MACHINES} machines have series of their own.",
+        (*_MACHINE_LABELS, "state"),
+    ),
+    Metric(
+        "fog_machine_in_alarm",
+        "gauge",
+        "1 while the model sees a fault, and while its open alarm has only paused and may recur.",
+        _MACHINE_LABELS,
+    ),
+    Metric("fog_machine_score", "gauge", "A recent score, as a multiple of the threshold.", _MACHINE_LABELS),
+    Metric(
+        "fog_machine_open_alarms",
+        "gauge",
+        "The machine's open alarms, including those that have ended and wait for a verdict.",
+        _MACHINE_LABELS,
+    ),
+    Metric("fog_machine_silenced", "gauge", "1 while the machine or its site is silenced.", _MACHINE_LABELS),
+    Metric(
+        "fog_notifications_waiting",
+        "gauge",
+        "Alarms and their ends that an address has yet to take. `address` is its place under `notify` and its service.",
+        ("address",),
+    ),
+    Metric("fog_notifications_failing", "gauge", "1 while a failed message is being retried.", ("address",)),
     Metric(
         "fog_rollout_state",
         "gauge",

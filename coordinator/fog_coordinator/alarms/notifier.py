@@ -100,7 +100,7 @@ class Notifier:
         if not self.addresses:
             raise ConfigError(
                 "the coordinator has no address for messages; list some under `notify` in its configuration, "
-                "and restart it (`fogctl docs alarms`)"
+                "and restart it (`fogctl docs notifications`)"
             )
         if token not in self._tests:
             if not self._rate_limit.try_acquire(now, "test"):
@@ -112,11 +112,14 @@ class Notifier:
                 self._effects.emit(Notify(token, address, (notice,)))
         return Deliveries(tuple(self._tests[token].values()))
 
+    def backlogs(self) -> Iterator[tuple[str, int, str]]:
+        """Yield each address's name, the number of its waiting notices, and why its last message has failed."""
+        for address, name in self.addresses.items():
+            outbox = self._outboxes.get(address, _Outbox())
+            yield name, len(outbox.waiting), outbox.problem
+
     def failures(self) -> Iterator[tuple[str, int, str]]:
-        """Yield each address whose last message has failed, with the number of waiting notices and the reason."""
-        for address, outbox in self._outboxes.items():
-            if outbox.problem and outbox.waiting:
-                yield self.addresses[address], len(outbox.waiting), outbox.problem
+        return ((name, waiting, problem) for name, waiting, problem in self.backlogs() if problem)
 
     def _remove(self, outbox: _Outbox, numbers: Iterable[int]) -> None:
         for number in numbers:

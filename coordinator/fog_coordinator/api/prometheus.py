@@ -49,6 +49,7 @@ from fog_common.wire.control.link_report import DOWNLOADED_COUNTER, LINK_RECEIVE
 from fog_common.wire.control.messages import TaskState
 from fog_common.wire.serving.monitoring import DriftCause, MonitorState
 from fog_coordinator.api import job_status, plans
+from fog_coordinator.api.alarm_metrics import add_alarm_samples
 from fog_coordinator.api.certificate_ends import certificate_ends
 from fog_coordinator.api.nodes import clock_skew_s
 from fog_coordinator.api.primary_metrics import last_metric_value, primary_metrics_of
@@ -212,6 +213,7 @@ class MetricsExporter:
             if job_status.is_recent(job, now):
                 self._add_job(samples, now, job, reporting_nodes)
         self._add_histograms(samples)
+        add_alarm_samples(samples, core, now)
         return samples
 
     def _has_recent_report(self, now: float, node: Node) -> bool:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from fog_common.telemetry.exposition import render
 from fog_common.telemetry.metrics import SERVING_METRICS, Samples, series_specs
 from fog_common.wire.serving.monitoring import CaptureState, DriftState, MonitorState
+from fog_coordinator.alarms.machine_states import Condition
 from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_learning.serving.inference.messages import InferRequest
@@ -26,6 +27,9 @@ from support.serving import ServingWorld
 def scrape(world: RolloutWorld) -> Samples:
     world.wait(8.0)
     world.core.persist_counters()
+    alarms = world.core.alarms
+    alarms.notifier.addresses = {"ntfy-1": "1 (ntfy)"}
+    alarms.conditions = dict.fromkeys(alarms.conditions, Condition("normal", score=0.5))
     monitor = MonitorState(DriftState("steady", score=0.0), CaptureState(judged=1, accuracy=1.0))  # as of a live worker
     with mock.patch(
         "fog_coordinator.api.prometheus.serving_state",

@@ -49,6 +49,9 @@ LABELS = {
     "data",
     "unit",
     "holder",
+    "machine",
+    "kind",
+    "address",
 }
 UNITS = (
     "_seconds",
