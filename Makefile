@@ -49,12 +49,12 @@ NO_SKIPS := $(if $(CI),-p support.no_skips)
 CHAOS := chaos-simulated chaos-split chaos-live chaos-team chaos-serving chaos-restart test-slow test-slow-live
 # what `make release-check` runs, the short ones first
 TIERS ?= demo site test test-rest test-flower test-python310 test-python313 test-openvino test-models test-floors test-newest \
-	test-python310-torch test-cluster test-packages arm attacks $(CHAOS)
+	test-python310-torch test-home-assistant test-cluster test-packages arm attacks $(CHAOS)
 
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources bench-sources test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -68,6 +68,7 @@ help:
 	@echo "make test-cluster  install RabbitMQ, PostgreSQL and SeaweedFS into build/cluster with micromamba, and test a fleet with a standby on them"
 	@echo "make test-tutorials  type the commands of the tutorials against the demo's fleet"
 	@echo "make test-sources  install mediamtx (micromamba) and Node-RED (npm) into build, and test RTSP cameras and the example flow with them"
+	@echo "make test-home-assistant  install Home Assistant into build/home-assistant (micromamba, 830 MB), and check the entities that it discovers"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
 	@echo "make test-python310  run Learners and Strategies on Python 3.10 with numpy 1.26, in build/python310 (PYTHON310=PATH, or micromamba)"
 	@echo "make test-python313  install the last commit unpinned and without torch on Python 3.13, and run the sensor demo and cameras (PYTHON313=PATH, or micromamba)"
@@ -182,6 +183,16 @@ build/node-red/.ready: tests/sources/npm.txt
 
 test-sources: $(READY) $(SOURCE_SERVERS)
 	$(WITH_SOURCE_SERVERS) $(BIN)/python -m pytest --tier chaos tests/sources $(ARGS)
+
+build/home-assistant/.ready: tests/home_assistant/requirements.txt
+	@command -v micromamba >/dev/null || { echo "this target installs Python 3.14 from conda-forge, and needs micromamba on the PATH" >&2; exit 2; }
+	rm -rf $(@D)
+	$(CONDA_CREATE) $(CURDIR)/$(@D) python=3.14 pip
+	$(@D)/bin/python -m pip install --quiet --no-compile $(PIP_ARGS) -r $<
+	@touch $@
+
+test-home-assistant: $(READY) build/home-assistant/.ready
+	FOGLEARN_HOME_ASSISTANT=$(CURDIR)/build/home-assistant/bin/python $(BIN)/python -m pytest --tier chaos $(NO_SKIPS) tests/home_assistant $(ARGS)
 
 # ARGS go to the camera's benchmark, which then runs alone
 bench-sources: $(READY) build/mediamtx/.ready

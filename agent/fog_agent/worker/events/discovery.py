@@ -49,6 +49,17 @@ _ANOMALY: Final = _Entity(
     ),
     {"device_class": "problem"},
 )
+_CAUSE: Final = _Entity(
+    "sensor",
+    "cause",
+    "Cause",
+    (
+        "{% if value_json.get('cause') %}{{ value_json.cause" + f"[:{MAX_STATE_CHARS}]" + " }}"
+        "{% elif value_json.get('anomaly', true) or value_json.unsettled %}None"
+        "{% else %}-{% endif %}"
+    ),
+    {},
+)
 _CLASS: Final = _Entity(
     "sensor",
     "class",
@@ -94,8 +105,11 @@ def _answer_entities(signature: Signature, outputs: Mapping[str, Any], count_cla
         names = counted_classes(signature.detector, count_classes)[:MAX_LISTED_CLASSES]
         return [_COUNT, *map(_class_count, names)]
     if is_anomaly_detector(signature):
-        further = {name: value for name, value in outputs.items() if name not in ("anomaly", "score")}
-        return [_ANOMALY, _number("score"), *_value_entities(further)]
+        entities = [_ANOMALY, _number("score")]
+        if signature.baselines:  # other models get these if their answers have them
+            entities += [_number("threshold"), *[_CAUSE] * bool(signature.windows)]
+        shown = {entity.object_id for entity in entities}
+        return entities + _value_entities({name: value for name, value in outputs.items() if name not in shown})
     if signature.classes:
         return [_CLASS, _number("probability")]
     return _value_entities(outputs)
@@ -154,6 +168,9 @@ def _config(topics: Topics, entity: _Entity, will_topic: str) -> dict[str, Any]:
         },
         "origin": {"name": "foglearn", "sw_version": VERSION},
     }
+    if entity in (_ANOMALY, _CLASS):
+        config["json_attributes_topic"] = topics.status
+        config["json_attributes_template"] = "{{ {'silenced': value_json.get('silenced', false)} | tojson }}"
     if entity is _RUNNING:  # it stays available, to say why the others are not
         config["json_attributes_topic"] = topics.status
         config["json_attributes_template"] = "{{ {'reason': value_json.reason} | tojson }}"

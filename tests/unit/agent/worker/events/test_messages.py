@@ -8,10 +8,13 @@ import re
 import pytest
 from jinja2 import StrictUndefined
 from jinja2.sandbox import ImmutableSandboxedEnvironment
+from msgspec.structs import replace
 
 from fog_agent.worker.events.discovery import discovery_messages
 from fog_agent.worker.events.messages import MAX_MESSAGE_BYTES, Topics, event_payload
 from fog_agent.worker.events.status import LOST, Condition, status_payload
+from fog_common.wire.data.baselines import Baselines
+from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from support.events import CLASSIFIER, DETECTOR, REGRESSOR, STATUS, answer
 
@@ -82,7 +85,10 @@ def entity_states(signature: Signature, fields: dict, condition: Condition = ALI
             if key.endswith("_template")
         }
         if "json_attributes_template" in texts:
-            assert json.loads(texts["json_attributes_template"]) == {"reason": condition.reason}
+            attributes = (
+                {"reason": condition.reason} if config["name"] == "Running" else {"silenced": "silenced" in fields}
+            )
+            assert json.loads(texts["json_attributes_template"]) == attributes
         is_available = texts.get("availability_template", "online") == "online"
         states[config["name"]] = texts["value_template"] if is_available else "unavailable"
     return states
@@ -119,3 +125,15 @@ def test_a_further_output_of_an_anomaly_model_gets_an_entity():
     signature = Signature((TensorSpec("x", "FP32", (-1, 2)),), tuple(outputs))
     states = entity_states(signature, {"score": 9.0, "anomaly": True, "cause": "flow"})
     assert (states["Anomaly"], states["Score"], states["Cause"]) == ("ON", "9.0", "flow")
+
+
+def test_a_baseline_has_its_cause_and_threshold_before_the_first_answer():
+    photos = replace(DETECTOR, baselines=Baselines())
+    readings = replace(photos, windows=Windowing(8, 1))
+    assert entity_states(photos, {}).keys() == {"Anomaly", "Score", "Threshold", "Running"}
+    assert entity_states(readings, {})["Cause"] == "None"
+    assert entity_states(readings, {"anomaly": False, "cause": ""})["Cause"] == "-"
+    assert entity_states(readings, {"anomaly": True, "cause": ""})["Cause"] == "None"
+    states = entity_states(readings, {"anomaly": True, "cause": "x" * 300, "threshold": 2.0, "silenced": True})
+    assert (states["Cause"], states["Threshold"]) == ("x" * 255, "2.0")
+    assert entity_states(DETECTOR, {"anomaly": False, "threshold": 0.3})["Threshold"] == "0.3"
