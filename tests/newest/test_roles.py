@@ -15,6 +15,7 @@ from fog_coordinator.shell.journal import count_rows
 from newest.roles import Operator, program
 from support.bucket import bucket
 from support.echo_server import fetch
+from support.message_servers import message_server
 from support.paths import ROOT, TESTS
 from support.postgresql import postgresql_url
 from support.pretrained import post, write_photos, write_texts
@@ -231,6 +232,19 @@ def test_a_coordinator_keeps_its_journal_in_postgresql_and_its_files_in_s3(opera
     assert count_rows(postgresql_url)["jobs"] == 1
     last_weights = s3.objects[f"models/main/{digest}"][-1000:]
     assert (operator.home / "result/digits.safetensors").read_bytes().endswith(last_weights)
+
+
+def test_a_coordinator_sends_a_message(operator):
+    with message_server() as server:
+        code = f"""\
+from fog_coordinator.shell.message_address import MessageAddress, Notice
+
+print(MessageAddress("ntfy://{server.host}/pumps", 1).send([Notice("test", "Title", "Text", 0)]))
+"""
+        assert not operator.python(code, "notify").strip()
+        assert server.take().body["title"] == "Title"
+        server.status = 403
+        assert "HTTP 403" in operator.python(code, "notify")
 
 
 def test_a_node_reads_a_frame_of_a_video(operator):
