@@ -42,6 +42,10 @@ class SkewedFleet(StandbyFleet):
         )
 
 
+def say(line: str) -> None:
+    sys.stdout.write(f"{line}\n")
+
+
 def disrupt(fleet: SkewedFleet, keys: dict[str, dict[str, Any]], rng: random.Random) -> str:
     kind, node = rng.choice(DISRUPTIONS), rng.choice(NODES)
     if kind == "agent":
@@ -81,10 +85,10 @@ def compare(hall: Hall, alarms: list[Alarm]) -> bool:
     lost, doubled = sum(not each for each in errors_s), sum(len(each) > 1 for each in errors_s)
     worst_s = max((error for each in errors_s for error in each), default=0.0)
     unended = sum(alarm.ended_at is None for alarm in alarms)
-    print(
+    say(
         f"{len(first_events)} alarms on the site's broker, {len(records)} listed: {dict(Counter(a.node for a in alarms))}"
     )
-    print(f"{lost} lost, {doubled} doubled, {unended} not ended; the largest error of a start is {worst_s:.1f} s")
+    say(f"{lost} lost, {doubled} doubled, {unended} not ended; the largest error of a start is {worst_s:.1f} s")
     return 0 < len(records) == len(first_events) and not (lost or doubled or unended) and worst_s <= MAX_ERROR_S
 
 
@@ -108,10 +112,11 @@ def run(fleet: SkewedFleet, hall: Hall, uplink: Relay, seconds: float, rng: rand
         disruptions[disrupt(fleet, keys, rng)] += 1
     uplink.mend()
     time.sleep(120)
-    print(f"{seconds:.0f} s without the uplink of {NODES[1]}; killed or changed: {dict(disruptions)}")
+    say(f"{seconds:.0f} s without the uplink of {NODES[1]}; killed or changed: {dict(disruptions)}")
     with fleet.connect() as api:
         alarms = api.alarms.list("all", limit=MAX_LISTED_ALARMS)
-    print("other alarms:", dict(Counter(f"{alarm.node} {alarm.kind}" for alarm in alarms if alarm.kind != "anomaly")))
+    others = Counter(f"{alarm.node} {alarm.kind}" for alarm in alarms if alarm.kind != "anomaly")
+    say(f"other alarms: {dict(others)}")
     return compare(hall, [alarm for alarm in alarms if alarm.kind == "anomaly"])
 
 

@@ -47,7 +47,7 @@ class Hall:
     def __init__(self, topics: Sequence[str], port: int = 0) -> None:
         self.faulty_until = dict.fromkeys(topics, 0.0)
         self.anomalies: list[tuple[float, dict[str, Any]]] = []
-        self.broker = Broker.start("mosquitto", port, "user root\n")  # a user namespace has no other
+        self.broker = Broker.start("mosquitto", port)
         self._bus = MqttBus(BrokerConfig(self.broker.host, self.broker.port), "hall", self._on_event)
         self._bus.subscribe("alarms/machines/+/+/+/events", qos=1)
         self._bus.start()

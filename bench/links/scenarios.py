@@ -69,7 +69,7 @@ SCENARIOS: Final = {
     "serving": Scenario(17, partial(measure_monthly_bytes, 400, serves=True, metered=False)),
     "idle-metered": Scenario(16, partial(measure_monthly_bytes, 30, serves=False, metered=True)),
     "serving-metered": Scenario(17, partial(measure_monthly_bytes, 60, serves=True, metered=True)),
-    "watching-metered": Scenario(34, measure_watching),
+    "watching-metered": Scenario(19, measure_watching),
     "capped": Scenario(2, partial(measure_capped, RoundSpec(LTE, 300), 800)),
     "nat": Scenario(6, measure_behind_nat),
 }

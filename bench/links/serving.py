@@ -91,7 +91,7 @@ def measure_watching(fleet: ShapedFleet) -> Row:
         return np.array([time.monotonic(), shaper.ip_bytes, written])
 
     before = totals()
-    fleet.pause(2 * MEASURE_S)
+    fleet.pause(MEASURE_S)
     seconds, ip_bytes, written_bytes = (totals() - before).tolist()
     metrics = {"month_mb": ip_bytes / seconds * MONTH_S / 1e6, "written_mb": written_bytes / seconds * 86_400 / 1e6}
     scored = sum(machine.score is not None for machine in fleet.api.alarms.machines())

@@ -65,9 +65,11 @@ class AlarmController:
             return
         time = self.unix_time(now)
         self.states.on_report(now, node, report)
-        for episode in report.episodes:
-            self.records.add_episode(node.node, node.profile.site, episode, time)
         if report.episodes:
+            sources = {*(node.profile.sources or ()), *(watch.id.source for watch in self.table.watches_on(node.node))}
+            for episode in report.episodes:
+                if episode.machine.source in sources:
+                    self.records.add_episode(node.node, node.profile.site, episode, time)
             self._announce(time)
             self.notifier.send_due(now)
         workers = {each.job: each for each in report.workers if (each.job, node.node) in self.states.reports}
@@ -188,8 +190,7 @@ class AlarmController:
     def _is_silenced(self, record: AlarmRecord, time: float) -> bool:
         machines = [record.machine]
         if record.kind == "unreachable":
-            groups = (watches for (_, node), watches in self.table.watches.items() if node == record.node)
-            machines = [watch.machine for watches in groups for watch in watches.values()] or machines
+            machines = [watch.machine for watch in self.table.watches_on(record.node)] or machines
         return all(self.table.silenced_until(machine, record.site, time) for machine in machines)
 
     def _announce(self, time: float) -> None:

@@ -67,6 +67,9 @@ class MachineTable:
     def all_watches(self) -> list[Watch]:
         return [watch for watches in self.watches.values() for watch in watches.values()]
 
+    def watches_on(self, node: str) -> list[Watch]:
+        return [watch for key, watches in self.watches.items() if key[1] == node for watch in watches.values()]
+
     def put_watch(self, watch: Watch) -> None:
         self.watches.setdefault((watch.job, watch.node), {})[watch.id] = watch
         self._write(("watch", watch.job, watch.node, watch.id), watch)
