@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from fog_agent.daemon.node.run_in_child import run_module
+from fog_agent.daemon.run_in_child import run_module
 from fog_common.errors import ConfigError
 
 DOCS_HINT = "see `fogctl docs serve`"

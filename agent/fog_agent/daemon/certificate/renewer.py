@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.daemon.certificate.stored_cas import prepare_stored_cas, read_stored_cas, stored_ca_path, with_ca_path
-from fog_agent.daemon.node.run_in_child import run_module
+from fog_agent.daemon.run_in_child import run_module
 from fog_agent.shared.config import AgentConfig
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig

@@ -9,7 +9,7 @@ import logging
 import sys
 from pathlib import Path
 
-from fog_agent.daemon.node.run_in_child import run_module
+from fog_agent.daemon.run_in_child import run_module
 
 log = logging.getLogger(__name__)
 

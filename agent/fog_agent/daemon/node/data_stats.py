@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from fog_agent.daemon.node.run_in_child import run_module
+from fog_agent.daemon.run_in_child import run_module
 from fog_agent.shared.config import AgentConfig, datasets
 from fog_common.errors import ConfigError
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsWorkItem

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.node.agent_log import running_agent_log
 from fog_agent.daemon.node.password_filter import PasswordFilter
-from fog_agent.daemon.node.run_in_child import run_module
 from fog_agent.daemon.node.worker_logs import LogFile
+from fog_agent.daemon.run_in_child import run_module
 from fog_agent.shared.config import AgentConfig
 from fog_common.wire.control.logs import MAX_LOG_CHUNK_BYTES, MAX_REFUSAL_CHARS, LogChunk, LogQuery, LogReader
 from fog_common.wire.text import printable

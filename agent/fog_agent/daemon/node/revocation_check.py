@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from fog_agent.daemon.node.run_in_child import run_module
 from fog_agent.daemon.revoked_operators import RevocationsChecked
+from fog_agent.daemon.run_in_child import run_module
 from fog_common.errors import FogError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.revoked_operators import is_genuine

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from fog_agent.daemon.node.run_in_child import run_module
+from fog_agent.daemon.run_in_child import run_module
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 

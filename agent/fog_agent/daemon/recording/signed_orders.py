@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from fog_agent.daemon.node.run_in_child import run_module
+from fog_agent.daemon.run_in_child import run_module
 from fog_common.errors import FogError, Refused
 from fog_common.identity.config import IdentityConfig
 from fog_common.wire.data.recordings import RecordingQuery
