@@ -202,6 +202,8 @@ class ServeModel(Struct, frozen=True, forbid_unknown_fields=True):
     """The broker on which the answers for `sources` are published, like the option --events."""
     hold: float | None = None
     """The seconds for which a change must last before it is published, like the option --hold."""
+    alarm_classes: tuple[str, ...] = ()
+    """The classes that are not good, like the option --alarm."""
 
 
 def serve(context: OperationContext, arguments: ServeModel) -> JobSubmitted:
@@ -215,6 +217,7 @@ def serve(context: OperationContext, arguments: ServeModel) -> JobSubmitted:
         sources=arguments.sources,
         events=arguments.events or None,
         hold=arguments.hold,
+        alarm_classes=arguments.alarm_classes,
     )
     with context.gateway.client() as client:
         return submission.start_serving(client, spec, timeout_s=EXPORT_TIMEOUT_S)
