@@ -371,7 +371,7 @@ def test_the_train_form_shows_a_refusal_and_a_read_only_page_only_the_command(br
 def test_the_navigation_begins_with_the_first_steps_and_fits_a_phone(visitor):
     visitor.page.set_viewport_size(PHONE)
     tabs = visitor.page.get_by_role("navigation").get_by_role("link")
-    expect(tabs).to_have_text(["Fleet", "Data", "Models", "Jobs", "Submit", "Audit"])
+    expect(tabs).to_have_text(["Alarms", "Fleet", "Data", "Models", "Jobs", "Submit", "Audit"])
     assert len({tab.bounding_box()["y"] for tab in tabs.all()}) == 1
     for path in ("jobs", "nodes/node-1", "audit", "submit"):
         visitor.open(path)

@@ -14,9 +14,11 @@ from support.terminal import SimClient
 
 
 class WebApiClient:
-    def __init__(self, server, world=None):
+    def __init__(self, server, world=None, pool=None):
         self.server = server
         self.world = world
+        self.pool = pool
+        """Hold `pool.client()` to change the world while a page is polling."""
 
     def send(self, method, path, body=None, **headers):
         """Send a request with the server's token, and return (status, decoded JSON or bytes).
@@ -68,5 +70,5 @@ class _SimulatedPool(ClientPool):
 
 @contextmanager
 def web_server(world, write=True):
-    with WebServer(_SimulatedPool(world), About("main", "operator", write)) as server:
-        yield WebApiClient(server, world)
+    with WebServer(pool := _SimulatedPool(world), About("main", "operator", write)) as server:
+        yield WebApiClient(server, world, pool)

@@ -12,14 +12,14 @@ export function refusal(needs) {
 }
 
 /**
- * fields: key -> {label, value, options or lines or attributes of an input}. `command`, `run` and `check` get their values.
+ * fields: key -> {label, value, options or lines or a component `View` or attributes of an input}. `command`, `run` and `check` get their values.
  * `check` says what is wrong with them, if anything. `wait` is shown while `run` works. Without `run`, the dialog only gives the command.
  */
 export function Action({ needs = "submit", ...props }) {
   const [opened, setOpened] = useState(null); // a poll must not change what an open dialog does
   if (session.simulated && needs !== "read") return null;
   return html`
-    <button class=${props.kind} disabled=${props.disabled} onClick=${() => setOpened(props)}>${props.name}</button>
+    <button class=${props.kind} disabled=${props.disabled} aria-keyshortcuts=${props.shortcut} onClick=${() => setOpened(props)}>${props.text ?? props.name}</button>
     ${opened && html`<${Dialog} ...${opened} refused=${refusal(needs)} onClose=${() => setOpened(null)} />`}`;
 }
 
@@ -55,8 +55,9 @@ function Dialog({ name, subject, about, fields = {}, command, run, check, wait, 
     refresh();
   }
 
-  function field([key, { label, options, lines, ...attributes }]) {
+  function field([key, { label, options, lines, View, ...attributes }]) {
     const set = (value) => setValues((old) => ({ ...old, [key]: value }));
+    if (View) return html`<${View} ...${attributes} label=${label} value=${values[key]} set=${set} />`;
     const input = html`<${lines ? "textarea" : "input"} ...${attributes} rows=${lines} value=${values[key]} onInput=${(event) => set(event.target.value)} />`;
     return html`<label>${label}${
       options

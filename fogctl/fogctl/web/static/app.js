@@ -1,37 +1,46 @@
 // The frame around the screens: signing in, navigation, the theme, and the banner for stale figures.
-import { session, shareToken, signIn, useAnswer, useStaleness } from "./api.js";
+import { get, orNull, session, shareToken, signIn, useAnswer, usePoll, useStaleness } from "./api.js";
 import { capital, duration } from "./format.js";
 import { html, render, useErrorBoundary, useLayoutEffect, useState } from "./preact.js";
-import { Audit } from "./screens/audit.js";
-import { Data } from "./screens/data.js";
-import { Fleet } from "./screens/fleet.js";
-import { Job } from "./screens/job.js";
-import { Compare, Jobs } from "./screens/jobs.js";
-import { Label, Mistakes } from "./screens/label.js";
-import { Model } from "./screens/model.js";
-import { Models } from "./screens/models.js";
-import { Node } from "./screens/node.js";
-import { Submit } from "./screens/submit.js";
-import { Train } from "./screens/train.js";
 import { empty, notice, pending } from "./widgets.js";
 
-/** Route -> [its screen, its tab]. A route with a slash is followed by a name. */
+/** Route -> [its screen's file and name, its tab]. A route with a slash is followed by a name. */
 const ROUTES = new Map([
-  ["", [Fleet, "Fleet"]],
-  ["nodes/", [Node, "Fleet"]],
-  ["data", [Data, "Data"]],
-  ["train/", [Train, "Data"]],
-  ["models", [Models, "Models"]],
-  ["models/", [Model, "Models"]],
-  ["label/", [Label, "Models"]],
-  ["mistakes/", [Mistakes, "Models"]],
-  ["jobs", [Jobs, "Jobs"]],
-  ["jobs/", [Job, "Jobs"]],
-  ["compare/", [Compare, "Jobs"]],
-  ["submit", [Submit, "Submit"]],
-  ["audit", [Audit, "Audit"]],
+  ["alarms", ["alarms", "Alarms", "Alarms"]],
+  ["alarms/", ["alarms", "Alarm", "Alarms"]],
+  ["machines/", ["machine", "Machine", "Alarms"]],
+  ["fleet", ["fleet", "Fleet", "Fleet"]],
+  ["nodes/", ["node", "Node", "Fleet"]],
+  ["data", ["data", "Data", "Data"]],
+  ["train/", ["train", "Train", "Data"]],
+  ["models", ["models", "Models", "Models"]],
+  ["models/", ["model", "Model", "Models"]],
+  ["label/", ["label", "Label", "Models"]],
+  ["mistakes/", ["label", "Mistakes", "Models"]],
+  ["jobs", ["jobs", "Jobs", "Jobs"]],
+  ["jobs/", ["job", "Job", "Jobs"]],
+  ["compare/", ["jobs", "Compare", "Jobs"]],
+  ["submit", ["submit", "Submit", "Submit"]],
+  ["audit", ["audit", "Audit", "Audit"]],
 ]);
 const NotFound = () => empty("There is no such page.");
+
+/** An alarm may still be open after its model was stopped. */
+async function firstRoute() {
+  if (session.simulated) return "fleet";
+  const [watched, open] = await Promise.all([orNull(get("machines.list")), orNull(get("alarms.list")), import("./screens/alarms.js")]);
+  return watched?.machines.length || open?.total ? "alarms" : "fleet";
+}
+
+/** Resolves to [the screen, its tab]. Loading all screens at the start would take longer than the first one's data. */
+async function loadScreen(route) {
+  const [file, name, tab] = ROUTES.get(route || (await firstRoute())) ?? [];
+  if (!file) return [NotFound, "Not found"];
+  const screens = await import(`./screens/${file}.js`).catch((cause) => {
+    throw new Error("This screen cannot be loaded. Check that `fogctl ui` is running, and reload the page.", { cause });
+  });
+  return [screens[name], tab];
+}
 
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 const systemTheme = () => (prefersDark.matches ? "dark" : "light");
@@ -63,15 +72,17 @@ function decoded(text) {
 function Frame({ hash }) {
   const [, route, encodedName] = hash.match(/^#?\/?([^/]*\/?)(.*)/);
   const name = decoded(encodedName);
-  const [Screen, tab] = ROUTES.get(route) ?? [NotFound, "Not found"];
+  // The first screen is chosen once for each visit, so that it does not change under the user's hands.
+  const screen = usePoll((loaded) => loaded ?? loadScreen(route), route);
+  const [Screen, tab] = screen.data ?? [() => pending(screen), ROUTES.get(route)?.at(-1) ?? "Loading"];
   const { data: ping, error } = useAnswer("ping"),
     stale = useStaleness();
   session.role = ping?.role;
   useLayoutEffect(() => {
     document.title = `${name || tab} · foglearn`;
     scrollTo(0, 0);
-  }, [hash]);
-  const tabs = [...ROUTES].filter(([path]) => !path.endsWith("/") && !(session.simulated && ["data", "submit"].includes(path)));
+  }, [hash, tab]);
+  const tabs = [...ROUTES].filter(([path]) => !path.endsWith("/") && !(session.simulated && ["alarms", "data", "submit"].includes(path)));
   const mode = session.simulated ? "simulated" : session.write && session.role !== "read" ? "" : session.write || session.label ? "labels only" : "read-only";
   const age = stale && (stale.seconds < 60 ? `${stale.seconds} s` : duration(stale.seconds));
   // The operator is revoked or removed, so nothing that was loaded before stays on the screen.

@@ -1,4 +1,4 @@
-// The curves of jobs, and those of a served model over time, drawn by uPlot.
+// The curves of jobs, and those of a served model or a machine over time, drawn by uPlot.
 import { duration, figure, joules, moment, short, size, title } from "./format.js";
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { Card, empty, select } from "./widgets.js";
@@ -24,11 +24,11 @@ const legend = (show) => (chart, value, series, at) => {
 };
 
 /** Draws `data` with uPlot's `options()`, which are read again when `kind` changes. `label` describes it to a screen reader. */
-function Plot({ name, label, kind, options, data }) {
+function Plot({ name, label, kind, options, data, height = 170 }) {
   const box = useRef(),
     plot = useRef();
   useLayoutEffect(() => {
-    const extent = () => ({ width: box.current.clientWidth, height: 170 });
+    const extent = () => ({ width: box.current.clientWidth, height });
     const chosen = options();
     const chart = new uPlot(
       { ...extent(), cursor: { y: false, drag: { x: false } }, ...chosen },
@@ -108,6 +108,52 @@ export function TimeChart({ name, times, step, lines, format, most = Infinity })
   const kind = JSON.stringify([step, ...lines.map(([label]) => label)]);
   const data = [times, ...lines.map(([, values]) => values)];
   return html`<${Plot} name=${name} label="${name}: ${newest.join(", ")}" kind=${kind} options=${options} data=${data} />`;
+}
+
+/** Tint the spans of time, each [from, to]. Even the shortest stays visible. */
+function shade(chart, spans) {
+  const { ctx, bbox } = chart;
+  ctx.save();
+  Object.assign(ctx, { fillStyle: colour("bad")(), globalAlpha: 0.16 });
+  for (const [from, to] of spans) {
+    const [start, end] = [Math.max(from, chart.scales.x.min), Math.min(to, chart.scales.x.max)].map((at) => chart.valToPos(at, "x", true));
+    if (start <= end) ctx.fillRect(start - 1, bbox.top, end - start + 2, bbox.height);
+  }
+  ctx.restore();
+}
+
+/** A quantity as a band from `low` to `high`, or else `scores` and `thresholds`, in front of the times of the alarms. */
+export function MachineChart({ name, times, low, high, scores, thresholds, alarms, height }) {
+  const spans = useRef();
+  spans.current = alarms.map((alarm) => [alarm.started_at, alarm.ended_at ?? Infinity]);
+  const line = (label, tint, more) => ({
+    label,
+    stroke: colour(tint),
+    width: 1.5,
+    points: { show: false, size: 5, fill: colour(tint), filter: (chart, series) => lonePoints(chart.data[series]) },
+    value: legend(short),
+    ...more,
+  });
+  const tick = (at) => (moment(at).endsWith("00:00:00") ? moment(at).slice(5, 10) : moment(at).slice(11, at % 60 ? 19 : 16));
+  // The scale of the scores is nearly logarithmic, since a high peak would press the threshold onto the axis.
+  const scoreScale = { distr: 4, range: (_, least, most) => [0, 1.3 * most || 1] };
+  const scoreTicks = (_, __, least, most) => [0, ...(most < 100 ? WHOLE : WHOLE.filter((_, at) => at % 3 === 0))].filter((value) => value <= most);
+  const options = () => ({
+    series: [
+      { label: "Time", value: legend((at) => moment(at).slice(5)) },
+      ...(scores ? [line("Score", "series-0"), line("Threshold", "bad", { dash: [6, 4] })] : [line("Lowest", "series-0"), line("Highest", "series-0")]),
+    ],
+    bands: scores ? [] : [{ series: [2, 1], fill: colour("edge") }],
+    axes: [
+      axis(tick, { size: 28, space: 70, grid: { show: false }, incrs: [10, 30, ...CLOCK_STEPS] }),
+      axis(short, { size: 52, space: 24, ...(scores && { splits: scoreTicks, filter: (_, ticks) => ticks }) }),
+    ],
+    scales: { x: { range: ({ data: [all] }) => [Math.min(all[0], all.at(-1) - 30), all.at(-1)] }, y: scores ? scoreScale : {} },
+    hooks: { drawAxes: [(chart) => shade(chart, spans.current)] },
+  });
+  const known = (scores ?? [...low, ...high]).filter((value) => value != null);
+  const label = `${name}: ${known.length ? `${short(Math.min(...known))} to ${short(Math.max(...known))}` : "no values"}`;
+  return html`<${Plot} name=${name} label=${label} height=${height} options=${options} data=${[times, scores ?? low, thresholds ?? high]} />`;
 }
 
 export function Curves({ jobs }) {

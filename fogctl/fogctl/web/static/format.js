@@ -48,6 +48,8 @@ export function lineageText({ lineage, unit }) {
 }
 export const moment = known((at) => new Date(at * 1000).toLocaleString("sv")); // Swedish dates are ISO dates
 export const day = (at) => moment(at).slice(0, 10);
+/** To the minute, and without the date if that is today. */
+export const when = (at) => moment(at).slice(day(at) === day(Date.now() / 1000) ? 11 : 0, 16);
 export const byName = new Intl.Collator("en", { numeric: true }).compare;
 export const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);

@@ -2,10 +2,10 @@
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 
 const TONES = {
-  good: ["online", "finished", "answering", "helping", "done", "passed", "ready", "steady", "promoted", "live", "served"],
+  good: ["online", "finished", "answering", "helping", "done", "passed", "ready", "steady", "promoted", "live", "served", "normal"],
   busy: ["running", "preparing", "starting", "exporting", "canary", "loading", "switching", "training", "gating", "connecting"],
-  warn: ["waiting_nodes", "queued", "paused", "draining", "rolling_back", "rolled_back", "awaited", "not yet", "drifting", "rejected", "silent"],
-  bad: ["offline", "failed", "refused", "revoked"],
+  warn: ["waiting_nodes", "queued", "paused", "draining", "rolling_back", "rolled_back", "awaited", "not yet", "drifting", "rejected", "silent", "withheld", "unsettled", "unlearned"],
+  bad: ["offline", "failed", "refused", "revoked", "alarm", "unwatched"],
 };
 export const tone = (state) => Object.keys(TONES).find((name) => TONES[name].includes(state)) ?? "";
 export const badge = (state) => html`<span class="badge ${tone(state)}">${state.replaceAll("_", " ")}</span>`;
@@ -13,6 +13,8 @@ export const chips = (texts) => texts.map((text) => html`<span class="chip">${te
 export const jobLink = (job) => html`<a href="#/jobs/${encodeURIComponent(job)}">${job}</a>`;
 export const modelLink = (name, text = name) => html`<a href="#/models/${encodeURIComponent(name)}">${text}</a>`;
 export const nodeLink = (node) => html`<a href="#/nodes/${encodeURIComponent(node)}">${node}</a>`;
+export const machinePath = (machine) => `#/machines/${encodeURIComponent(machine)}`;
+export const machineLink = (machine) => html`<a href=${machinePath(machine)}>${machine}</a>`;
 export const joined = (parts, separator = ", ") => parts.flatMap((part, at) => (at ? [separator, part] : [part]));
 export const meter = (ratio, text) => html`<span class="meter"><progress aria-hidden="true" value=${ratio || 0} />${text}</span>`;
 

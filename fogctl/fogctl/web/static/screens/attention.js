@@ -1,6 +1,6 @@
 // What needs attention, each item with its next step as a link or a button, and as a command.
 import { Action } from "../action.js";
-import { get, post, session, usePoll } from "../api.js";
+import { get, orNull, post, session, usePoll } from "../api.js";
 import { moment } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, jobLink, joined, modelLink, nodeLink, sentence } from "../widgets.js";
@@ -13,11 +13,7 @@ const MOST_NODE_LINKS = 4;
 export const severityTone = (item) => SEVERITY_TONES[item.severity] ?? "warn";
 
 /** Resolves to the items, the most severe first, or to null if the coordinator is too old to list them. */
-export const loadAttention = () =>
-  get("attention").then(
-    ({ items }) => items,
-    (error) => (error.status < 500 ? null : Promise.reject(error)),
-  );
+export const loadAttention = async () => (await orNull(get("attention")))?.items ?? null;
 
 const promote = ({ job, model }) => html`
   <${Action} name="Promote" kind="primary" subject="the new version of ${model}" about="All nodes switch to it. You can roll back on the model's page."
@@ -27,7 +23,9 @@ const promote = ({ job, model }) => html`
 function buttons(item) {
   const { job, model, nodes, command } = item;
   const acceptance = `fogctl drift ${model} --accept`;
+  const [, alarm = ""] = command.match(/^fogctl alarms show (\d+)$/) ?? [];
   return html`
+    ${item.kind === "alarm" && html`<a class="button primary" href="#/alarms${alarm && `/${alarm}`}">Look</a>`}
     ${command === `fogctl label ${model}` && !session.simulated && html`<a class="button primary" href="#/label/${encodeURIComponent(model)}">Label</a>`}
     ${command === `fogctl rollout ${model} --promote` && promote(item)}
     ${command === `fogctl loop start ${model}` && startLoop(model, "primary")}
@@ -52,7 +50,7 @@ export function AttentionCard({ items, model }) {
   const shown = showsAll ? items : items.slice(0, FIRST_ITEMS);
   // The key leaves out the text, whose figures change, so that a poll does not close an open dialog.
   const entry = (item) => html`
-    <li key="${item.kind} ${item.job} ${item.nodes[0]}" class=${severityTone(item)}>
+    <li key="${item.kind} ${item.job} ${item.nodes[0]} ${item.command}" class=${severityTone(item)}>
       <div>
         <p><span class="badge">${item.severity}</span> <b>${sentence(item.text)}</b></p>
         <p>${sentence(item.next_step)}</p>

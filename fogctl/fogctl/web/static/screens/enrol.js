@@ -13,6 +13,7 @@ export function addNode(nodes, kind) {
     names: { label: "Names of the new nodes", placeholder: "pi-1, pi-2", autocapitalize: "off", spellcheck: false },
     site: { label: "Site, whose nodes share a local network", value: sites.length === 1 ? sites[0] : "", placeholder: "home", autocapitalize: "off" },
     tier: { label: "Tier; a Raspberry Pi is edge", options: TIERS },
+    alarms: { label: "Report alarms, and show you their readings and pictures", options: ["no", "yes"] },
   };
   function check({ names, site }) {
     if (!words(names).length) return "Type a name, and the command appears here.";
@@ -21,7 +22,10 @@ export function addNode(nodes, kind) {
     const known = words(names).find((name) => nodes.some((node) => node.node === name && node.certificate_ends_at && !node.revoked));
     return known && `${known} is in the fleet already. To give its name to another machine, run \`fogctl enroll ${known} --replace\`.`;
   }
-  const command = ({ names, site, tier }) => ["enroll", ...words(names), ...(site.trim() ? ["--site", site.trim()] : []), "--tier", tier];
+  const command = ({ names, site, tier, alarms }) => [
+    ...["enroll", ...words(names), ...(site.trim() ? ["--site", site.trim()] : []), "--tier", tier],
+    ...(alarms === "yes" ? ["--alarms"] : []),
+  ];
   return html`
     <${Action} name="Add a node" kind=${kind} needs="read" fields=${fields} check=${check} command=${command}
       about="Run this command in a terminal, as an admin of the fleet.">

@@ -6,7 +6,7 @@ const BLOCKY_SIDE = 16; // a picture this small is a grid of values, which smoot
 const bytesOf = (base64) => Uint8Array.from(atob(base64), (letter) => letter.charCodeAt(0));
 
 /** The page loads no images from data, so the file is decoded onto a canvas. */
-function Photo({ jpeg }) {
+export function Photo({ jpeg }) {
   const canvas = useRef();
   const [isDamaged, setDamaged] = useState(false);
   useLayoutEffect(() => {

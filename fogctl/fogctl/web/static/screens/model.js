@@ -1,11 +1,12 @@
 // Model: whether it is right, what it is doing, and then its versions, loop and nodes.
 import { Action } from "../action.js";
-import { get, post, session, usePoll } from "../api.js";
+import { get, orNull, post, session, usePoll } from "../api.js";
 import { count, percent } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Heading, jobLink, notice, pending, select, sentence } from "../widgets.js";
 import { Attention } from "./attention.js";
 import { Drift, Loop } from "./drift.js";
+import { MachineTiles } from "./machine_tiles.js";
 import { Activity, Events } from "./model_activity.js";
 import { Report } from "./report.js";
 import { Errors, Rollout, ServingNodes, Trial, withRollout } from "./serving.js";
@@ -28,7 +29,9 @@ async function load(model, chosenJob) {
     get("model.show", { model: version.model }),
     listed && get("job.status", { job: listed.job }).then(withRollout),
   ]);
-  return { versions, version, report: details.report, jobs, status, loop: loops.find((loop) => loop.model === model) };
+  const watched = status?.serving.sources.length ? await orNull(get("machines.list")) : null;
+  const machines = watched?.machines.filter((machine) => machine.job === status.job) ?? [];
+  return { machines, versions, version, report: details.report, jobs, status, loop: loops.find((loop) => loop.model === model) };
 }
 
 /** Whether a person can label the model's answers. Only those of a classifier have labels. */
@@ -80,17 +83,21 @@ export function Model({ name }) {
   const model = name.split(/:|%3A/i)[0]; // a link may name a version
   const poll = usePoll(() => load(model, chosenJob), chosenJob);
   if (!poll.data) return html`<${Heading} name=${model} />${pending(poll)}`;
-  const { versions, version, report, jobs, status, loop } = poll.data;
+  const { machines, versions, version, report, jobs, status, loop } = poll.data;
   const { job, serving, rollout } = status ?? {};
   const jobNames = jobs.map((each) => [each.job]);
   const about = status ? [sentence(status.line), " · job ", jobLink(job)] : `${version.model} is not served.`;
-  const hasEvents = serving?.sources.length > 0 && !session.simulated;
+  // Where the nodes report alarms, those say more than the latest events do.
+  const lacksAlarms = !machines.length || machines.some(({ state }) => state === "watched" || state === "withheld");
+  const hasEvents = serving?.sources.length > 0 && lacksAlarms && !session.simulated;
   return html`
     <${Heading} name=${model} state=${status && (status.state === "running" ? "served" : status.state)} about=${about}>
       ${jobs.length > 1 && select("Serving job", job, setChosenJob, jobNames)}
       ${status ? status.started_at != null && stopServing(job, model) : canServe(version) && !version.set_aside && serve(version.model, "primary", null, setAsideNote(version, versions))}
     <//>
     <${Attention} model=${model} />
+    ${status?.warnings?.slice(0, 10).map((warning) => notice(warning))}
+    ${machines.length > 0 && html`<${MachineTiles} machines=${machines} />`}
     ${version.is_base && notice("This is a pretrained base. Jobs train on top of it, and it gives no answers of its own.", "plain")}
     <div class="verdict ${serving && takesLabels(serving) ? "pair" : ""}">
       ${serving && takesLabels(serving) && html`<${InUse} serving=${serving} report=${report} />`}

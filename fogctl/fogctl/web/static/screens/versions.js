@@ -1,6 +1,6 @@
 // The versions of one model, and the buttons that serve them and roll them out.
 import { Action } from "../action.js";
-import { post } from "../api.js";
+import { get, post, usePoll } from "../api.js";
 import { items, metric, moment, size } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Table, chips, jobLink, notice } from "../widgets.js";
@@ -38,23 +38,34 @@ export function setAsideNote(row, rows = []) {
   return newer.length ? `This skips ${named.join(", ")}${more}.` : "";
 }
 
+/** A box to tick for each class of the version. One without classes has none. */
+function ClassChoice({ model, label, value, set }) {
+  const { card, exports = {} } = usePoll((known) => known ?? get("model.show", { model })).data?.version ?? {};
+  const classes = Object.values(exports)[0]?.signature.classes ?? card?.inputs?.classes ?? [];
+  const toggle = (name) => set(value.includes(name) ? value.filter((each) => each !== name) : [...value, name]);
+  const box = (name) => html`<label><input type="checkbox" checked=${value.includes(name)} onChange=${() => toggle(name)} />${name}</label>`;
+  return classes.length > 0 && html`<fieldset class="choices alarm-classes"><legend>${label}</legend>${classes.map(box)}</fieldset>`;
+}
+
 export function serve(model, kind, onServed, note) {
   const fields = {
     on: { label: "Nodes, one condition on each line", lines: 3, placeholder: "tier=edge\nsite=hall-2\nlabel.line=3" },
     precision: { label: "Precision", options: ["float32", "float16", "int8"] },
     sources: { label: "Cameras or sensors that feed it, by their names in agent.yaml", placeholder: "belt, pump" },
+    alarms: { label: "Classes that are not good, and raise an alarm", View: ClassChoice, model, value: [] },
     events: { label: "Broker for their events, by its name in agent.yaml", placeholder: "plant" },
     hold: { label: "Seconds that a change must last; empty for every answer", type: "number", min: 0, step: "any" },
   };
   const names = (text) => text.split(/[\s,]+/).filter(Boolean);
-  const run = async ({ on, precision, sources, events, hold }) => {
-    const feeding = { sources: names(sources), events: events.trim(), hold: hold === "" ? null : Number(hold) };
+  const run = async ({ on, precision, sources, alarms, events, hold }) => {
+    const feeding = { sources: names(sources), alarm_classes: alarms, events: events.trim(), hold: hold === "" ? null : Number(hold) };
     await post("serve", { model, on: items(on), precision, ...feeding });
     onServed?.();
   };
-  const command = ({ on, precision, sources, events, hold }) => [
+  const command = ({ on, precision, sources, alarms, events, hold }) => [
     ...["serve", model, ...items(on).flatMap((each) => ["--on", each]), "--precision", precision],
     ...names(sources).flatMap((each) => ["--source", each]),
+    ...alarms.flatMap((each) => ["--alarm", each]),
     ...(events.trim() ? ["--events", events.trim()] : []),
     ...(hold === "" ? [] : ["--hold", hold]),
   ];
