@@ -57,6 +57,8 @@ nav:
           - how-to/detectors.md
           - how-to/cameras.md
           - how-to/record.md
+          - how-to/alarms.md
+          - how-to/notifications.md
           - how-to/events.md
       - Train:
           - how-to/train-on-your-data.md

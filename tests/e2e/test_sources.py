@@ -6,21 +6,24 @@ import contextlib
 import json
 import time
 from datetime import datetime
+from io import BytesIO
 from itertools import count
 from pathlib import Path
 
 import numpy as np
 import pytest
+from bench.wiretap import Wiretap
 from PIL import Image
 
 from fog_common.bus.base import BrokerConfig, Connected, Received
 from fog_common.bus.mqtt import MqttBus
-from fog_common.wire.api.requests import ReadJob, ReadLoops
+from fog_common.wire.api.requests import ListMachines, ReadJob, ReadLoops
 from foglearn import connection
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.job_polling import poll
 from support.broker import Inbox, broker
 from support.echo_server import fetch
+from support.message_servers import message_server
 
 __all__ = ["broker"]
 
@@ -64,6 +67,20 @@ class Gate:
         return json.loads(self._inbox.next(Received, matches).payload)
 
 
+@contextlib.contextmanager
+def wiretap(fleet: LocalFleet):
+    """Collect all that crosses the fleet's broker, with the heartbeats expanded."""
+    inbox, tap, traffic = Inbox(), Wiretap(), bytearray()
+    with contextlib.closing(MqttBus(fleet.broker_config, "tap", inbox)) as bus:
+        bus.subscribe("#")
+        bus.start()
+        inbox.next(Connected)
+        yield traffic
+        bus.publish("end", b"end")
+        inbox.next(Received, lambda message: message.topic == "end")
+    traffic += b"".join(tap.expand(each.topic, each.payload) for each in inbox.seen if isinstance(each, Received))
+
+
 @pytest.mark.slow
 def test_a_source_is_labelled_retrained_rolled_out_and_goes_on_alone_after_a_power_cut(tmp_path: Path, broker):
     inbox = Inbox()
@@ -80,6 +97,7 @@ def test_a_source_is_labelled_retrained_rolled_out_and_goes_on_alone_after_a_pow
     subscriber = MqttBus(BrokerConfig(broker.host, broker.port), "watcher", inbox)
     with (
         contextlib.closing(subscriber),
+        message_server() as phone,
         LocalFleet(tmp_path / "fleet", 1, broker="mosquitto", sealed=True, start_agents=False) as fleet,
     ):
         subscriber.subscribe("#", qos=1)
@@ -87,11 +105,12 @@ def test_a_source_is_labelled_retrained_rolled_out_and_goes_on_alone_after_a_pow
         inbox.next(Connected)
         fleet.start_agent("cloud-1")
         fleet.start_agent("agent-1", **options)
-        with fleet.client(120.0) as client:
+        with fleet.client(120.0) as client, wiretap(fleet) as traffic:
             fleet.wait_for_nodes(client, 2)
             api = connection.Fleet(client, contextlib.ExitStack())
             api.submit(TRAINING, name="parts").wait()
-            api.serve("parts", sources="gate", events="plant")
+            with pytest.warns(UserWarning, match="agent-1: withholds its alarms"):
+                api.serve("parts", sources="gate", events="plant", alarm="red")
             gate.wait_for_state("live")
 
             (event,) = gate.events_for("red")
@@ -125,14 +144,43 @@ def test_a_source_is_labelled_retrained_rolled_out_and_goes_on_alone_after_a_pow
             (node,) = status.serving.nodes
             assert (node.sources[0].state, node.sources[0].answers) == ("live", 402)
             assert node.drift is not None
+            assert [machine.state for machine in api.alarms.machines()] == ["withheld"] and not api.alarms.list("all")
+        assert b"Heartbeat" in traffic and not any(word in traffic for word in (b"AlarmRe", b"evidence"))
+        assert not (fleet.folder / "agent-1" / "alarms").exists()
 
         fleet.kill("coordinator")
         fleet.broker.kill()
         fleet.kill("agent-1")
         assert gate.wait_for_state("lost")["alive"] is False
+        options["policy"] = {"alarms": {}, "capture": {"labellers": ["operator"]}}
         fleet.start_agent("agent-1", **options)
         gate.wait_for_state("live")
         (event,) = gate.events_for("green")
         assert (event["class"], event["version"]) == ("green", 2)
+
+        # With consent, an alarm from the time without the fleet arrives later, with its own time and its photo.
+        before = time.time()
+        (event,) = gate.events_for("red")
+        after = time.time()
+        fleet.restart_broker()
+        with wiretap(fleet) as traffic, fleet.client(120.0) as client:
+            fleet.start_coordinator(notify=[f"json://{phone.host}"])
+            next(post for post in iter(phone.take, None) if post.body["message"].startswith("red."))
+            alarms = connection.Fleet(client, contextlib.ExitStack()).alarms
+            (alarm,) = (alarm for alarm in alarms.list() if alarm.kind == "class")
+            assert alarm.machine == "agent-1/gate" and before - 1 <= alarm.started_at <= after + 1
+            poll(client, ListMachines(), lambda reply: reply.machines[0].state == "alarm")
+            (photo,) = alarms.evidence(alarm.number).photos
+            assert (
+                event["file"] in photo.caption
+                and np.asarray(Image.open(BytesIO(photo.jpeg))).mean((0, 1)).argmax() == 0
+            )
+            alarms.silence("gate", seconds=3600)
+            poll(client, ListMachines(), lambda reply: not reply.machines[0].settings_pending)
+            assert gate.events_for("red")[0]["silenced"]
+            alarms.erase_evidence(alarm.number)
+            assert "erased" in alarms.evidence(alarm.number).problem
+            assert not alarms.close(alarm.number, "fault", fault="paint").open
+        assert b"AlarmReport" in traffic and event["file"].encode() not in traffic and photo.jpeg[-40:] not in traffic
     topics = {message.topic for message in inbox.seen if isinstance(message, Received)}
     assert topics == {f"{TOPIC}/events", f"{TOPIC}/status"}

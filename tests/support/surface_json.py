@@ -260,6 +260,23 @@ def run_serving_commands(collector: KeyCollector) -> None:
     collector.run_commands("ui --port 0", "label m")
 
 
+def run_alarm_commands(collector: KeyCollector) -> None:
+    from fog_common.wire.api.alarms import Deliveries
+    from fog_common.wire.data.evidence import Evidence
+    from support.watched_fleet import WatchedWorld
+
+    world = WatchedWorld(collector.patch, Path.cwd())
+    collector.connect(world)
+    world.run_pump("a", 2.0, 10)
+    world.run_pump("c", None, 20)
+    collector.patch.setattr("foglearn.labelling.Labeller.evidence", lambda *_, **__: Evidence())
+    collector.patch.setattr("foglearn.alarms.Alarms.test", lambda _: ())
+    collector.run_commands("alarms list", "alarms show 1", "alarms machines", "alarms erase 1", "alarms forget c")
+    collector.run_commands("alarms test", struct_type=Deliveries)
+    changes = ("ack 1", "close 1 --normal", "silence a --for 1h", "set a --hold 3")
+    collector.run_commands(*(f"alarms {change}" for change in changes), deep=False)
+
+
 def run_certificate_commands(collector: KeyCollector) -> None:
     """Run the commands for certificates, with canned replies, since a simulated coordinator issues none."""
     from fog_common.wire.api.requests import ReadRevocationList
@@ -416,6 +433,7 @@ def json_keys() -> Iterator[str]:
     for scenario in (
         run_training_commands,
         run_serving_commands,
+        run_alarm_commands,
         run_drift_commands,
         run_loop_commands,
         run_certificate_commands,

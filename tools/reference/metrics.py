@@ -20,6 +20,7 @@ PREFIXES_BY_GROUP: Final = {
     "Jobs": ("fog_job_", "fog_round_"),
     "Workers": ("fog_worker_",),
     "Serving": ("fog_serving_", "fog_rollout_"),
+    "Machines": ("fog_machine", "fog_open_alarms", "fog_notifications_"),
 }
 DEFAULT_GROUP: Final = "The fleet"
 

@@ -78,10 +78,11 @@ class AlarmStore:
                 "INSERT INTO history VALUES (?, ?, ?, ?)", ((int(at // 3600), name, at, body) for name, body in history)
             )
 
-    def episodes_of(self, job: str) -> list[Episode]:
+    def episodes_of(self, job: str) -> list[tuple[float, Episode]]:
+        """Return each with the time at which it was saved."""
         with self._open() as database:
-            rows = database.execute("SELECT body FROM episodes WHERE job = ? ORDER BY rowid", (job,))
-            return [_decode_episode(body) for (body,) in rows]
+            rows = database.execute("SELECT at, body FROM episodes WHERE job = ? ORDER BY rowid", (job,))
+            return [(at, _decode_episode(body)) for at, body in rows]
 
     def unsent(self) -> list[Episode]:
         with self._open() as database:

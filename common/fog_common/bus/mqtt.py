@@ -184,7 +184,7 @@ class MqttBus:
                 if not self._started:
                     self.state.waker.close()
         self.state.waker.wake()
-        if self._started and threading.current_thread() is not self._thread:
+        if self._thread.is_alive() and threading.current_thread() is not self._thread:
             self._thread.join(CLOSE_TIMEOUT_S + CONNECT_TIMEOUT_S)
 
     def _run(self) -> None:

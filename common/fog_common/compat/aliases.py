@@ -93,9 +93,10 @@ MODULES: Final[dict[str, str]] = {
     **_moved(
         "fog_agent.node",
         "fog_agent.daemon.node",
-        "contents:dataset_contents ledgers:privacy_ledgers logfile:worker_logs "
-        "short_child:run_in_child state:state_folder",
+        "contents:dataset_contents ledgers:privacy_ledgers logfile:worker_logs state:state_folder",
     ),
+    "fog_agent.node.short_child": "fog_agent.daemon.run_in_child",
+    "fog_agent.daemon.node.run_in_child": "fog_agent.daemon.run_in_child",
     **_moved("fog_agent.node", "fog_agent.shared", "probes:hardware_probes state_files withheld_errors"),
     **_moved("fog_agent.process", "fog_agent.daemon", "warm:worker_processes workers:worker_processes"),
     "fog_agent.process.forked": "fog_agent.shared.spawner_connection",

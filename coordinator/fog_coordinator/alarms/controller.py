@@ -52,6 +52,7 @@ class AlarmController:
         self._suspected_since: dict[tuple[str, str, str], float] = {}
         """By kind, machine and model, what becomes an alarm if it lasts."""
         self._orphaned_since: dict[int, float] = {}
+        self._asked: dict[str, int] = {}
         self._next_sweep_at = self._next_ask_at = 0.0
         self._next_prune_at: float | None = None
 
@@ -66,9 +67,11 @@ class AlarmController:
         time = self.unix_time(now)
         self.states.on_report(now, node, report)
         if report.episodes:
-            sources = {*(node.profile.sources or ()), *(watch.id.source for watch in self.table.watches_on(node.node))}
+            watches = self.table.watches_on(node.node)
+            sources = {*(node.profile.sources or ()), *(watch.id.source for watch in watches)}
+            unmissed = {(watch.id, "unwatched") for watch in watches if watch.is_forgotten}
             for episode in report.episodes:
-                if episode.machine.source in sources:
+                if episode.machine.source in sources and (episode.machine, episode.kind) not in unmissed:
                     self.records.add_episode(node.node, node.profile.site, episode, time)
             self._announce(time)
             self.notifier.send_due(now)
@@ -81,7 +84,7 @@ class AlarmController:
         if now >= self._next_sweep_at:
             self.sweep(now)
         if now >= self._next_ask_at:
-            self.ask_nodes(now)
+            self.ask_nodes(now, is_repetition=True)
         if self._next_prune_at is None or now >= self._next_prune_at:
             if self._next_prune_at is not None:
                 self.records.prune(self.unix_time(now))
@@ -104,7 +107,7 @@ class AlarmController:
         self._announce_ends(self.unix_time(now), by_machine)
         return conditions
 
-    def ask_nodes(self, now: float) -> None:
+    def ask_nodes(self, now: float, is_repetition: bool = False) -> None:
         """Ask for the reports that are missing, and for those whose receipt has new settings to bring."""
         self._next_ask_at = now + ASK_EVERY_S
         time = self.unix_time(now)
@@ -121,8 +124,10 @@ class AlarmController:
                 report = self.states.fresh_report(now, job, node)
                 if report is None or not self.settings.are_applied(time, name, report.worker):
                     due[name] = node
-        for node in due.values() if self.states.is_connected else ():
-            self._send(node, AlarmReceipt(0, time))
+        self._asked = {name: self._asked.get(name, 0) * is_repetition + 1 for name in due if self.states.is_connected}
+        for name, count in self._asked.items():
+            if count & (count - 1) == 0:  # less and less often, since its link may be metered
+                self._send(due[name], AlarmReceipt(0, time))
 
     def _send(self, node: Node, receipt: AlarmReceipt) -> None:
         self._effects.emit(SendToNode(node.node, node.profile.site, receipt))
@@ -198,7 +203,8 @@ class AlarmController:
         for record in [each for each in self.records.recent.values() if each.due_message in ("alarm", "worse")]:
             if record.verdict is not None:
                 continue
-            if self._is_silenced(record, time) or (record.ended_at and self._is_silenced(record, record.ended_at)):
+            was_silenced = all(self._is_silenced(record, at or time) for at in (record.started_at, record.ended_at))
+            if was_silenced or self._is_silenced(record, time):
                 if not record.silenced:
                     record.silenced = True
                     self.records.save(record)

@@ -42,7 +42,7 @@ _REASONS: Final[dict[str, str]] = {
     "unsettled": "its answers waver between normal and alarm",
     "unlearned": "the model has not learned it, and judges it by the fleet's baseline; record it and train again",
     "starting": "the model waits for its first input",
-    "watched": "the model runs, but has not said whether it is good",
+    "watched": "the model runs, but has not lately said whether it is good",
 }
 
 
@@ -108,8 +108,10 @@ class MachineStates:
         }
         kept = {}
         for watch, condition in conditions.items():
-            if condition is None or (not condition.grace_s and (watch.model, watch.machine) in watched):
+            if condition is None:
                 self._table.remove_watch(watch)
+            elif (condition.state == "unknown" or condition.grace_s < inf) and (watch.model, watch.machine) in watched:
+                continue  # another node or job has it now
             elif not watch.is_forgotten:
                 kept[watch] = condition
             elif condition.state in WATCHED_STATES:

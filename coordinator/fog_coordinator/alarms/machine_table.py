@@ -40,6 +40,12 @@ class Sensitivity(Struct, frozen=True, tag="sensitivity"):
     machine: str
     threshold: float = 1.0
     hold_s: float | None = None
+    places: tuple[tuple[str, MachineId], ...] = ()
+    """The nodes that it was set for. They keep it through a new job, before that has reported the machine."""
+
+    @property
+    def is_default(self) -> bool:
+        return self.threshold == 1 and self.hold_s is None
 
 
 class StoredSilence(Struct, frozen=True, tag="silence"):
@@ -55,12 +61,14 @@ class MachineTable:
         self.watches: dict[tuple[str, str], dict[MachineId, Watch]] = {}
         """By job and node."""
         self._sensitivities: dict[str, Sensitivity] = {}
+        self.tuned: dict[str, dict[MachineId, str]] = {}
+        """By node, the names of the machines that have a sensitivity."""
         self._silences: dict[tuple[str, str], Silence] = {}
         for row in map(decode_machine_row, rows):
             if isinstance(row, Watch):
                 self.watches.setdefault((row.job, row.node), {})[row.id] = row
             elif isinstance(row, Sensitivity):
-                self._sensitivities[row.machine] = row
+                self._index(row)
             else:
                 self._silences[row.silence.machine, row.silence.site] = row.silence
 
@@ -84,9 +92,8 @@ class MachineTable:
         return self._sensitivities.get(machine) or Sensitivity(machine)
 
     def put_sensitivity(self, sensitivity: Sensitivity) -> None:
-        self._sensitivities[sensitivity.machine] = sensitivity
-        is_default = sensitivity == Sensitivity(sensitivity.machine)
-        self._write(("sensitivity", sensitivity.machine), None if is_default else sensitivity)
+        self._index(sensitivity)
+        self._write(("sensitivity", sensitivity.machine), None if sensitivity.is_default else sensitivity)
 
     def silences(self, time: float) -> list[Silence]:
         return [silence for silence in self._silences.values() if time < silence.until]
@@ -109,6 +116,11 @@ class MachineTable:
             if silence.until < time - KEEP_SILENCE_S:
                 del self._silences[key]
                 self._write(("silence", *key), None)
+
+    def _index(self, sensitivity: Sensitivity) -> None:
+        self._sensitivities[sensitivity.machine] = sensitivity
+        for node, machine_id in sensitivity.places:
+            self.tuned.setdefault(node, {})[machine_id] = sensitivity.machine
 
     def _write(self, key: tuple[object, ...], row: Struct | None) -> None:
         digest = blake3(msgspec.msgpack.encode(key)).hexdigest()[:32]

@@ -46,8 +46,11 @@ class NodeSettings:
         return thresholds
 
     def _content(self, time: float, job: str, node: str) -> bytes:
-        machines = []
-        for machine_id, watch in sorted(self._table.watches.get((job, node), {}).items()):
+        machines = {}
+        for machine_id, name in self._table.tuned.get(node, {}).items():
+            sensitivity = self._table.sensitivity(name)
+            machines[machine_id] = MachineSettings(machine_id, sensitivity.threshold, sensitivity.hold_s)
+        for machine_id, watch in self._table.watches.get((job, node), {}).items():
             name = watch.machine
             sensitivity = self._table.sensitivity(name)
             is_closed: dict[str, bool] = {}
@@ -55,15 +58,14 @@ class NodeSettings:
                 if record.may_recur(time):
                     keys = (part.key for part in record.parts if part.node == node)
                     is_closed = dict.fromkeys(keys, record.verdict is not None) | is_closed
-            settings = MachineSettings(
+            machines[machine_id] = MachineSettings(
                 machine_id,
                 sensitivity.threshold,
                 sensitivity.hold_s,
                 self._table.silenced_until(name, watch.site, time) or 0.0,
                 tuple(key for key in is_closed if is_closed[key]),
             )
-            if settings != MachineSettings(machine_id):
-                machines.append(settings)
+        changed = tuple(machines[each] for each in sorted(machines) if machines[each] != MachineSettings(each))
         entry = self._fleet_state.job_table.get(job)
         thresholds = self.learned_thresholds(entry.job) if entry is not None else {}
-        return msgspec.msgpack.encode(WatchSettings(tuple(machines), thresholds))
+        return msgspec.msgpack.encode(WatchSettings(changed, thresholds))

@@ -150,9 +150,13 @@ class AlarmRecords:
                 self.end(record, new.started_at)
                 record = self._add(new)
                 part = self._add_part(record, Part(node, episode.key, count=min(part.count, episode.count - 1)))
+        if episode.ended_at is None:
+            part.ended_at = None
+        else:  # a node that was stopped learns of an end only when it runs again
+            known_end = part.ended_at if episode.count <= part.count else None
+            part.ended_at = max(record.started_at, min(episode.ended_at, known_end or time))
         record.count += max(0, episode.count - part.count)
         part.revision, part.count = episode.revision, max(part.count, episode.count)
-        part.ended_at = None if episode.ended_at is None else max(record.started_at, min(episode.ended_at, time))
         record.span_s, record.reason = episode.span_s, printable(episode.reason)
         is_highest = (episode.peak or 0.0) >= (record.peak or 0.0)
         merged = (*causes, *record.causes) if is_highest else (*record.causes, *causes)
@@ -250,6 +254,6 @@ def _news_since_closing(record: AlarmRecord, part: Part, episode: Episode) -> fl
     """Return when something began that the verdict cannot have meant, or None."""
     if record.closed_at is None:
         return None
-    if episode.count > part.count and episode.recurred_at > record.closed_at:
+    if episode.count > part.count and (part.ended_at is not None or episode.recurred_at > record.closed_at):
         return episode.recurred_at
     return episode.peak_at if _is_much_worse(record, episode) else None

@@ -87,7 +87,11 @@ def tune(core: Core, now: float, user: str, request: TuneMachine) -> MachineList
         raise Refused(f"{name} cannot be set: {problems[0]}")
     old = Sensitivity(name) if request.reset else core.alarms.table.sensitivity(name)
     hold_s = old.hold_s if request.hold_s is None else request.hold_s
-    core.alarms.table.put_sensitivity(Sensitivity(name, request.threshold or old.threshold, hold_s))
+    core.alarms.table.put_sensitivity(
+        Sensitivity(
+            name, request.threshold or old.threshold, hold_s, tuple((watch.node, watch.id) for watch, _ in owned)
+        )
+    )
     core.alarms.ask_nodes(now)
     return list_machines(core, now, name)
 
@@ -128,7 +132,7 @@ def machine_list(core: Core, now: float, conditions: Mapping[Watch, Condition]) 
         condition = _with_alarms(reported, alarms.records.latest(machine, watch.model), time)
         sensitivity = alarms.table.sensitivity(machine)
         job_hold_s = job.spec["method"].get("hold_s")
-        is_unconfirmed = (watch.job, watch.node) not in alarms.states.reports and sensitivity != Sensitivity(machine)
+        is_unconfirmed = (watch.job, watch.node) not in alarms.states.reports and not sensitivity.is_default
         machines.append(
             Machine(
                 machine=machine,

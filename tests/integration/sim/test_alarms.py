@@ -83,6 +83,67 @@ def test_a_recurrence_after_the_verdict_is_a_new_alarm(world, is_cut_off):
     assert first.ended_at <= second.started_at
 
 
+def restart_without_clock(world):
+    node = world.node_of("a")
+    world.inject_fault("power_loss", "node-1", 1500)
+    node.booted_at, node.wall_error_s = world.kernel.now + 1490, -1500
+
+
+@pytest.mark.parametrize("interruption", ["sensor", "pause", "power", "none"])
+def test_a_closed_alarm_that_was_never_seen_to_end_does_not_hide_the_next_fault(world, interruption):
+    world.run_pump("a", 13.0, 20)
+    world.request("alarms.close", alarms=[1], verdict="fault")
+    if interruption == "pause":
+        world.inject_fault("pause", seconds=400)
+    elif interruption == "power":
+        restart_without_clock(world)
+    world.run_pump("a", None if interruption == "sensor" else 13.0, 1490 if interruption == "power" else 390)
+    world.node_of("a").pumps.cause = "heat" if interruption == "none" else "flow"
+    began_at = world.kernel.now
+    world.run_pump("a", 9.0, 60)
+    (alarm,) = world.alarms("open")
+    assert alarm.started_at >= began_at and f"Alarm {alarm.number}: {alarm.machine}" in world.told
+
+
+def test_a_fault_after_a_long_power_cut_is_another_alarm_although_the_clock_stood_still(world):
+    world.run_pump("a", 2.0, 10)
+    world.run_pump("a", QUIET, 10)
+    restart_without_clock(world)
+    world.run_pump("a", 2.0, 1560)
+    first, second = world.alarms("open")
+    assert second.started_at - first.ended_at > 1500
+
+
+def test_a_verdict_does_not_cover_a_recurrence_that_was_not_reported_yet(world):
+    world.run_pump("a", 2.0, 10)
+    world.run_pump("a", QUIET, 10)
+    world.inject_fault("cut", "node-1", 15)
+    world.run_pump("a", 2.0, 6)
+    world.request("alarms.close", alarms=[1], verdict="normal")
+    world.wait(60)
+    assert [(alarm.kind, alarm.ended_at) for alarm in world.alarms("open")] == [("anomaly", None)]
+
+
+def test_a_named_machine_that_another_node_takes_over_is_listed_once(world):
+    world.run_pump("c", 2.0, 10)
+    world.inject_fault("power_loss", "node-2", 1000)
+    world.node_of("a").pumps.scores["c"] = QUIET
+    world.wait(90)
+    assert [each["node"] for each in world.request("machines.list")["machines"]] == ["node-1"] * 3
+    assert all(alarm.ended_at for alarm in world.alarms())
+
+
+def test_a_threshold_holds_from_the_first_answer_after_a_pause(world):
+    world.request("machines.set", machine="b", threshold=4)
+    world.wait(10)
+    del world.node_of("a").pumps.scores["b"]
+    world.inject_fault("pause", seconds=20)
+    world.wait(60)
+    world.node_of("a").pumps.scores["b"] = 1.5
+    world.wait(10)
+    assert world.states() == ALL_NORMAL and not world.alarms()
+
+
 def test_an_alarm_its_evidence_and_the_settings_outlast_a_restart_without_the_coordinator(world):
     world.request("machines.set", machine="b", threshold=4, hold_s=20)
     world.wait(10)

@@ -195,6 +195,7 @@ ALLOWED = {
     },  # Clock: its start, and the offset for certificates and dates
     "fogctl/fogctl/commands/paper.py": {"time.strftime", "time.gmtime"},  # the date on a report
     "fogctl/fogctl/show/output.py": {"time.strftime", "time.localtime"},  # formats a time of the coordinator
+    "coordinator/fog_coordinator/shell/message_text.py": {"time.localtime", "time.strftime"},  # the same, for a phone
     "fogctl/fogctl/loggers/base.py": {"datetime"},  # the same, in the name of a run
     "learning/fog_learning/training/flower/client.py": {
         "time.time"

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_store import AlarmStore
 from fog_agent.sources.base import Example, MachineHealth, SensorHealth
-from fog_agent.worker.alarms.machine import KeptEvidence, LiveEpisode, SourceRules, WatchedMachine
+from fog_agent.worker.alarms.machine import Interruption, KeptEvidence, LiveEpisode, SourceRules, WatchedMachine
 from fog_agent.worker.alarms.observations import MAX_NAME_CHARS, Observer
 from fog_agent.worker.alarms.traces import Trace, curves
 from fog_agent.worker.events.messages import Answer
@@ -33,7 +33,7 @@ SAVE_CHANGES_EVERY_S: Final = 180.0
 """After a burst, the changes of an episode wait so long, to spare an SD card. A new episode never waits."""
 RETRY_S: Final = 10.0
 UNSAVED_REVISIONS: Final = 1_000_000
-"""A restart skips so many revisions, since the coordinator may have some that were not stored."""
+"""A restart skips at least so many revisions, and a later one more, since the coordinator may have unsaved ones."""
 UNLISTED_S: Final = 5.0
 
 
@@ -136,7 +136,12 @@ class AlarmKeeper:
                 saves_all = is_last or now >= self._saved_all_at + SAVE_ALL_EVERY_S
                 if not (saves_all or (due and now >= self._retry_at and (has_new or self._saves.take(now, 1)))):
                     return
-                due = list(self._live_episodes()) if saves_all else due
+                if saves_all:
+                    due = [
+                        live
+                        for live in self._live_episodes()
+                        if not live.interruption or live.saved is not live.episode
+                    ]
                 rows = [(live.episode, msgspec.msgpack.encode(live.evidence) if live.evidence else b"") for live in due]
                 for live in due:
                     live.saved, live.saved_at = live.episode, at
@@ -184,8 +189,17 @@ class AlarmKeeper:
         return curves([*traces, recent], machine.last_causes, self.clock.fleet_time)
 
     def _restore(self, at: float) -> None:
-        for episode in self._store.episodes_of(self._job):
-            live = LiveEpisode(replace(episode, revision=episode.revision + UNSAVED_REVISIONS), None)
+        """The node cannot tell how long ago an earlier boot was, so only the coordinator joins what has ended in one."""
+        booted_at, _ = self.clock.offsets[-1]
+        for saved_at, stored in self._store.episodes_of(self._job):
+            episode = replace(stored, revision=max(stored.revision + UNSAVED_REVISIONS, int(1000 * at)))
+            live = LiveEpisode(episode, None, is_reported=episode.ended_at is None, saved=episode, saved_at=saved_at)
+            if episode.ended_at is None:
+                live.interruption = Interruption(
+                    saved_at if saved_at >= booted_at else -inf, saved_at + SAVE_ALL_EVERY_S
+                )
+            elif episode.ended_at < booted_at:
+                continue
             rules = self._rules.get(episode.machine.source)
             if rules is None or rules.model != episode.model or not live.may_recur(at):
                 continue

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import secrets
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -40,6 +40,8 @@ MIN_LEAD_S: Final = 60.0
 """Evidence begins this long before its alarm, or three times as long as the model looks back."""
 HISTORY_STEP_S: Final = 60.0
 MIN_SAVE_PAUSE_S: Final = 5.0
+STALE_S: Final = 3600.0
+"""A source may be live and give nothing, such as a folder. Its last answer says nothing after this long."""
 PEAK_STEP: Final = 1.02
 """A peak that is higher by less than this is not worth a report."""
 
@@ -52,6 +54,14 @@ class KeptEvidence(Struct):
     """The one at the peak, and then those of the latest occurrences."""
 
 
+class Interruption(NamedTuple):
+    """An outage or a restart while an episode went on."""
+
+    since: float
+    latest_since: float
+    """After a crash, it is known only roughly when that was."""
+
+
 class LiveEpisode(Struct):
     """An episode that goes on or may recur."""
 
@@ -60,11 +70,12 @@ class LiveEpisode(Struct):
     is_reported: bool = False
     saved: Episode | None = None
     saved_at: float = -inf
+    interruption: Interruption | None = None
 
     def change(self, **fields: Any) -> None:
         is_known = self.is_reported or self.saved is self.episode
         self.episode = replace(self.episode, revision=self.episode.revision + is_known, **fields)
-        self.is_reported = False
+        self.is_reported, self.interruption = False, None
 
     @property
     def has_unsaved_edge(self) -> bool:
@@ -74,7 +85,8 @@ class LiveEpisode(Struct):
     def has_unsaved_evidence(self, at: float) -> bool:
         """It is saved less often as the alarm grows older, so that a power cut loses at most its last third."""
         pause_s = max(MIN_SAVE_PAUSE_S, (self.saved_at - self.episode.started_at) / 2)
-        return self.episode.ended_at is None and self.episode.kind != "unwatched" and at >= self.saved_at + pause_s
+        is_growing = self.episode.ended_at is None and self.episode.kind != "unwatched" and not self.interruption
+        return is_growing and at >= self.saved_at + pause_s
 
     def may_recur(self, at: float) -> bool:
         return self.episode.ended_at is None or at <= self.episode.ended_at + join_s(self.episode.span_s)
@@ -133,8 +145,12 @@ class WatchedMachine:
             self._keep(at, observer.names, observer.point(example, self._score, self.settings.threshold))
         if finding is None:
             return
+        if not self._hold_s:
+            self._filter.forget()
         if not self._hold_s or self._filter.event(answer._replace(fields={"anomaly": finding.is_bad}), self._hold_s):
             self._signal = finding.is_bad
+        if self._signal is not None and (live := self._ongoing(observer.kind)):
+            self._end_if_another_begins(at, live, finding)
         if self._signal is False or self._rules.judges_items:
             self.end(at, ("anomaly", "class"))
         if self._signal and finding.is_bad:
@@ -146,31 +162,46 @@ class WatchedMachine:
             self._unhealthy_since = None
             self.end(at, ("unwatched",))
             score = None if self._score is None else float(f"{self._score:.3g}")
-            return MachineReport(self.id, self._live_state(now), score)
+            return MachineReport(self.id, self._live_state(at, now), score)
         if self._unhealthy_since is None:
             self._unhealthy_since = at
             self._signal, self._score, self._run_length = None, None, 0
             self._filter.forget()
+            for live in filter(None, map(self._ongoing, ("anomaly", "class"))):
+                live.interruption = live.interruption or Interruption(at, at)
         is_connecting = health.state == "connecting"
         is_overdue = at >= self._unhealthy_since + (connecting_grace_s if is_connecting else SILENT_GRACE_S)
-        if is_overdue and not self._ongoing("unwatched"):
+        outage = self._ongoing("unwatched")
+        if is_overdue and (outage is None or outage.interruption):
             reason = printable(health.problem, MAX_PROBLEM_CHARS) or "its source delivers nothing"
-            self._begin(self._unhealthy_since, "unwatched", ()).change(reason=reason)
-        return MachineReport(self.id, "starting" if is_connecting and not self._ongoing("unwatched") else "unwatched")
+            outage = outage or self._begin(self._unhealthy_since, "unwatched", ())
+            outage.change(reason=reason)
+        return MachineReport(self.id, "starting" if is_connecting and outage is None else "unwatched")
 
     def end(self, at: float, kinds: tuple[EpisodeKind, ...] = ("anomaly", "class", "unwatched")) -> None:
         for live in self.episodes:
             if live.episode.ended_at is None and live.episode.kind in kinds:
                 live.change(ended_at=max(at, live.episode.recurred_at))
 
-    def _live_state(self, now: float) -> ReportedState:
+    def _end_if_another_begins(self, at: float, live: LiveEpisode, finding: Finding) -> None:
+        """Neither a verdict nor a long time without answers may hide the next fault in the last one."""
+        episode, interruption = live.episode, live.interruption
+        goes_on = finding.is_bad and have_same_cause(episode.causes, finding.causes)
+        if interruption and at > interruption.since + join_s(episode.span_s) + episode.span_s:
+            live.change(ended_at=at if goes_on else min(at, interruption.latest_since))
+        elif finding.is_bad and not goes_on and episode.key in self.settings.closed and (finding.ratio or 1) >= 1:
+            live.change(ended_at=at)
+        elif interruption:
+            live.change()  # the coordinator may have taken it for ended
+
+    def _live_state(self, at: float, now: float) -> ReportedState:
         if self._ongoing("anomaly") or self._ongoing("class"):
             return "alarm"
         if self._hold_s and self._filter.is_unsettled(now):
             return "unsettled"
         if not self._is_learned:
             return "unlearned"
-        return "watched" if self._signal is None else "normal"
+        return "watched" if self._signal is None or at > self.answered_at + max(STALE_S, self._span_s) else "normal"
 
     @property
     def _hold_s(self) -> float:

@@ -88,6 +88,8 @@ class AlarmService:
         self._sent_essentials: object = None
         self._sent_at = -inf
         self._is_closing = False
+        self._faulty_sources: set[str] = set()
+        self._log_throttle = LogThrottle()
         self._inbox = queue.SimpleQueue[SignedSettings | AlarmClock | None]()
         self._thread = threading.Thread(target=self._run, name="alarms", daemon=True)
         with self._keeper.noting_problems():
@@ -118,6 +120,8 @@ class AlarmService:
             health, signature = feed.condition()
             if signature is None and health.state == "live":
                 health = replace(health, state="connecting", problem="the model is not loaded")
+            if name in self._faulty_sources:
+                health = replace(health, state="failed", problem="internal error; the worker's log has the details")
             machines += self._keeper.check(
                 now, name, health, connecting_grace_s(self._setup.sources[name].kind, signature)
             )
@@ -153,11 +157,22 @@ class AlarmService:
     def _follow(
         self, source: str, examples: Sequence[Example], answers: Sequence[Answer], signature: Signature
     ) -> None:
-        if self._keeper.follow(source, examples, answers, signature) and self._inbox.empty():
-            self._inbox.put(None)
+        try:
+            if self._keeper.follow(source, examples, answers, signature) and self._inbox.empty():
+                self._inbox.put(None)
+        except Exception as error:  # the site's events must go on
+            self._log_fault(error)
+            self._faulty_sources.add(source)
+        else:
+            self._faulty_sources.discard(source)
+
+    def _log_fault(self, error: Exception) -> None:
+        """Its text may quote a reading."""
+        if self._log_throttle.add()[1]:
+            trace = "".join(traceback.format_tb(error.__traceback__))
+            log.error("alarms cannot be followed error=%s\n%s", type(error).__name__, trace)
 
     def _run(self) -> None:
-        log_throttle = LogThrottle()
         while not self._is_closing:
             try:
                 frame = self._inbox.get(timeout=TICK_S)
@@ -165,12 +180,8 @@ class AlarmService:
                 frame = None
             try:
                 self.step(time.monotonic(), frame)
-            except (
-                Exception
-            ) as error:  # its text may quote a reading. Without updates, the coordinator raises an alarm.
-                if log_throttle.add()[1]:
-                    trace = "".join(traceback.format_tb(error.__traceback__))
-                    log.error("alarms cannot be followed error=%s\n%s", type(error).__name__, trace)
+            except Exception as error:  # without updates, the coordinator raises an alarm
+                self._log_fault(error)
         self._keeper.save(time.monotonic(), is_last=True)
 
     def _take_settings(self, settings: SignedSettings, now: float) -> None:

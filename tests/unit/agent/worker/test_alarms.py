@@ -85,6 +85,14 @@ def test_the_history_outlasts_a_restart_with_its_spikes_and_gaps(tmp_path):
     assert max(filter(None, history.scores)) == 7 and min(filter(None, history.quantities[1].low)) == 32
 
 
+def test_an_old_answer_or_an_internal_error_is_not_normal(tmp_path, monkeypatch):
+    node = Node(tmp_path).run(0.1, 1)
+    node.service.step(4000)
+    monkeypatch.setattr(Observer, "finding", None)
+    node.run(0.1, 1)
+    assert [update.worker.machines[0].state for update in node.updates] == ["normal", "watched", "unwatched"]
+
+
 def test_a_long_trace_is_thinned_and_joins_one_with_other_quantities():
     old, new = Trace(("x",)), Trace(("y", "x"))
     for at in range(5000):
@@ -135,7 +143,7 @@ def test_the_oldest_evidence_goes_when_there_is_too_much(tmp_path, monkeypatch):
     assert [bool(store.evidence(key, str)) for key in "xyz"] == [False, True, True]
 
 
-@pytest.mark.parametrize("problem", ["damaged", "newer"])
+@pytest.mark.parametrize("problem", ["damaged", "format version 2"])
 def test_a_store_that_cannot_be_used_is_left_alone_and_stops_no_alarm(tmp_path, problem):
     file = AlarmStore(tmp_path).file
     file.parent.mkdir()

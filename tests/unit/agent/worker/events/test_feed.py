@@ -85,7 +85,7 @@ class Collector:
     def start(self):
         pass
 
-    def add(self, answers):
+    def add(self, answers, settings):
         for answer in answers:
             self.answers.put(answer)
 
