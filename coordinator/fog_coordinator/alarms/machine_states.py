@@ -26,6 +26,7 @@ from fog_common.wire.serving.sources import MAX_MACHINES, MAX_PROBLEM_CHARS
 from fog_common.wire.text import printable
 from fog_coordinator.alarms.consent import missing_consent
 from fog_coordinator.alarms.machine_table import MachineTable, Watch
+from fog_coordinator.placement.node_selection import matching_nodes
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobTable
 from fog_coordinator.state.jobs.source_reports import MAX_REPORT_AGE_S, sources_on
@@ -98,7 +99,7 @@ class MachineStates:
         """Follow the jobs, and return the condition of each machine."""
         running = [entry.job for entry in self._jobs.placed if entry.job.state == RUNNING and entry.job.source_names]
         for job in running:
-            for node in filter(None, map(self._nodes.get, job.roster)):
+            for node in self._wanted_nodes(job):
                 known = {machine.source for machine in self._table.watches.get((job.id, node.node), ())}
                 for source in sorted(sources_on(job, node).keys() - known):
                     self._add_watch(job, node, MachineId(source))
@@ -125,6 +126,15 @@ class MachineStates:
             return None
         is_metered = node.metered or (node.link is not None and node.link.metered)
         return report if now < report.at + (METERED_REPORT_EVERY_S if is_metered else REPORT_EVERY_S) + 60 else None
+
+    def _wanted_nodes(self, job: Job) -> list[Node]:
+        """Return the job's members, and the nodes that it wants but that cannot join, such as for lack of memory."""
+        selection, members = self._jobs[job.id].file.nodes, set(job.roster)
+        others = (
+            node for node in self._nodes if node.online and not node.exclusion_reason and node.node not in members
+        )
+        wanted = matching_nodes(selection, others) if selection.count is None else ()
+        return [*filter(None, map(self._nodes.get, job.roster)), *wanted]
 
     def _add_watch(self, job: Job, node: Node, machine: MachineId) -> None:
         if job.serving is not None:

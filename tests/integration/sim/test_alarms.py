@@ -253,6 +253,12 @@ def test_a_machine_is_never_normal_for_want_of_a_report(monkeypatch, tmp_path):
     assert [(alarm.node, alarm.kind) for alarm in world.alarms()] == [("node-3", "unwatched"), ("node-2", "unwatched")]
 
 
+def test_the_machine_of_a_node_that_cannot_join_is_not_watched(world):
+    world.nodes["node-3"].profile = replace(world.nodes["node-3"].profile, version="0.3.0")
+    equip(world, "node-3", pump="mqtt")
+    assert world.states()["node-3/pump"] == "unwatched" and "does not run on node-3" in world.attention()[0].text
+
+
 def test_what_a_node_reports_is_checked(world):
     episode = Episode(
         key="k",
