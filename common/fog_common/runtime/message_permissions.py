@@ -41,6 +41,7 @@ from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.data.recordings import RecordingAnswer, RecordingQuery
 from fog_common.wire.files.chunks import ChunkQuery, ChunkRefusal
 from fog_common.wire.security.enrolment import EnrolAnswer, EnrolRequest, Renewal, TrustUpdate
+from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport
 
 Party = Literal["node", "coordinator", "operator", "host"]
 """Who sends or receives. "node" is a node's agent, "operator" is a user who manages nodes and jobs, and "host" is the
@@ -127,6 +128,20 @@ RULES: Final = (
     ),
     MessageRule(
         ExampleAnswer, "node", "that was asked", "coordinator", "the encrypted answer goes to the operator who asked"
+    ),
+    MessageRule(
+        AlarmReport,
+        "node",
+        "that has announced its consent",
+        "coordinator",
+        "the alarms and states of its own sources are stored",
+    ),
+    MessageRule(
+        AlarmReceipt,
+        "coordinator",
+        "",
+        "node",
+        "the node stops repeating a report, and takes the time and the signed settings",
     ),
     MessageRule(
         EnrolRequest,

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.api.requests import ReadJob
+from fog_common.wire.data.examples import OrderContent
 from fog_common.wire.data.recordings import ENDS_EARLY, RecordedDataset, RecordingState
 from fog_common.wire.serving.monitoring import DriftState
 from fog_coordinator.api import serving_status
@@ -43,6 +44,7 @@ from support.paths import ROOT, TESTS
 from support.rollouts import RolloutWorld
 from support.serving import ServingWorld
 from support.terminal import SimClient, Terminal
+from support.watched_fleet import WatchedWorld
 
 GOLDEN = TESTS / "golden" / "screens"
 NODES = [
@@ -338,6 +340,24 @@ def drift(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.run_commands("drift m --forget --node node-3", "drift", request_delay_s=1.0)
 
 
+def alarms(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One pump clogs, another's sensor dies, and a third node lacks the consent."""
+    world = WatchedWorld(monkeypatch, Path.cwd(), withholding=True)
+    world.run_pump("c", None, 30)
+    world.run_pump("a", 13.0, 40)
+    node = world.node_of("a")
+
+    def evidence(_, client, alarm, erase=False):
+        return node.service.show("erase" if erase else "evidence", OrderContent(episodes=alarm.episodes), node.now)
+
+    monkeypatch.setattr("foglearn.labelling.Labeller.evidence", evidence)
+    terminal.client = SimClient(world)
+    terminal.run_commands("status", "alarms list", "alarms machines", "alarms show 2", "alarms ack 2")
+    terminal.run_commands("alarms close 2 --fault clog", "alarms erase 2", "alarms forget c")
+    terminal.run_commands("alarms silence a --for 2h", "alarms set b --threshold 2", request_delay_s=2.0)
+    terminal.run_commands("alarms test", code=2)
+
+
 def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A module is signed and pushed; no node trusts its key."""
     monkeypatch.setattr(Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(bytes(32)))
@@ -443,6 +463,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         rollouts,
         loops,
         drift,
+        alarms,
         catalogue,
         local,
     ],

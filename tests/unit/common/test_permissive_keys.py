@@ -40,7 +40,7 @@ def nullable(kind: Any, key: str = "") -> set[str]:
 
 
 def test_every_key_that_takes_null_is_known_to_open_access_or_not():
-    harmless = ("energy.", "links.", "providers", "sd_card", "sources.", "brokers.")
+    harmless = ("energy.", "links.", "providers", "sd_card", "sources.", "brokers.", "policy.alarms")
     assert {key for key in nullable(kinds.type_info(agent.AgentConfig)) if not key.startswith(harmless)} == set(
         agent.PERMISSIVE_IF_EMPTY
     )

@@ -167,7 +167,7 @@ class WatchedMachine:
             self._unhealthy_since = at
             self._signal, self._score, self._run_length = None, None, 0
             self._filter.forget()
-            for live in filter(None, map(self._ongoing, ("anomaly", "class"))):
+            for live in filter(None, (self._ongoing("anomaly"), self._ongoing("class"))):
                 live.interruption = live.interruption or Interruption(at, at)
         is_connecting = health.state == "connecting"
         is_overdue = at >= self._unhealthy_since + (connecting_grace_s if is_connecting else SILENT_GRACE_S)

@@ -158,7 +158,9 @@ def test_the_requests_of_these_tests_cover_every_command() -> None:
         "broker.crl",
         "ca.status",
     }  # tests/unit/coordinator/fleet/test_enrolment.py asks them over the wire
-    assert {request.command for request in (*REQUESTS, *ROLLOUTS, *LOOPS)} == set(API_REQUESTS) - with_a_ca
+    # tests/integration/fogctl/test_alarms.py asks these of a fleet with machines
+    of_alarms = {command for command in API_REQUESTS if command.startswith(("alarms.", "machines."))}
+    assert {request.command for request in (*REQUESTS, *ROLLOUTS, *LOOPS)} == set(API_REQUESTS) - with_a_ca - of_alarms
 
 
 def test_every_reply_round_trips_over_the_wire(world: CoordinatorWorld) -> None:
