@@ -33,6 +33,8 @@ BACKENDS: Final = {
     "sums": ("fog_learning.training.backends.sums", "SumsBackend"),
     "photo_baseline": ("fog_learning.training.backends.photo_baseline", "PhotoBaselineBackend"),
     "baseline": ("fog_learning.training.backends.baseline", "BaselineBackend"),
+    "photo_baseline_refit": ("fog_learning.training.backends.photo_baseline_refit", "PhotoRefitBackend"),
+    "baseline_refit": ("fog_learning.training.backends.baseline_refit", "RefitBackend"),
     "detector": ("fog_learning.training.backends.detector", "DetectorBackend"),
     "onnx": ("fog_learning.serving.runtime.onnx_backend", "OnnxBackend"),
     "exports": ("fog_learning.serving.export.backend", "ExportBackend"),

@@ -37,7 +37,11 @@ FEATURE: Final = Feature(
             conflict_unless_default(f"data.{key}", _WHOLE_RECORDING)
             for key in ("train_limit", "test_limit", "partition")
         ),
-        Conflict("retrain", _WHOLE_RECORDING),
+        Conflict(
+            "retrain",
+            "a refit changes the baselines of single machines, which secure aggregation hides; train anew instead",
+            lambda job: bool(job.retrain and job.privacy.secure),
+        ),
         _with_implied_keys,
     ),
 )

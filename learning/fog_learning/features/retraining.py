@@ -55,7 +55,7 @@ _CAPTURED_ROW_CONFLICTS: Final = (
 WITHOUT_OLD_ROWS: Final = Feature(
     "retrain.old_rows",
     "Retraining on captured examples",
-    when=lambda job: job.retrain and not job.retrain.old_rows,
+    when=lambda job: job.retrain and not job.retrain.old_rows and not job.learns_machines,
     error_template="{key}: this does not go with retraining on captured examples, because {reason}",
     rules=(
         *_CAPTURED_ROW_CONFLICTS,

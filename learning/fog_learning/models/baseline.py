@@ -24,6 +24,7 @@ from fog_common.wire.data.baselines import (
     MachineName,
 )
 from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.serving.verdicts import Teaching, VerdictKeys
 from fog_common.wire.types import MAX_FLEET_ITEMS
 from fog_learning.job.model_traits import BASELINE, KMEANS
 from fog_learning.job.pretrained import pinned_or_refuse
@@ -35,6 +36,7 @@ BASELINES_FORMAT: Final = 1
 BASELINES_TENSOR: Final = "baselines"
 """The one tensor of a result, whose bytes are a `FleetBaselines` in msgpack."""
 MAX_STATES: Final = 6
+MAX_TAUGHT_STATES, MAX_TAUGHT_LONG_STATES = 12, 4
 THRESHOLD_SCORE: Final = 1.0
 
 Amount = Annotated[float, Meta(ge=0, le=1e15)]
@@ -64,6 +66,14 @@ class Baseline(Struct, frozen=True):
         return all(gaussian.fits(quantities) for gaussian in (*self.states, self.long) if gaussian)
 
 
+class TaughtState(Struct, frozen=True):
+    """A further state, from alarms that were normal."""
+
+    keys: VerdictKeys
+    gaussian: Gaussian
+    is_long: bool = False
+
+
 class Coverage(Struct, frozen=True):
     """How much a recording holds, and how its windows score."""
 
@@ -84,10 +94,13 @@ class MachineBaseline(Struct, frozen=True):
     own: Baseline | None = None
     """It is kept even if the fleet's is used, for a later refit."""
     uses_own: bool = False
+    taught: Annotated[tuple[TaughtState, ...], Meta(max_length=MAX_TAUGHT_STATES + MAX_TAUGHT_LONG_STATES)] = ()
+    teaching: Teaching = Teaching()
 
     def fits(self, quantities: int) -> bool:
         has_columns = {*self.lacks} < {*range(quantities)}
-        return has_columns and (self.own.fits(quantities) if self.own else not self.uses_own)
+        taught_fit = all(state.gaussian.fits(quantities) for state in self.taught)
+        return has_columns and taught_fit and (self.own.fits(quantities) if self.own else not self.uses_own)
 
 
 class FleetBaselines(Struct, frozen=True):
@@ -100,13 +113,21 @@ class FleetBaselines(Struct, frozen=True):
     slots: Annotated[tuple[int, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     """Those of the job whose machines have arrived."""
     format: int = BASELINES_FORMAT
+    fleet_rows: Amount = 0.0
+    """In a refitted version, how many rows the fleet's baseline is from."""
 
     def baseline_of(self, machine: MachineBaseline) -> Baseline:
         return machine.own if machine.own and machine.uses_own else self.fleet
 
     def for_signature(self) -> Baselines:
         machines = (
-            LearnedMachine(each.name, each.uses_own, self.baseline_of(each).long_rows, each.lacks)
+            LearnedMachine(
+                each.name,
+                each.uses_own or bool(each.taught),
+                self.baseline_of(each).long_rows,
+                each.lacks,
+                each.teaching.taught_at,
+            )
             for each in self.machines
         )
         return Baselines(tuple(machines), self.fleet.long_rows, self.optional)

@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 from fog_common.errors import ConfigError
 from fog_common.wire import tensors
 from fog_common.wire.data.baselines import MAX_LEARNED_MACHINES, Baselines, LearnedMachine, MachineName
+from fog_common.wire.serving.verdicts import Teaching
 from fog_common.wire.types import MAX_FLEET_ITEMS
 from fog_learning.models.baseline import Amount, decode_stored
 from fog_learning.models.layers import Shape
@@ -75,6 +76,7 @@ class Camera(Struct, frozen=True):
     """Without any, it has the fleet's baseline, and its photos are in the fleet's tallies."""
     tallies: Tallies = Tallies()
     unusual: Annotated[tuple[UnusualPhoto, ...], Meta(max_length=MAX_NAMED_PHOTOS)] = ()
+    teaching: Teaching = Teaching()
 
 
 class PhotoBaselines(Struct, frozen=True):

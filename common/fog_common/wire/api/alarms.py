@@ -9,10 +9,12 @@ from msgspec import Struct
 AlarmKind = Literal["anomaly", "class", "unwatched", "unreachable"]
 Verdict = Literal["normal", "fault", "expected"]
 MachineState = Literal[
-    "alarm", "unwatched", "unknown", "withheld", "unsettled", "unlearned", "starting", "watched", "normal"
+    "alarm", "unwatched", "unknown", "withheld", "unsettled", "unlearned", "learning", "starting", "watched", "normal"
 ]
 """The worst comes first. docs/how-to/alarms.md explains them."""
 
+VerdictEffect = Literal["pending", "learned", "test", "conflict", "untested", "none"]
+DEFAULT_LEARNING_S: Final = 7 * 86_400.0
 MAX_LISTED_ALARMS: Final = 1000
 MAX_NOTE_CHARS: Final = 500
 MAX_SILENCE_S: Final = 30 * 86_400
@@ -53,6 +55,14 @@ class Alarm(Struct, frozen=True, kw_only=True):
     note: str
     episodes: tuple[str, ...]
     """The keys of its evidence on the node. This field is internal."""
+    provisional: bool = False
+    """Whether it began while its machine was learning."""
+    effect: VerdictEffect | None = None
+    """What its verdict, or taking that back, has done to the model. `conflict` and `untested` wait for a person."""
+    effect_text: str = ""
+    """The same in words, with the remedy. For a provisional alarm without a verdict, it says what happens without one."""
+    conflicts: tuple[int, ...] = ()
+    """The alarms whose verdicts conflict with this one's, or whose tests are missing."""
 
 
 class AlarmList(Struct, frozen=True, kw_only=True):
@@ -97,6 +107,8 @@ class Machine(Struct, frozen=True, kw_only=True):
     settings_pending: bool
     """Whether the node has yet to confirm a change."""
     silenced_until: float | None
+    learning: str = ""
+    """Such as `learning, day 2 of 7`, whatever its state. It is empty outside a learning period."""
 
 
 class MachineList(Struct, frozen=True, kw_only=True):
@@ -105,6 +117,28 @@ class MachineList(Struct, frozen=True, kw_only=True):
     """The worst state first, and then by name."""
     silences: tuple[Silence, ...]
     """Those that hold now."""
+
+
+class WatchStatus(Struct, frozen=True, kw_only=True):
+    """What `fogctl watch` does with one source."""
+
+    model: str
+    source: str
+    user: str
+    state: Literal["recording", "training", "starting", "learning", "watching", "stopped"]
+    """The first three lead to the first model. It is `learning` while any of its machines is."""
+    line: str
+    """What it does or waits for."""
+    problems: tuple[str, ...] = ()
+    """What a person must mend, each with the remedy."""
+    notes: tuple[str, ...] = ()
+    """Such as which quantities it watches, and which it leaves out."""
+    version: int = 0
+    """The one that is served."""
+
+
+class WatchList(Struct, frozen=True):
+    watches: tuple[WatchStatus, ...]
 
 
 class Delivery(Struct, frozen=True, kw_only=True):

@@ -36,6 +36,8 @@ from fog_common.wire.api.alarms import (
     Deliveries,
     MachineList,
     Verdict,
+    WatchList,
+    WatchStatus,
 )
 from fog_common.wire.api.attention import AttentionList
 from fog_common.wire.api.authority import CaStatus
@@ -72,6 +74,7 @@ from fog_common.wire.data.recordings import RecordingDuration, RecordingOrder
 from fog_common.wire.files.modules import ShippedModule
 from fog_common.wire.serving.alarms import HoldTime, ThresholdFactor
 from fog_common.wire.serving.deployment import Precision, StoredFile
+from fog_common.wire.serving.verdicts import GivenVerdict
 from fog_common.wire.types import (
     MAX_ITEMS,
     CertificateBytes,
@@ -640,6 +643,19 @@ class CloseAlarms(ApiRequest[AlarmList], frozen=True):
     fault: ShortStr = ""
     """What the fault was, such as `clog`."""
     note: Note = ""
+    force: bool = False
+    """Learn from it although tests of the machine have expired or are out of reach."""
+    signed: Annotated[tuple[GivenVerdict, ...], Meta(max_length=MAX_LISTED_ALARMS)] = ()
+    """The verdicts with the operator's signature, which a node with a certificate asks for. This field is internal."""
+
+
+class ReopenAlarms(ApiRequest[AlarmList], frozen=True):
+    """Take verdicts back, with what the model has learned from them."""
+
+    command, reply_type, required_role = "alarms.reopen", AlarmList, "submit"
+    alarms: AlarmNumbers
+    signed: Annotated[tuple[GivenVerdict, ...], Meta(max_length=MAX_LISTED_ALARMS)] = ()
+    """As in `alarms.close`."""
 
 
 class SilenceAlarms(ApiRequest[MachineList], frozen=True):
@@ -677,6 +693,47 @@ class TuneMachine(ApiRequest[MachineList], frozen=True):
     hold_s: HoldTime | None = None
     reset: bool = False
     """Return to the learned threshold and the job's hold time first."""
+
+
+LearningTime = Annotated[float, Meta(ge=1, le=90 * 86_400)]
+
+
+class StartWatch(ApiRequest[WatchStatus], frozen=True):
+    """Record a source, train on it, serve the model and go on learning. A watch that was stopped goes on."""
+
+    command, reply_type, required_role = "watch.start", WatchStatus, "submit"
+    model: Id
+    training: dict[str, Any]
+    """The job file of `baseline`. The coordinator adds the nodes, and a sensor's quantities and windows if it lacks them."""
+    serving: dict[str, Any]
+    """The job file that serves the model from one source. Its selection of nodes is that of the watch."""
+    learning_s: LearningTime | None = None
+    """The learning period. By default it stays as it is, and is a week at first."""
+    notify_provisional: bool = False
+    """Whether provisional alarms send messages too."""
+
+
+class ListWatches(ApiRequest[WatchList], frozen=True):
+    """List the watches, or the one with this model or source."""
+
+    command, reply_type = "watch.list", WatchList
+    model: ShortStr = ""
+
+
+class StopWatch(ApiRequest[WatchStatus], frozen=True):
+    """Stop the watch with this model or source. The model and the alarms stay."""
+
+    command, reply_type, required_role = "watch.stop", WatchStatus, "submit"
+    model: ShortStr
+
+
+class RelearnMachine(ApiRequest[MachineList], frozen=True):
+    """Begin a machine's learning period anew. Only the owner of its watch or an admin may."""
+
+    command, reply_type, required_role = "machines.relearn", MachineList, "submit"
+    machine: MachineName
+    learning_s: LearningTime | None = None
+    """By default that of its watch."""
 
 
 class ForgetMachine(ApiRequest[MachineList], frozen=True):

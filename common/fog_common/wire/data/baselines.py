@@ -42,6 +42,8 @@ class LearnedMachine(Struct, frozen=True, omit_defaults=True):
     """Whether it is judged by its own baseline, and not by the fleet's."""
     long_rows: LongRows = 0
     lacks: Columns = ()
+    taught_at: float = 0.0
+    """The time of the latest verdict that it has learned from."""
 
 
 class Baselines(Struct, frozen=True, omit_defaults=True, dict=True):

@@ -14,6 +14,7 @@ from msgspec import Meta, Struct
 from fog_common.ids import Id
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_MACHINES, MAX_SOURCES, SOURCE_KINDS, Problem, SourceKind
+from fog_common.wire.serving.verdicts import MAX_SENT_VERDICTS, GivenVerdict, LearningPeriod, Time, VerdictReceipt
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS, CertificateBytes, NonNegativeFloat, NonNegativeInt, ShortBytes, ShortStr
 
@@ -30,7 +31,6 @@ SILENT_GRACE_S: Final = 10.0
 """How long a source may be silent or failed before that is an alarm."""
 CONSENT_LINE: Final = "alarms: {evidence_days: 30}"
 
-Time = Annotated[float, Meta(ge=0, le=1e11)]
 Score = Annotated[float, Meta(ge=0, le=MAX_SCORE)]
 """As a multiple of the threshold."""
 ThresholdFactor = Annotated[float, Meta(ge=0.01, le=1e6)]
@@ -90,6 +90,10 @@ class WatchReport(Struct, frozen=True, array_like=True):
     """Settings must repeat it. The worker chooses another whenever it takes some, so none can be replayed."""
     settings_digest: ShortStr
     machines: Annotated[tuple[MachineReport, ...], Meta(max_length=MAX_SOURCES * MAX_MACHINES)]
+    verdicts: Annotated[tuple[VerdictReceipt, ...], Meta(max_length=MAX_SENT_VERDICTS)] = ()
+    """For those in its present settings."""
+    learning_problem: Problem = ""
+    """Why its machines learn nothing in their learning periods, and what to do."""
 
 
 class AlarmReport(Struct, frozen=True, tag="AlarmReport", omit_defaults=True):
@@ -109,6 +113,8 @@ class MachineSettings(Struct, frozen=True, omit_defaults=True):
     silenced_until: Time = 0.0
     closed: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] = ()
     """The episodes that no recurrence may join."""
+    learning: LearningPeriod | None = None
+    """Until a served version has seen all of it."""
 
 
 class WatchSettings(Struct, frozen=True, omit_defaults=True):
@@ -116,6 +122,8 @@ class WatchSettings(Struct, frozen=True, omit_defaults=True):
     """Those that differ from the defaults."""
     thresholds: Annotated[dict[NonNegativeInt, NonNegativeFloat], Meta(max_length=MAX_ITEMS)] = {}
     """By version, for the models whose answers do not tell it."""
+    verdicts: Annotated[tuple[GivenVerdict, ...], Meta(max_length=MAX_SENT_VERDICTS)] = ()
+    """Those that the node has yet to confirm."""
 
 
 class SignedSettings(Struct, frozen=True, tag="settings"):

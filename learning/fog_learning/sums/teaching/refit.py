@@ -1,0 +1,193 @@
+"""Decides what a machine learns. Nothing is taken over that would hide a confirmed fault, or cannot be tested on one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Generic
+
+import numpy as np
+from msgspec.structs import replace
+
+from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS, MAX_REVIEWED, Effect, GivenVerdict, Outcome, Teaching
+from fog_learning.sums.teaching.interfaces import BaseT, Fitter, TaughtT
+from fog_learning.sums.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording, is_caught
+
+MAX_UNASKED_LESSONS: Final = 12
+
+
+class MachineRefit(Generic[BaseT, TaughtT]):
+    """Takes what the parent version has for a machine. After `run`, `base`, `taught` and `teaching` are the new ones.
+
+    It depends only on the parent and on what the node has stored, so a refit that was lost can simply be repeated.
+    """
+
+    def __init__(
+        self,
+        fitter: Fitter[BaseT, TaughtT],
+        base: BaseT,
+        taught: Sequence[TaughtT],
+        teaching: Teaching,
+        data: MachineData,
+    ) -> None:
+        self.base, self.taught, self.teaching = base, taught, teaching
+        self.has_new_base = False
+        self.tests: dict[str, AlarmSample] = {}
+        self._fitter, self._data = fitter, data
+        self._outcomes = {each.key: each for each in teaching.outcomes}
+        verdicts = [(lesson, lesson.given) for lesson in data.lessons if lesson.given]
+        self._verdicts = sorted(verdicts, key=lambda pair: pair[1].at)
+        self._news = [
+            (lesson, given)
+            for lesson, given in self._verdicts
+            if given.key not in self._outcomes or given.at > self._outcomes[given.key].at
+        ]
+
+    def run(self, follows_recording: bool) -> bool:
+        """Return whether there was anything to do. Without `follows_recording`, only a new verdict is a reason."""
+        recording, before = self._data.recording, self.teaching
+        has_grown = recording is not None and (
+            recording.period.since > before.since or (recording.period.key == before.period and not before.is_complete)
+        )
+        relearns = (follows_recording and has_grown) or any(
+            before.held_by or (lesson.is_provisional and (given.verdict != "normal" or given.key in self._outcomes))
+            for lesson, given in self._news
+        )
+        if not (self._news or relearns):
+            return False
+        self._take_back()
+        self._collect_tests()
+        if recording and relearns and recording.period.since >= before.since:
+            self._relearn(recording)
+        self._uncover_faults()
+        for lesson, given in self._verdicts:
+            if given.verdict == "normal":
+                self._teach_verdict(lesson, given)
+        if recording and relearns and recording.period.key == self.teaching.period:
+            self._teach_unasked(
+                recording, chooses_review=not (before.is_complete and before.period == self.teaching.period)
+            )
+        outcomes = sorted(self._outcomes.values(), key=lambda each: (each.effect in ("test", "expired"), each.at))
+        self.teaching = replace(self.teaching, outcomes=tuple(outcomes[-MAX_KEPT_VERDICTS:]))
+        return True
+
+    def _note(self, given: GivenVerdict | Outcome, effect: Effect, others: Sequence[str] = ()) -> None:
+        self._outcomes[given.key] = Outcome(given.key, given.at, effect, tuple(others[:MAX_KEPT_VERDICTS]))
+
+    def _with_effect(self, *effects: Effect) -> list[Outcome]:
+        return [each for each in self._outcomes.values() if each.effect in effects]
+
+    def _missed(self, base: BaseT, taught: Sequence[TaughtT]) -> set[str]:
+        return {
+            key
+            for key, sample in self.tests.items()
+            if not is_caught((self._fitter.scores(base, taught, sample) > sample.threshold).tolist())
+        }
+
+    def _drop(self, keys: set[str]) -> None:
+        """Other verdicts may share what is dropped. They are taught again if their evidence is still there."""
+        shared = {key for each in self.taught if keys.intersection(each.keys) for key in each.keys}
+        self.taught = [each for each in self.taught if keys.isdisjoint(each.keys)]
+        for outcome in self._with_effect("learned"):
+            if outcome.key in shared:
+                self._note(outcome, "no_evidence")
+
+    def _take_back(self) -> None:
+        for lesson, given in self._news:
+            earlier = self._outcomes.get(given.key)
+            if given.verdict == "normal":
+                is_kept = earlier is not None and earlier.effect == "learned" and lesson.read() is None
+                self._note(given, "learned" if is_kept else "no_evidence")
+                continue
+            self._drop({given.key, *(given.episodes if given.verdict else ())})
+            was_test = earlier is not None and earlier.effect in ("test", "expired")
+            self._note(given, "ignored" if given.verdict != "fault" else "test" if was_test else "no_evidence")
+
+    def _collect_tests(self) -> None:
+        is_waived = any(given.force for _, given in self._news)
+        for outcome in self._with_effect("test", "expired"):
+            self._note(outcome, "waived" if is_waived else "expired")
+        for lesson, given in self._verdicts:
+            if given.verdict == "fault" and (sample := lesson.read()) and sample.inputs:
+                self.tests[given.key] = sample
+                self._note(given, "test")
+
+    def _relearn(self, recording: PeriodRecording) -> None:
+        period, before = recording.period, self.teaching
+        if period.key == before.period and recording.count < before.count:  # the node has lost a part of it
+            self.teaching = replace(before, is_complete=before.is_complete or recording.is_complete)
+            return
+        left_out = [
+            lesson
+            for lesson, given in self._verdicts
+            if lesson.is_provisional and given.verdict in ("fault", "expected")
+        ]
+        base = self._fitter.learn(recording, left_out)
+        if base is None and not recording.is_complete:
+            return
+        if period.key != before.period:
+            before, self.taught = Teaching(period=period.key, since=period.since), []
+            for outcome in self._with_effect("expired", "learned"):
+                self._note(outcome, "waived" if outcome.effect == "expired" else "ignored")
+        held_by = {each.key for each in self._with_effect("expired")}
+        if base is not None:
+            held_by |= self._missed(base, ())
+        self.teaching = replace(
+            before,
+            is_complete=recording.is_complete,
+            count=recording.count,
+            held_by=tuple(sorted(held_by))[:MAX_KEPT_VERDICTS],
+        )
+        if base is not None and not held_by:
+            self.base, self.has_new_base = base, True
+            at_hand = {lesson.key for lesson in self._data.lessons if lesson.read()}
+            self.taught = [each for each in self.taught if not at_hand.issuperset(each.keys)]
+
+    def _uncover_faults(self) -> None:
+        """A fault may be confirmed after something like it was learned."""
+        hidden_anyway = self._missed(self.base, ())
+        if self._missed(self.base, self.taught) <= hidden_anyway:
+            return
+        kept: list[TaughtT] = []
+        for each in list(self.taught):
+            if self._missed(self.base, [*kept, each]) <= hidden_anyway:
+                kept.append(each)
+            else:
+                self._drop({*each.keys})
+
+    def _teach(self, key: str, sample: AlarmSample) -> tuple[Effect, list[str]]:
+        taught = self._fitter.teach(self.base, self.taught, key, sample)
+        if list(taught) == list(self.taught):
+            return "learned", []
+        if lost := self._missed(self.base, taught) - self._missed(self.base, self.taught):
+            return "conflict", sorted(lost)
+        if expired := self._with_effect("expired"):
+            return "untested", [each.key for each in expired]
+        self.taught = taught
+        return "learned", []
+
+    def _teach_verdict(self, lesson: Lesson, given: GivenVerdict) -> None:
+        is_learned = self._outcomes[given.key].effect == "learned"
+        if given.at < self.teaching.since:
+            self._note(given, "ignored")
+        elif is_learned and not self.has_new_base and any(given.key in each.keys for each in self.taught):
+            pass
+        elif sample := lesson.read():
+            self._note(given, *self._teach(given.key, sample))
+        elif not is_learned:
+            self._note(given, "no_evidence")
+
+    def _teach_unasked(self, recording: PeriodRecording, chooses_review: bool) -> None:
+        """A baseline leaves out what is far from the rest and came only once. A learning period learns that too."""
+        ranked = sorted(
+            (
+                (float(np.median(self._fitter.scores(self.base, (), sample))), lesson)
+                for lesson in self._data.lessons
+                if not lesson.given and (sample := lesson.read()) and sample.inputs
+            ),
+            key=lambda pair: -pair[0],
+        )
+        for score, lesson in ranked[:MAX_UNASKED_LESSONS]:
+            if score > 1 and (lesson.is_over or recording.is_complete) and (sample := lesson.read()):
+                self._teach(lesson.key, sample)
+        if recording.is_complete and chooses_review:
+            self.teaching = replace(self.teaching, review=tuple(lesson.key for _, lesson in ranked[:MAX_REVIEWED]))
