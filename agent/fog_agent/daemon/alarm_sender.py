@@ -52,7 +52,7 @@ class AlarmSender:
     def on_update(self, now: float, worker: WatchReport, episodes: Iterable[Episode]) -> None:
         _, before = self._workers.get(worker.job, (now, None))
         self._workers[worker.job] = (now, worker)
-        self._is_urgent |= before is None or before.challenge != worker.challenge
+        self._is_urgent |= before is None or (before.challenge, before.verdicts) != (worker.challenge, worker.verdicts)
         self._has_changed |= before is None or _states(before) != _states(worker)
         for episode in episodes:
             self._pending[episode.key] = episode

@@ -212,6 +212,7 @@ class WorkerProcesses:
             sd_card=on_sd_card(config, self._state_dir),
             rows=config.policy.rows,  # the nodes with which this one may exchange data samples
             privacy_budgets=config.policy.privacy_budgets,
+            record=config.policy.record,
             ledger_names=self._ledger_names,
             max_row_share=config.policy.max_row_share,  # of the examples in a secure aggregate
             withhold=config.policy.withhold,  # the statistics that must not leave the node

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -33,7 +33,6 @@ _SCHEMA: Final = (
     "CREATE TABLE history (hour INTEGER, machine TEXT, at REAL, body BLOB)",
     # The hour comes first, so that a write changes one page of the index, and not one for each machine.
     "CREATE INDEX history_by_hour ON history (hour, machine)",
-    f"PRAGMA user_version = {STORE_FORMAT}",
 )
 _decode_episode = msgspec.msgpack.Decoder(Episode).decode
 
@@ -128,26 +127,30 @@ class AlarmStore:
                 (MAX_STORED_EPISODES,),
             )
 
-    @contextmanager
-    def _open(self) -> Iterator[sqlite3.Connection]:
-        try:
-            if not self.file.exists():
-                self.file.parent.mkdir(0o700, exist_ok=True)
-                self.file.touch(0o600)
-            with closing(sqlite3.connect(self.file, timeout=10, isolation_level=None)) as database:
-                database.execute("PRAGMA secure_delete = ON")
-                database.execute("BEGIN IMMEDIATE")
-                if format_version := database.execute("PRAGMA user_version").fetchone()[0]:
-                    check_format(str(self.file), format_version, STORE_FORMAT)
-                else:
-                    for statement in _SCHEMA:
-                        database.execute(statement)
-                yield database
-                database.execute("COMMIT")
-        except (sqlite3.OperationalError, OSError) as error:
-            raise FogError(
-                f"its alarms and their evidence cannot be stored ({error}); "
-                "check the space and the owner of the state folder"
-            ) from None
-        except (sqlite3.Error, msgspec.MsgspecError, TypeError, UnicodeDecodeError) as error:
-            raise FogError(f"its stored alarms are damaged ({error}); move {self.file} away to begin anew") from None
+    def _open(self) -> AbstractContextManager[sqlite3.Connection]:
+        return transaction(self.file, _SCHEMA, STORE_FORMAT)
+
+
+@contextmanager
+def transaction(file: Path, schema: Sequence[str], format: int) -> Iterator[sqlite3.Connection]:
+    try:
+        if not file.exists():
+            file.parent.mkdir(0o700, exist_ok=True)
+            file.touch(0o600)
+        with closing(sqlite3.connect(file, timeout=10, isolation_level=None)) as database:
+            database.execute("PRAGMA secure_delete = ON")
+            database.execute("BEGIN IMMEDIATE")
+            if format_version := database.execute("PRAGMA user_version").fetchone()[0]:
+                check_format(str(file), format_version, format)
+            else:
+                for statement in (*schema, f"PRAGMA user_version = {format}"):
+                    database.execute(statement)
+            yield database
+            database.execute("COMMIT")
+    except (sqlite3.OperationalError, OSError) as error:
+        raise FogError(
+            f"its alarms and their evidence cannot be stored ({error}); "
+            "check the space and the owner of the state folder"
+        ) from None
+    except (sqlite3.Error, msgspec.MsgspecError, TypeError, UnicodeDecodeError) as error:
+        raise FogError(f"its stored alarms are damaged ({error}); move {file} away to begin anew") from None

@@ -15,6 +15,7 @@ from fog_agent.shared.alarm_policy import AlarmPolicy
 from fog_agent.shared.capture_config import CapturePolicy
 from fog_agent.shared.http_config import HttpConfig
 from fog_agent.shared.module_trust import ModuleTrust
+from fog_agent.shared.record_policy import RecordPolicy
 from fog_agent.shared.source_config import SiteBroker, SourceConfig
 from fog_common.bus.base import BrokerConfig, LinkStats
 from fog_common.energy.model import EnergyConfig, PowerModel
@@ -98,6 +99,7 @@ class WorkerSetup(Struct, frozen=True, tag="setup"):
     """The source of each recorded data set, whose privacy ledger it shares."""
     alarms: AlarmPolicy | None = None
     alarm_clock: AlarmClock = AlarmClock()
+    record: RecordPolicy = RecordPolicy()
 
     def machine_place(self, source: str, is_only_source: bool = True) -> MachinePlace:
         config = self.sources.get(source)

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from fog_common.ids import Id
 
+DISK_RESERVE_BYTES: Final = 200_000_000
+"""The free space that recordings leave for checkpoints, models and the system."""
+
 
 class RecordPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     sources: tuple[Id, ...] = ()
-    """The sources that `fogctl data record` may turn into data sets on this node. Removing one ends its recordings."""
+    """The sources that `fogctl watch` and `fogctl data record` may record on this node. Removing one ends its recordings."""
     max_mb: Annotated[float, Meta(ge=0.01, le=10_000_000)] = 1000.0
     """The size of all recordings of this node together, in MB. A recording ends when they reach it, or when only 200 MB
-    of the disk are free.
+    of the disk are free. The learning periods of `fogctl watch` take up to half as much again.
     """
 
     def refusal(self, source: str) -> str | None:

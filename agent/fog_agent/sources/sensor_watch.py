@@ -83,7 +83,9 @@ class MachineWatch:
         """Take the next window that the model is asked about, and return the features of the long window."""
         assert self._windowing is not None
         if self._long_window is None or self._long_window.rows != long_rows:
-            self._long_window = LongWindow(long_rows, self._windowing, len(window))
+            earlier, self._long_window = self._long_window, LongWindow(long_rows, self._windowing, len(window))
+            if earlier is not None:
+                self._long_window.take_over(earlier)
         return self._long_window.add(time / self._series.unit_s, window)
 
     def add(self, reading: RawReading, cells: Cells, absent: Cells, max_old: int) -> list[Made]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -96,7 +97,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     parent_weight_paths = {}
     if job.retrain and job.retrain.source:
         parent_weight_paths[job.retrain.model] = str(files.path(job.retrain.source.digest))
-    if job.retrain and setup.backend == "torch":
+    if job.retrain and not job.learns_machines and setup.backend == "torch":
         from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
         from fog_learning.training.captured import CAPTURED_DATASET_NAME
 
@@ -139,11 +140,18 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     if job.learns_machines and setup.backend == "torch":
         place = setup.machine_place(setup.ledger_names.get(job.data.name, ""))
         machine_options: dict[str, Any] = {"paths": setup.datasets, "place": place, "withhold": setup.withhold}
+        name = "baseline_refit" if job.retrain else "baseline"
+        if job.retrain:
+            from fog_agent.shared.lesson_store import LessonStore
+
+            read_machines = partial(LessonStore(Path(setup.state_dir)).machines, job.retrain.name)
+            machine_options["machines"] = read_machines if setup.alarms and "own_model" not in setup.withhold else list
+            machine_options["parent"] = parent_weight_paths[job.retrain.model]
         if not is_pretrained(job.model):
-            return open_backend("baseline", job, local_slots, slot_count, **machine_options)
+            return open_backend(name, job, local_slots, slot_count, **machine_options)
         options |= _frozen_base_options(setup, job, desired)
         machine_options |= {key: options[key] for key in ("weights", "feature_cache", "base_host")}
-        return open_backend("photo_baseline", job, local_slots, slot_count, **machine_options)
+        return open_backend(f"photo_{name}", job, local_slots, slot_count, **machine_options)
     if job.trains_with_numpy and setup.backend == "torch":
         if is_pretrained(job.model):
             options |= _frozen_base_options(setup, job, desired)

@@ -1,11 +1,12 @@
 """The stored form of the model `baseline`. It needs no numpy, so that the coordinator can read a result.
 
 The features of a window are each quantity's level, followed by each one's spread. A machine's score is its distance from
-the nearest of its states in the short window, or its distance in the long window if that is larger.
+the nearest of its states in the short window, or the same in the long window if that is larger.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import isfinite, prod
 from typing import Annotated, Final, TypeVar
 
@@ -74,6 +75,12 @@ class TaughtState(Struct, frozen=True):
     is_long: bool = False
 
 
+def all_states(baseline: Baseline, taught: Sequence[TaughtState]) -> tuple[list[Gaussian], list[Gaussian]]:
+    """Return the states of the short window, and those of the long one."""
+    short, long = ([state.gaussian for state in taught if state.is_long == is_long] for is_long in (False, True))
+    return [*baseline.states, *short], [baseline.long, *long] if baseline.long else []
+
+
 class Coverage(Struct, frozen=True):
     """How much a recording holds, and how its windows score."""
 
@@ -119,6 +126,11 @@ class FleetBaselines(Struct, frozen=True):
     def baseline_of(self, machine: MachineBaseline) -> Baseline:
         return machine.own if machine.own and machine.uses_own else self.fleet
 
+    def states_of(self, number: int) -> tuple[list[Gaussian], list[Gaussian]]:
+        """Take a machine's number from 1, or 0 for any other."""
+        machine = self.machines[number - 1] if number else MachineBaseline("", Coverage())
+        return all_states(self.baseline_of(machine), machine.taught)
+
     def for_signature(self) -> Baselines:
         machines = (
             LearnedMachine(
@@ -127,6 +139,7 @@ class FleetBaselines(Struct, frozen=True):
                 self.baseline_of(each).long_rows,
                 each.lacks,
                 each.teaching.taught_at,
+                each.teaching.count,
             )
             for each in self.machines
         )

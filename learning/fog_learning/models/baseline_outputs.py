@@ -67,6 +67,17 @@ class LongWindow:
         self._steps = 0
         self._time = -inf
 
+    def take_over(self, earlier: LongWindow) -> None:
+        """Go on with the rows of one whose length differs a little, as it does after a refit."""
+        if np.isnan(earlier._features).all() or not 0.8 < self.rows / earlier.rows < 1.25:
+            return
+        newest, place = divmod(earlier._steps, earlier._bucket_steps)
+        steps = np.roll(earlier._buckets, -newest, 0) / earlier._bucket_steps
+        steps[0] *= earlier._bucket_steps / (place or earlier._bucket_steps)
+        places = np.arange(len(self._buckets)) * len(steps) // len(self._buckets)
+        self._buckets = steps[places] * self._bucket_steps
+        self._steps, self._time, self._features = len(places) * self._bucket_steps, earlier._time, earlier._features
+
     def add(self, time: float, window: Array) -> Array:
         """Take the next short window, and return the features. `time` is in the unit of the model's period."""
         if not self.rows:

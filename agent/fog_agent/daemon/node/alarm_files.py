@@ -12,6 +12,7 @@ from fog_agent.daemon.alarm_sender import AlarmSender
 from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_policy import AlarmPolicy
 from fog_agent.shared.alarm_store import AlarmStore
+from fog_agent.shared.lesson_store import LessonStore
 from fog_common.errors import FogError
 
 EXPIRE_EVERY_S: Final = 3600.0
@@ -25,6 +26,7 @@ class AlarmFiles:
     ) -> None:
         self.problem = ""
         self._store = store = AlarmStore(state_dir)
+        self._lessons = LessonStore(state_dir)
         self._policy = policy
         self._next_expiry_at = -inf
         clock, unsent = AlarmClock().after_start(boot_id, now, wall, 0.0), []
@@ -59,7 +61,8 @@ class AlarmFiles:
             self._store.set_facts({"clock": self._saved_clock})
             self._store.mark_sent(confirmed)
             if self._policy is not None:
-                self._store.expire(self._saved_clock.steady(now), self._policy.evidence_days)
+                for store in (self._store, self._lessons):
+                    store.expire(self._saved_clock.steady(now), self._policy.evidence_days)
         except FogError as error:
             self.problem = str(error)
         else:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.recording.store import Recording, RecordingStore
 from fog_agent.daemon.recording.writers import MAX_NAME_CHARS, NoRoom, PhotoWriter, TableWriter
+from fog_agent.shared.record_policy import DISK_RESERVE_BYTES
 from fog_agent.shared.source_config import SiteBroker, SourceConfig
 from fog_agent.sources.base import Photo, Reading, Source
 from fog_common.errors import ConfigError
@@ -33,8 +34,6 @@ from fog_common.wire.types import MAX_ITEMS
 SAVE_INTERVAL_S: Final = 5.0
 """A power cut loses at most this much of a recording."""
 READ_TIMEOUT_S: Final = 0.25
-DISK_RESERVE_BYTES: Final = 200_000_000
-"""The free space that recordings leave for checkpoints, models and the system."""
 NO_NUMBERS: Final = "the sensor has sent no numbers; `fog-agent check` on the node shows a reading"
 _LOSSES: Final = (
     *("broken_json", "unreadable", "too_large", "too_many_names", "name_collision", "missing_field", "bad_time"),

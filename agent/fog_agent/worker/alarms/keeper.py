@@ -13,10 +13,13 @@ from msgspec.structs import replace
 
 from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_store import AlarmStore
+from fog_agent.shared.lesson_store import LessonStore
 from fog_agent.sources.base import Example, MachineHealth, SensorHealth
 from fog_agent.worker.alarms.machine import Interruption, KeptEvidence, LiveEpisode, SourceRules, WatchedMachine
 from fog_agent.worker.alarms.observations import MAX_NAME_CHARS, Observer
+from fog_agent.worker.alarms.sampling import EpisodeSampler
 from fog_agent.worker.alarms.traces import Trace, curves
+from fog_agent.worker.alarms.verdicts import store_verdict
 from fog_agent.worker.events.messages import Answer
 from fog_agent.worker.monitor.sampling import TokenBucket
 from fog_common.errors import FogError
@@ -24,6 +27,7 @@ from fog_common.wire.data.evidence import MAX_PHOTOS, Evidence
 from fog_common.wire.serving.alarms import Episode, MachineId, MachineReport, MachineSettings
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import SourceHealth
+from fog_common.wire.serving.verdicts import GivenVerdict
 from fog_common.wire.text import printable
 
 SAVE_ALL_EVERY_S: Final = 900.0
@@ -46,6 +50,7 @@ class AlarmKeeper:
         rules: Mapping[str, SourceRules],
         alarm_classes: Sequence[str],
         store: AlarmStore,
+        lessons: LessonStore,
         clock: AlarmClock,
         now: float,
     ) -> None:
@@ -55,6 +60,7 @@ class AlarmKeeper:
         self._rules = rules
         self._alarm_classes = alarm_classes
         self._store = store
+        self._lessons = lessons
         self._machines: dict[str, dict[str, WatchedMachine]] = {source: {} for source in rules}
         """By source and series."""
         self._settings: dict[MachineId, MachineSettings] = {}
@@ -150,10 +156,38 @@ class AlarmKeeper:
             self.problem = ""
             with self.noting_problems():
                 self._store.save(self._job, at, rows, history)
+                self._save_samples(at, due)
             if self.problem:
                 self._retry_at = now + RETRY_S
                 for live in due:
                     live.saved = None
+
+    def take_verdict(self, now: float, given: GivenVerdict) -> None:
+        """Raises Refused if there is no evidence, and another FogError if the disk fails."""
+        with self._disk_lock:
+            with self._lock:
+                its_episodes = [live for live in self._live_episodes() if live.episode.key in given.episodes]
+            self._save_samples(self.clock.steady(now), its_episodes)
+            store_verdict(self._lessons, given, self.clock.fleet_time)
+        self._note_verdict(given)
+
+    def _note_verdict(self, given: GivenVerdict) -> None:
+        with self._lock:
+            for live in self._live_episodes():
+                if live.episode.key in given.episodes:
+                    live.called_normal_at = given.at if given.verdict == "normal" else inf
+
+    def _save_samples(self, at: float, episodes: Sequence[LiveEpisode]) -> None:
+        with self._lock:
+            samplers = {live.sampler: not live.may_recur(at) for live in episodes if live.sampler}
+            entries = [sampler.take(is_over) for sampler, is_over in samplers.items()]
+        try:
+            if entries:
+                self._lessons.save(entries)
+        except FogError:
+            for sampler in samplers:
+                sampler.is_saved = False
+            raise
 
     def evidence(self, keys: Sequence[str]) -> Evidence | None:
         """Return the evidence of an alarm's episodes, or None if there is none."""
@@ -172,8 +206,10 @@ class AlarmKeeper:
         with self._disk_lock:
             with self._lock:
                 for live in self._live_episodes():
-                    live.evidence = None if live.episode.key in keys else live.evidence
+                    if live.episode.key in keys:
+                        live.evidence = live.sampler = None
             self._store.erase_evidence(keys)
+            self._lessons.erase(keys)
 
     def history(self, now: float, source: str, name: str, span_s: float) -> Evidence:
         """Return the curves of the machine with this whole name."""
@@ -206,6 +242,12 @@ class AlarmKeeper:
             if rules.machine_id(series := rules.series_of(episode.machine)) == episode.machine:
                 live.evidence = self._store.evidence(episode.key, KeptEvidence) if rules.keeps_evidence else None
                 self._machine(episode.machine.source, series).episodes.append(live)
+        restored = [live for live in self._live_episodes() if live.evidence]
+        for live in restored:
+            if (entry := self._lessons.entry(live.episode.key)) and (sample := self._lessons.sample(entry.key)):
+                live.sampler = EpisodeSampler(entry, sample)
+        for given in filter(None, (entry.given for entry in self._lessons.verdicts())) if restored else ():
+            self._note_verdict(given)
 
     def _take_history(self, at: float, only: set[MachineId] | None) -> list[tuple[str, bytes]]:
         """Return the unsaved history of some machines. With all of them, also forget the episodes that are over."""

@@ -6,18 +6,21 @@ All times are steady times.
 from __future__ import annotations
 
 import secrets
+from collections import deque
 from math import inf
 from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fog_agent.shared.lesson_store import Entry, StoredMachine
 from fog_agent.sources.base import Example, MachineHealth
 from fog_agent.worker.alarms.observations import Finding, Observer
+from fog_agent.worker.alarms.sampling import EpisodeSampler, is_sampled
 from fog_agent.worker.alarms.traces import Point, Trace
 from fog_agent.worker.events.changes import ChangeFilter
 from fog_agent.worker.events.messages import Answer
-from fog_common.wire.data.baselines import MachinePlace
+from fog_common.wire.data.baselines import UNLEARNED, LearnedMachine, MachinePlace
 from fog_common.wire.data.evidence import MAX_PHOTOS, EvidencePhoto
 from fog_common.wire.serving.alarms import (
     MAX_CAUSES,
@@ -32,12 +35,16 @@ from fog_common.wire.serving.alarms import (
     have_same_cause,
     join_s,
 )
+from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS
 from fog_common.wire.text import printable
+from fog_learning.sums.teaching.samples import AlarmSample
 
 LEAD_POINTS: Final = 80
 MIN_LEAD_S: Final = 60.0
 """Evidence begins this long before its alarm, or three times as long as the model looks back."""
+MAX_HELD_EXAMPLES: Final = 8
+"""So many anomalies from within the hold time join an episode's sample."""
 HISTORY_STEP_S: Final = 60.0
 MIN_SAVE_PAUSE_S: Final = 5.0
 STALE_S: Final = 3600.0
@@ -71,6 +78,11 @@ class LiveEpisode(Struct):
     saved: Episode | None = None
     saved_at: float = -inf
     interruption: Interruption | None = None
+    sampler: EpisodeSampler | None = None
+    called_normal_at: float = inf
+    """By the coordinator's clock."""
+    is_outdated: bool = False
+    """Whether its machine's baseline has learned it, so that what still alarms is something else."""
 
     def change(self, **fields: Any) -> None:
         is_known = self.is_reported or self.saved is self.episode
@@ -131,6 +143,8 @@ class WatchedMachine:
         self._answers_per_span = 0.0
         self._run_began_at, self._run_length = 0.0, 0
         self._unhealthy_since: float | None = None
+        self._learned = LearnedMachine(UNLEARNED)
+        self._held = deque[tuple[Example, float | None]](maxlen=MAX_HELD_EXAMPLES)
 
     def follow(self, at: float, example: Example, answer: Answer, observer: Observer) -> None:
         if observer is not self._observer:
@@ -145,6 +159,13 @@ class WatchedMachine:
             self._keep(at, observer.names, observer.point(example, self._score, self.settings.threshold))
         if finding is None:
             return
+        if self._end_outdated(at):
+            self._signal = None
+            self._filter.forget()
+        if not finding.is_bad:
+            self._held.clear()
+        elif self._rules.keeps_evidence and observer.kind == "anomaly" and is_sampled(observer.signature):
+            self._held.append((example, finding.ratio))
         if not self._hold_s:
             self._filter.forget()
         if not self._hold_s or self._filter.event(answer._replace(fields={"anomaly": finding.is_bad}), self._hold_s):
@@ -183,6 +204,40 @@ class WatchedMachine:
             if live.episode.ended_at is None and live.episode.kind in kinds:
                 live.change(ended_at=max(at, live.episode.recurred_at))
 
+    def _end_outdated(self, at: float) -> bool:
+        """Return whether one of them was going on."""
+        period, was_going_on = self.settings.learning, False
+        for live in self.episodes:
+            if live.is_outdated or live.episode.kind != "anomaly":
+                continue
+            live.is_outdated = live.called_normal_at <= self._learned.taught_at
+            if entry := live.sampler and live.sampler.entry:
+                is_open = live.episode.key not in self.settings.closed and live.called_normal_at == inf
+                is_refitted = bool(entry.period) and entry.learned_count != self._learned.learned_count
+                live.is_outdated |= (is_refitted and is_open) or (period is not None and period.key != entry.period)
+            if live.is_outdated and live.episode.ended_at is None:
+                live.change(ended_at=at)
+                was_going_on = True
+        return was_going_on
+
+    def _sample(self, at: float, live: LiveEpisode, signature: Signature) -> None:
+        while self._held:
+            example, ratio = self._held.popleft()
+            if live.sampler is None:
+                entry = Entry(
+                    key=live.episode.key,
+                    machine=StoredMachine(self._rules.model, self._rules.place, self._series),
+                    at=at,
+                    first_time=example.time,
+                    last_time=example.time,
+                    period=self.settings.learning.key if self.settings.learning else "",
+                    learned_count=self._learned.learned_count,
+                )
+                live.sampler = EpisodeSampler(
+                    entry, AlarmSample(example.time, example.time, signature.features, self.settings.threshold)
+                )
+            live.sampler.add(at, example, ratio, signature)
+
     def _end_if_another_begins(self, at: float, live: LiveEpisode, finding: Finding) -> None:
         """Neither a verdict nor a long time without answers may hide the next fault in the last one."""
         episode, interruption = live.episode, live.interruption
@@ -216,11 +271,15 @@ class WatchedMachine:
 
     def _use(self, observer: Observer) -> None:
         self._observer = observer
+        self._held.clear()
+        baselines = observer.signature.baselines
+        self._learned = (
+            baselines.machine(self._rules.place.number_in(baselines, self._series))
+            if baselines
+            else LearnedMachine(UNLEARNED)
+        )
         if windows := observer.signature.windows:
-            rows = windows.length
-            if baselines := observer.signature.baselines:
-                rows = max(rows, baselines.machine(self._rules.place.number_in(baselines, self._series)).long_rows)
-            self._answers_per_span = rows / windows.step
+            self._answers_per_span = max(windows.length, self._learned.long_rows) / windows.step
 
     def _ongoing(self, kind: EpisodeKind) -> LiveEpisode | None:
         return next(
@@ -231,7 +290,7 @@ class WatchedMachine:
         for live in reversed(self.episodes):
             old = live.episode
             is_alike = old.kind == kind and have_same_cause(old.causes, causes)
-            if is_alike and live.may_recur(at) and old.key not in self.settings.closed:
+            if is_alike and live.may_recur(at) and old.key not in self.settings.closed and not live.is_outdated:
                 live.change(ended_at=None, recurred_at=at, count=old.count + 1)
                 return live
         episode = Episode(
@@ -251,6 +310,8 @@ class WatchedMachine:
     def _on_bad_answer(self, at: float, example: Example, answer: Answer, observer: Observer, finding: Finding) -> None:
         ongoing = self._ongoing(observer.kind)
         live = ongoing or self._begin(at, observer.kind, finding.causes)
+        if live.evidence is not None:
+            self._sample(at, live, observer.signature)
         old = live.episode
         is_peak = not old.peak_at or (finding.ratio or 0.0) > PEAK_STEP * (old.peak or 0.0)
         merged = (*finding.causes, *old.causes) if is_peak else (*old.causes, *finding.causes)

@@ -19,10 +19,13 @@ from msgspec.structs import replace
 
 from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_store import AlarmStore
+from fog_agent.shared.lesson_store import LessonStore, StoredMachine
 from fog_agent.shared.pipe_frames import AlarmUpdate, WorkerSetup
 from fog_agent.sources.base import Example
 from fog_agent.worker.alarms.keeper import AlarmKeeper
+from fog_agent.worker.alarms.learning import LearningRecorder
 from fog_agent.worker.alarms.machine import SourceRules
+from fog_agent.worker.alarms.verdicts import check_verdict, teaching_refusal
 from fog_agent.worker.events.feed import Feed, FeedPlan
 from fog_agent.worker.events.messages import Answer
 from fog_agent.worker.events.sensitivity import SeriesSettings
@@ -38,6 +41,9 @@ from fog_common.wire.serving.alarms import (
     settings_digest,
 )
 from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS
+from fog_common.wire.serving.verdicts import GivenVerdict, VerdictReceipt
+from fog_common.wire.text import printable
 from fog_common.wire.types import decode_checked
 
 log = logging.getLogger(__name__)
@@ -80,7 +86,14 @@ class AlarmService:
             for name in feeds
         }
         self._store = AlarmStore(Path(setup.state_dir))
-        self._keeper = AlarmKeeper(setup.job, self._rules, plan.alarm_classes, self._store, setup.alarm_clock, now)
+        lessons = LessonStore(Path(setup.state_dir))
+        cameras = [name for name in feeds if setup.sources[name].traits.gives == "photos"]
+        self._recorder = LearningRecorder(lessons, setup.record.max_mb, cameras)
+        self._learning_refusal = ""
+        self._receipts: dict[GivenVerdict, VerdictReceipt | None] = {}
+        self._keeper = AlarmKeeper(
+            setup.job, self._rules, plan.alarm_classes, self._store, lessons, setup.alarm_clock, now
+        )
         self._settings_fact = f"settings of {model}"
         self._settings = b""
         self._settings_problem = ""
@@ -95,6 +108,7 @@ class AlarmService:
         with self._keeper.noting_problems():
             self._apply(self._store.fact(self._settings_fact, bytes) or b"", now)
         for name, feed in feeds.items():
+            feed.sensitivity.place = self._rules[name].place
             feed.on_answers = partial(self._follow, name)
 
     def start(self) -> None:
@@ -126,13 +140,37 @@ class AlarmService:
                 now, name, health, connecting_grace_s(self._setup.sources[name].kind, signature)
             )
         episodes = self._keeper.take_changes()
-        essentials = (self._challenge, [(each.machine, each.state) for each in machines])
+        receipts = self._take_verdicts(now)
+        problem = printable(self._learning_refusal or self._recorder.problem, MAX_PROBLEM_CHARS)
+        essentials = (self._challenge, receipts, problem, [(each.machine, each.state) for each in machines])
         if episodes or essentials != self._sent_essentials or now >= self._sent_at + UPDATE_EVERY_S:
             self._sent_essentials, self._sent_at = essentials, now
             digest = settings_digest(self._settings)
-            report = WatchReport(self._setup.job, self._setup.incarnation, self._challenge, digest, tuple(machines))
+            report = WatchReport(
+                self._setup.job, self._setup.incarnation, self._challenge, digest, tuple(machines), receipts, problem
+            )
             self._send(AlarmUpdate(report, episodes, self._keeper.problem or self._settings_problem))
-        self._keeper.save(now)
+        self._save(now)
+
+    def _save(self, now: float, is_last: bool = False) -> None:
+        self._keeper.save(now, is_last)
+        self._recorder.save(self._fleet_time(now), self._keeper.clock.steady(now), is_last)
+
+    def _fleet_time(self, now: float) -> float:
+        return self._keeper.clock.fleet_time(self._keeper.clock.steady(now))
+
+    def _take_verdicts(self, now: float) -> tuple[VerdictReceipt, ...]:
+        """One that the disk refuses gets no receipt, and is tried again."""
+        for given in [given for given, receipt in self._receipts.items() if receipt is None]:
+            with self._keeper.noting_problems():
+                problem = ""
+                try:
+                    check_verdict(self._setup, given)
+                    self._keeper.take_verdict(now, given)
+                except Refused as error:
+                    problem = printable(str(error), MAX_PROBLEM_CHARS)
+                self._receipts[given] = VerdictReceipt(given.key, given.at, problem)
+        return tuple(filter(None, self._receipts.values()))
 
     def show(self, action: ExampleAction, order: OrderContent, now: float) -> Evidence:
         """Carry out a labeller's order, or raise a FogError."""
@@ -151,8 +189,7 @@ class AlarmService:
             return history
         if (jpeg := self._feeds[order.source].whole_picture(MAX_PICTURE_SIDE, PICTURE_TIMEOUT_S)) is None:
             return replace(history, problem="the camera has given no picture")
-        clock = self._keeper.clock
-        return replace(history, photos=(EvidencePhoto(clock.fleet_time(clock.steady(now)), jpeg, config.region),))
+        return replace(history, photos=(EvidencePhoto(self._fleet_time(now), jpeg, config.region),))
 
     def _follow(
         self, source: str, examples: Sequence[Example], answers: Sequence[Answer], signature: Signature
@@ -160,6 +197,7 @@ class AlarmService:
         try:
             if self._keeper.follow(source, examples, answers, signature) and self._inbox.empty():
                 self._inbox.put(None)
+            self._recorder.follow(self._fleet_time(answers[0].arrived_at), source, examples, signature)
         except Exception as error:  # the site's events must go on
             self._log_fault(error)
             self._faulty_sources.add(source)
@@ -182,7 +220,7 @@ class AlarmService:
                 self.step(time.monotonic(), frame)
             except Exception as error:  # without updates, the coordinator raises an alarm
                 self._log_fault(error)
-        self._keeper.save(time.monotonic(), is_last=True)
+        self._save(time.monotonic(), is_last=True)
 
     def _take_settings(self, settings: SignedSettings, now: float) -> None:
         try:
@@ -214,7 +252,8 @@ class AlarmService:
         settings = decode_checked(_settings_decoder, content, "the settings") if content else WatchSettings()
         self._settings = content
         self._keeper.set_settings(settings.machines)
-        ahead_s = self._keeper.clock.fleet_time(self._keeper.clock.steady(now)) - now
+        self._receipts = {given: self._receipts.get(given) for given in settings.verdicts}
+        ahead_s = self._fleet_time(now) - now
         for name, feed in self._feeds.items():
             rules = self._rules[name]
             feed.sensitivity.learned_thresholds = settings.thresholds
@@ -223,3 +262,14 @@ class AlarmService:
                 for each in settings.machines
                 if rules.machine_id(series := rules.series_of(each.machine)) == each.machine
             }
+        self._set_periods(settings)
+
+    def _set_periods(self, settings: WatchSettings) -> None:
+        periods, self._learning_refusal = {}, ""
+        for each in settings.machines:
+            if each.learning and (rules := self._rules.get(each.machine.source)):
+                if refusal := teaching_refusal(self._setup) or self._setup.record.refusal(each.machine.source):
+                    self._learning_refusal = refusal
+                elif rules.machine_id(series := rules.series_of(each.machine)) == each.machine:
+                    periods[StoredMachine(rules.model, rules.place, series)] = each.learning
+        self._recorder.set_periods(periods)

@@ -7,6 +7,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from fog_agent.worker.events.messages import Answer
+from fog_common.wire.data.baselines import Baselines, MachinePlace
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.serving.inference.baseline_answers import Deadband, cause_text
 
@@ -31,6 +32,8 @@ class Sensitivity:
         """By version."""
         self._applied: Mapping[str, SeriesSettings] = {}
         self._deadband = Deadband()
+        self.place = MachinePlace()
+        self._baselines = Baselines()
 
     def apply(self, answer: Answer, signature: Signature) -> None:
         """Change the answer's fields."""
@@ -55,5 +58,14 @@ class Sensitivity:
         if settings.threshold != 1:
             fields["anomaly"] = score is None or score > threshold
         if signature.baselines and signature.windows:
+            self._follow_version(signature.baselines)
             self._deadband.apply(series, fields)
             fields["cause"] = cause_text(fields["causes"][0]) if fields["anomaly"] and fields["causes"] else ""
+
+    def _follow_version(self, new: Baselines) -> None:
+        """A machine that has learned something is judged afresh, and the others stay in their deadband."""
+        old, self._baselines = self._baselines, new
+        for series in self._deadband.in_alarm if old is not new else ():
+            before, after = (each.machine(self.place.number_in(each, series)) for each in (old, new))
+            if (before.taught_at, before.learned_count) != (after.taught_at, after.learned_count):
+                self._deadband.forget(series)

@@ -44,6 +44,8 @@ class LearnedMachine(Struct, frozen=True, omit_defaults=True):
     lacks: Columns = ()
     taught_at: float = 0.0
     """The time of the latest verdict that it has learned from."""
+    learned_count: int = 0
+    """The rows or photos of its learning period so far."""
 
 
 class Baselines(Struct, frozen=True, omit_defaults=True, dict=True):

@@ -1,7 +1,7 @@
 """Writes the model `baseline` as ONNX. `models/baseline_outputs.py` computes its scores with numpy.
 
 The inputs `machine` and `history` have defaults, so the file also runs on windows alone. Each row is compared with the
-states of its machine and with its long window at once: these are its candidates, and the long window is the last.
+states of its machine in both windows at once: these are its candidates, and those of the long window come last.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ _TYPES: Final = {"FP64": TensorProto.DOUBLE, "INT64": TensorProto.INT64, "BOOL":
 def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     quantities = len(inputs.features)
     width = 2 * quantities
-    candidates_by_machine, means, whitenings = _tables(model, width)
-    states = candidates_by_machine.shape[1] - 1
+    states, candidates_by_machine, means, whitenings = _tables(model, width)
+    count = candidates_by_machine.shape[1]
     writer = ExpressionWriter()
     add = writer.add
     writer.graph.input.extend(
@@ -54,7 +54,7 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     variances = add("Div", add("ReduceSumSquare", add("Sub", INPUT, levels), [2]), float(inputs.shape[1]))
     short = add("Reshape", add("Concat", levels, add("Pow", variances, 0.25), axis=1), [0, 1, width])
     long = add("Expand", add("Unsqueeze", HISTORY_INPUT, [1]), add("Shape", short))
-    features = add("Concat", *[short] * states, long, axis=1)
+    features = add("Concat", *[short] * states, *[long] * (count - states), axis=1)
 
     machines = add("Expand", MACHINE_INPUT, add("Shape", INPUT, end=1), name=MACHINE_OUTPUT)
     candidates = add("Gather", candidates_by_machine, machines)
@@ -66,7 +66,8 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     scores = add("ReduceSum", parts, [2], keepdims=0)
 
     state_scores = add("Slice", scores, [0], [states], [1])
-    short_score, long_score = add("ReduceMin", state_scores, [1], keepdims=0), add("Gather", scores, states, axis=1)
+    long_scores = add("Slice", scores, [states], [count], [1])
+    short_score, long_score = (add("ReduceMin", each, [1], keepdims=0) for each in (state_scores, long_scores))
     score = add("Max", short_score, long_score, name=SCORE_OUTPUT)
     add("Not", add("LessOrEqual", score, THRESHOLD_SCORE), name=ANOMALY_OUTPUT)
 
@@ -74,7 +75,7 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     is_short_normal = add("LessOrEqual", short_score, THRESHOLD_SCORE)
     is_long = add("And", add("Greater", long_score, short_score), is_short_normal, name=IS_LONG_OUTPUT)
     # A fault scores lowest in the broadest state, which need not be the one that it resembles.
-    units = add("Gather", _plain_units(means, whitenings, candidates_by_machine[:, :-1]), machines)
+    units = add("Gather", _plain_units(means, whitenings, candidates_by_machine[:, :states]), machines)
     plain_distances = add(
         "ReduceSumSquare", add("Mul", add("Slice", offsets, [0], [states], [1]), units), [2], keepdims=0
     )
@@ -99,7 +100,7 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
         descriptions["conventions"] = inputs.conventions
     for key, description in descriptions.items():
         writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
-    return BlockModel(writer.proto, {}, 2 * (states + 1) * width**2)
+    return BlockModel(writer.proto, {}, 2 * count * width**2)
 
 
 def _plain_units(means: Array, whitenings: Array, states: Array) -> Array:
@@ -108,18 +109,15 @@ def _plain_units(means: Array, whitenings: Array, states: Array) -> Array:
     return np.asarray(1 / (np.ptp(means[states], axis=1, keepdims=True) + reaches[states].min(1, keepdims=True)))
 
 
-def _tables(model: FleetBaselines, width: int) -> tuple[Array, Array, Array]:
-    """Return the numbers of each machine's candidates, and the means and whitenings that these numbers select."""
-    baselines = [model.fleet, *map(model.baseline_of, model.machines)]
-    states = max(len(baseline.states) for baseline in baselines)
+def _tables(model: FleetBaselines, width: int) -> tuple[int, Array, Array, Array]:
+    """Return how many candidates are short, each machine's numbers of them, and the means and whitenings by number."""
     never_alarms = Gaussian(bytes(8 * width), bytes(8 * width**2), 0, 0)
+    machines = [(short, long or [never_alarms]) for short, long in map(model.states_of, range(len(model.machines) + 1))]
+    shorts, longs = (max(map(len, each)) for each in zip(*machines, strict=True))
     numbers: dict[Gaussian, int] = {}
     candidates = [
-        [
-            numbers.setdefault(each, len(numbers))
-            for each in (*(baseline.states * states)[:states], baseline.long or never_alarms)
-        ]
-        for baseline in baselines
+        [numbers.setdefault(each, len(numbers)) for each in (short * shorts)[:shorts] + (long * longs)[:longs]]
+        for short, long in machines
     ]
     means, whitenings = zip(*map(arrays_of, numbers), strict=True)
-    return np.array(candidates), np.array(means), np.array(whitenings)
+    return shorts, np.array(candidates), np.array(means), np.array(whitenings)

@@ -99,6 +99,10 @@ class Deadband:
     def __init__(self) -> None:
         self._in_alarm: dict[str, None] = {}
 
+    @property
+    def in_alarm(self) -> tuple[str, ...]:
+        return tuple(self._in_alarm)
+
     def forget(self, series: str) -> None:
         self._in_alarm.pop(series, None)
 

@@ -21,6 +21,7 @@ class BaselineModule(nn.Module):
         self.register_buffer(BASELINES_TENSOR, stored)
         number = model.for_signature().number_of(machine)
         self._baseline = model.baseline_of(model.machines[number - 1]) if number else model.fleet
+        self._states, self._long_states = model.states_of(number)
         self._quantities, self._length = inputs.shape
         self._required = [column for column in range(self._quantities) if column not in model.optional]
 
@@ -31,10 +32,10 @@ class BaselineModule(nn.Module):
             )
         windows, baseline = rows.double().numpy(force=True), self._baseline
         features = window_features(windows[:, :, -self._length :])
-        scores = scores_of(baseline.states, features)
+        scores = scores_of(self._states, features)
         if baseline.long and windows.shape[2] >= baseline.long_rows:
             long_features = window_features(without_spikes(windows[:, :, -baseline.long_rows :]))
-            scores = np.maximum(scores, scores_of([baseline.long], long_features))
+            scores = np.maximum(scores, scores_of(self._long_states, long_features))
         scores[np.isnan(features[:, self._required]).any(1) | np.isnan(features).all(1)] = np.nan
         return torch.from_numpy(scores).to(rows.device)
 

@@ -48,8 +48,8 @@ class Offer(Struct, frozen=True):
     """What a node sends of one machine."""
 
     machine: MachineBaseline
-    histogram: Annotated[tuple[Amount, ...], Meta(min_length=BIN_COUNT, max_length=BIN_COUNT)]
-    """The distances of its short windows from the fleet's baseline."""
+    histogram: Annotated[tuple[Amount, ...], Meta(max_length=BIN_COUNT)] = ()
+    """The distances of its short windows from the fleet's baseline. In a refit, it is empty unless that may be chosen."""
 
 
 class FleetSums:
@@ -111,9 +111,30 @@ class FleetSums:
             fleet, machines = offers[0].machine.own, [replace(offers[0].machine, uses_own=True)]
         coverage = _with_scores(Coverage(*sums["coverage"].clip(0).tolist()), histograms[0], short)
         if machines:
-            coverage = Coverage(*np.sum([astuple(machine.coverage) for machine in machines], 0).clip(0, 1e15).tolist())
+            coverage = _total(machines)
         optional = {*np.flatnonzero(sums["lacking"] > 0.5).tolist()}.union(*(machine.lacks for machine in machines))
         return FleetBaselines(fleet, tuple(machines), tuple(sorted(optional)), len(machines) or machine_count, coverage)
+
+    def refitted(
+        self, parent: FleetBaselines, sums: Arrays, histograms: Array, offers: Sequence[Offer]
+    ) -> FleetBaselines:
+        """Replace the offered machines. The fleet's baseline is replaced only by one from more rows."""
+        machines = {each.name: each for each in (*parent.machines, *(offer.machine for offer in offers))}
+        fleet, fleet_rows = parent.fleet, parent.fleet_rows or parent.coverage.rows
+        if (rows := round(sums["coverage"][0])) >= max(1, fleet_rows):
+            learned = self.baselines(sums, histograms, [offer for offer in offers if offer.histogram])
+            for name, each in machines.items():  # whoever is not refitted must be judged as before
+                machines[name] = replace(each, own=parent.baseline_of(each), uses_own=True)
+            machines |= {each.name: each for each in learned.machines}
+            fleet, fleet_rows = learned.fleet, min(rows, 1e15)
+        members = tuple(machines.values())
+        optional = tuple(sorted({*parent.optional}.union(*(each.lacks for each in members))))
+        return FleetBaselines(fleet, members, optional, len(members), _total(members), fleet_rows=fleet_rows)
+
+
+def _total(machines: Sequence[MachineBaseline]) -> Coverage:
+    figures = [astuple(Coverage()), *(astuple(machine.coverage) for machine in machines)]
+    return Coverage(*np.sum(figures, 0).clip(0, 1e15).tolist())
 
 
 def histograms_of(fit: MachineFit, models: Sequence[BlockGaussian]) -> Array:

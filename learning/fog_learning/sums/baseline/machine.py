@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from fog_common.wire.data.windows import Windowing
-from fog_learning.models.baseline import MAX_STATES, Baseline, Gaussian
+from fog_learning.models.baseline import MAX_STATES, Baseline, Coverage, Gaussian
 from fog_learning.models.baseline_outputs import scores_of
 from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.gaussians import (
@@ -88,6 +88,11 @@ class MachineFit:
     @property
     def cycles(self) -> float:
         return self.rows / self.cycle.rows if self.cycle else 0.0
+
+    def coverage(self, row_s: float, with_scores: bool) -> Coverage:
+        weights = self.short.weights * with_scores
+        scored = (weights.sum(), weights @ (self.scores > 1), weights @ self.scores)
+        return Coverage(*np.array((self.rows, self.rows * row_s, self.cycles, *scored), float).clip(0, 1e15).tolist())
 
     def _floor(self, shares: tuple[float, float]) -> Array:
         return np.asarray(self._constant_floor + np.repeat(shares, len(self._unit) // 2) * self._unit)

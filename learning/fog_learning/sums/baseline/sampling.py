@@ -6,6 +6,7 @@ from math import ceil
 from typing import Final, NamedTuple
 
 import numpy as np
+from msgspec import Struct
 
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.series.machines import GroupRows
@@ -40,6 +41,18 @@ class Points(NamedTuple):
         return np.asarray((self.weights.cumsum() - self.weights) / self.weights.sum())
 
 
+class StoredSample(Struct, frozen=True):
+    """The state of a `MachineSample`, with its arrays as float64."""
+
+    rows: int
+    cycle: Cycle | None
+    long_rows: int
+    short: tuple[bytes, float, float]
+    long: tuple[bytes, float, float]
+    bucket_rows: int
+    buckets: bytes
+
+
 class PrioritySample:
     """Keeps unusual windows more often than others, and weights them less (Duffield, Lund and Thorup 2007).
 
@@ -68,6 +81,19 @@ class PrioritySample:
         if len(self._kept) > limit:
             self._least_priority = np.partition(self._kept[:, 0], -limit - 1)[-limit - 1]
             self._kept = self._kept[self._kept[:, 0] > self._least_priority]
+
+    def stored(self) -> tuple[bytes, float, float]:
+        return self._kept.tobytes(), float(self._least_priority), float(self._total_weight)
+
+    def restore(self, stored: tuple[bytes, float, float]) -> None:
+        kept, self._least_priority, self._total_weight = stored
+        self._kept = np.frombuffer(kept).reshape(-1, self._kept.shape[1])
+        self._rng = np.random.default_rng(int(self._total_weight))
+
+    def keep(self, mask: Array) -> None:
+        """Take a mask over `points`."""
+        self._total_weight = self.points().weights[mask].sum()
+        self._kept = self._kept[mask]
 
     def points(self) -> Points:
         kept = self._kept = self._kept[self._kept[:, 3].argsort(kind="stable")]
@@ -127,6 +153,17 @@ class MachineSample:
             pairs = self._buckets[len(self._buckets) % 2 :]
             self._buckets = (pairs[::2] + pairs[1::2]) / 2
             self._bucket_rows *= 2
+
+    def stored(self) -> StoredSample:
+        samples = self.short.stored(), self.long.stored()
+        return StoredSample(self.rows, self.cycle, self.long_rows, *samples, self._bucket_rows, self._buckets.tobytes())
+
+    def restore(self, stored: StoredSample) -> None:
+        self.rows, self.cycle, self.long_rows = stored.rows, stored.cycle, stored.long_rows
+        self.short.restore(stored.short)
+        self.long.restore(stored.long)
+        self._bucket_rows = stored.bucket_rows
+        self._buckets = np.frombuffer(stored.buckets).reshape(-1, self._buckets.shape[1])
 
     def make_long_windows(self, limit: int) -> None:
         """Look for the cycle, and turn the buckets into long windows if there is one. Call it after the last row."""

@@ -31,6 +31,7 @@ class MachineRefit(Generic[BaseT, TaughtT]):
     ) -> None:
         self.base, self.taught, self.teaching = base, taught, teaching
         self.has_new_base = False
+        self._has_dropped = False
         self.tests: dict[str, AlarmSample] = {}
         self._fitter, self._data = fitter, data
         self._outcomes = {each.key: each for each in teaching.outcomes}
@@ -86,6 +87,7 @@ class MachineRefit(Generic[BaseT, TaughtT]):
     def _drop(self, keys: set[str]) -> None:
         """Other verdicts may share what is dropped. They are taught again if their evidence is still there."""
         shared = {key for each in self.taught if keys.intersection(each.keys) for key in each.keys}
+        self._has_dropped |= bool(shared)
         self.taught = [each for each in self.taught if keys.isdisjoint(each.keys)]
         for outcome in self._with_effect("learned"):
             if outcome.key in shared:
@@ -169,7 +171,7 @@ class MachineRefit(Generic[BaseT, TaughtT]):
         is_learned = self._outcomes[given.key].effect == "learned"
         if given.at < self.teaching.since:
             self._note(given, "ignored")
-        elif is_learned and not self.has_new_base and any(given.key in each.keys for each in self.taught):
+        elif is_learned and not (self.has_new_base or self._has_dropped):
             pass
         elif sample := lesson.read():
             self._note(given, *self._teach(given.key, sample))
@@ -186,6 +188,9 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             ),
             key=lambda pair: -pair[0],
         )
+        for lesson, given in self._verdicts:  # another alarm of the same stop may have got no verdict
+            if given.verdict == "expected" and lesson.is_provisional and (sample := lesson.read()) and sample.inputs:
+                self.tests[given.key] = sample
         for score, lesson in ranked[:MAX_UNASKED_LESSONS]:
             if score > 1 and (lesson.is_over or recording.is_complete) and (sample := lesson.read()):
                 self._teach(lesson.key, sample)

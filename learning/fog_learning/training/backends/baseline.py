@@ -15,7 +15,7 @@ from fog_common.errors import FogError
 from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_learning.core.arrays import Arrays
 from fog_learning.models.baseline import BASELINES_TENSOR, FleetBaselines, MachineBaseline
-from fog_learning.sums.baseline.fleet import FleetSums, Offer, histograms_of
+from fog_learning.sums.baseline.fleet import BIN_COUNT, FleetSums, Offer, histograms_of
 from fog_learning.training.backends.baseline_machines import NodeMachines
 from fog_learning.training.backends.baseline_rounds import BaselineRounds
 
@@ -70,7 +70,7 @@ class BaselineBackend(BaselineRounds[Offer]):
         return sums, offers
 
     def _is_valid(self, offer: Offer) -> bool:
-        return offer.machine.fits(len(self._job_inputs.features))
+        return len(offer.histogram) == BIN_COUNT and offer.machine.fits(len(self._job_inputs.features))
 
     def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[Offer]) -> FleetBaselines:
         return FleetSums(self._job_inputs).baselines(first, second["histograms"], offers)

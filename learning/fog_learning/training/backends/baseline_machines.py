@@ -24,12 +24,12 @@ from fog_learning.data.series.windows import find_series_files
 from fog_learning.job.sections import JobFile
 from fog_learning.models.baseline import Coverage
 from fog_learning.sums.baseline.machine import MIN_WINDOWS, Finding, MachineFit
+from fog_learning.sums.baseline.period import MIN_SAMPLED_WINDOWS
 from fog_learning.sums.baseline.sampling import MachineSample
 
 NODE_VALUES: Final = 2_000_000
 MACHINE_VALUES: Final = 400_000
 """The size of the samples of all machines together, and of one."""
-MIN_SAMPLED_WINDOWS: Final = 200
 MAX_NAMED_FINDINGS: Final = 5
 
 
@@ -98,10 +98,7 @@ class NodeMachines:
         return samples
 
     def coverage(self, fit: MachineFit, with_scores: bool) -> Coverage:
-        seconds = fit.rows * self._windowing.period if self._has_timestamps else 0.0
-        weights = fit.short.weights * with_scores
-        figures = (fit.rows, seconds, fit.cycles, weights.sum(), weights @ (fit.scores > 1), weights @ fit.scores)
-        return Coverage(*np.array(figures, float).clip(0, 1e15).tolist())
+        return fit.coverage(self._windowing.period * self._has_timestamps, with_scores)
 
     def summary(self, rows_by_slot: dict[int, int], min_rows: int) -> ExampleSummary:
         """The moments are those of what was learned, so that a glitch does not set the job's scale."""

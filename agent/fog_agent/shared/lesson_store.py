@@ -1,0 +1,201 @@
+"""The node's SQLite file with what refits need: samples of alarms, their verdicts, and the learning periods.
+
+The serving worker writes it, a refit's worker reads it, and the daemon erases what has expired.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_agent.shared.alarm_policy import alarm_store_file
+from fog_agent.shared.alarm_store import MAX_TABLE_BYTES, transaction
+from fog_common.wire.data.baselines import MachinePlace
+from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS, GivenVerdict, LearningPeriod
+from fog_learning.sums.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording
+
+STORE_FORMAT: Final = 1
+MAX_UNASKED: Final = 200
+"""A refit looks at so many of a learning machine's latest episodes."""
+_SCHEMA: Final = (
+    "CREATE TABLE entries (key TEXT PRIMARY KEY, model TEXT, is_verdict INTEGER, at REAL, body BLOB)",
+    "CREATE TABLE samples (key TEXT PRIMARY KEY, body BLOB)",
+    "CREATE TABLE periods (name TEXT PRIMARY KEY, model TEXT, at REAL, body BLOB)",
+    "CREATE TABLE parts (name TEXT, body BLOB)",
+    "CREATE INDEX parts_by_name ON parts (name)",
+)
+_encode = msgspec.msgpack.encode
+
+
+class StoredMachine(Struct, frozen=True):
+    model: str
+    place: MachinePlace
+    series: str
+
+    @property
+    def name(self) -> str:
+        return f"{self.model} {self.place.source} {self.series}"
+
+
+class Entry(Struct, frozen=True, kw_only=True):
+    """Describes the sample of an episode or of a verdict. It holds no readings, so that of a verdict may outlast them."""
+
+    key: str
+    machine: StoredMachine
+    at: float
+    """The steady time from which its sample's age counts."""
+    first_time: float
+    last_time: float
+    period: str = ""
+    """The key of the learning period in which it began."""
+    learned_count: int = 0
+    is_over: bool = True
+    given: GivenVerdict | None = None
+
+
+class PeriodState(Struct, frozen=True):
+    machine: StoredMachine
+    period: LearningPeriod
+    count: int = 0
+    size_bytes: int = 0
+    is_complete: bool = False
+
+
+_decode_entry = msgspec.msgpack.Decoder(Entry).decode
+_decode_period = msgspec.msgpack.Decoder(PeriodState).decode
+
+
+class LessonStore:
+    """Any thread or process may call it. It raises a FogError if the disk fails."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self.file = alarm_store_file(state_dir).with_name("lessons.sqlite")
+
+    def machines(self, model: str) -> list[MachineData]:
+        """Return those that have a verdict or a learning period."""
+        if not self.file.exists():
+            return []
+        periods = {state.machine.name: state for state in self.periods() if state.machine.model == model}
+        with self._open() as database:
+            entries = [
+                _decode_entry(body)
+                for (body,) in database.execute("SELECT body FROM entries WHERE model = ? ORDER BY at", (model,))
+            ]
+        by_machine: dict[str, list[Entry]] = {name: [] for name in periods}
+        for entry in entries:
+            by_machine.setdefault(entry.machine.name, []).append(entry)
+        machines = (self._machine(own, periods.get(name)) for name, own in by_machine.items())
+        return [each for each in machines if each.lessons or each.recording]
+
+    def _machine(self, entries: list[Entry], state: PeriodState | None) -> MachineData:
+        period, by_key = state and state.period.key, {entry.key: entry for entry in entries}
+        judged = {key for each in entries if each.given and each.given.verdict for key in each.given.episodes}
+        unasked = [each for each in entries if not each.given and each.period == period and each.key not in judged]
+        lessons = []
+        for entry in (*unasked[-MAX_UNASKED:], *(each for each in entries if each.given)):
+            # An alarm may go on after its verdict.
+            last_time = max(
+                by_key.get(key, entry).last_time for key in (entry.given.episodes if entry.given else [entry.key])
+            )
+            read = partial(self.sample, entry.key)
+            lessons.append(
+                Lesson(entry.key, entry.given, entry.first_time, last_time, read, entry.period == period, entry.is_over)
+            )
+        machine = (state or entries[-1]).machine
+        recording = state and PeriodRecording(
+            state.period, state.is_complete, state.count, partial(self.parts, machine)
+        )
+        return MachineData(machine.place, machine.series, lessons, recording)
+
+    def entry(self, key: str) -> Entry | None:
+        with self._open() as database:
+            row = database.execute("SELECT body FROM entries WHERE key = ?", (key,)).fetchone()
+            return None if row is None else _decode_entry(row[0])
+
+    def sample(self, key: str) -> AlarmSample | None:
+        with self._open() as database:
+            row = database.execute("SELECT body FROM samples WHERE key = ?", (key,)).fetchone()
+            return None if row is None else msgspec.msgpack.decode(row[0], type=AlarmSample)
+
+    def verdicts(self) -> list[Entry]:
+        with self._open() as database:
+            return [
+                _decode_entry(body)
+                for (body,) in database.execute("SELECT body FROM entries WHERE is_verdict ORDER BY at")
+            ]
+
+    def save(self, entries: Iterable[tuple[Entry, AlarmSample | None]]) -> None:
+        """An entry without a sample keeps the one that it has."""
+        with self._open() as database:
+            for entry, sample in entries:
+                row = (entry.key, entry.machine.model, bool(entry.given), entry.at, _encode(entry))
+                database.execute("REPLACE INTO entries VALUES (?, ?, ?, ?, ?)", row)
+                if sample:
+                    database.execute("REPLACE INTO samples VALUES (?, ?)", (entry.key, _encode(sample)))
+
+    def erase(self, episodes: Sequence[str]) -> None:
+        copies = (each.key for each in self.verdicts() if each.given and {*episodes} & {*each.given.episodes})
+        with self._open() as database:
+            database.executemany("DELETE FROM samples WHERE key = ?", ((key,) for key in (*episodes, *copies)))
+
+    def periods(self) -> list[PeriodState]:
+        with self._open() as database:
+            return [_decode_period(body) for (body,) in database.execute("SELECT body FROM periods")]
+
+    def parts(self, machine: StoredMachine) -> list[bytes]:
+        with self._open() as database:
+            return [
+                body
+                for (body,) in database.execute("SELECT body FROM parts WHERE name = ? ORDER BY rowid", (machine.name,))
+            ]
+
+    def add_parts(self, at: float, additions: Iterable[tuple[PeriodState, Sequence[bytes]]]) -> list[PeriodState]:
+        """Return the states with their new sizes. One whose size is 0 loses its earlier parts."""
+        states = []
+        with self._open() as database:
+            for state, parts in additions:
+                name = state.machine.name
+                if not state.size_bytes:
+                    database.execute("DELETE FROM parts WHERE name = ?", (name,))
+                database.executemany("INSERT INTO parts VALUES (?, ?)", ((name, part) for part in parts))
+                states.append(replace(state, size_bytes=state.size_bytes + sum(map(len, parts))))
+                database.execute(
+                    "REPLACE INTO periods VALUES (?, ?, ?, ?)", (name, state.machine.model, at, _encode(states[-1]))
+                )
+        return states
+
+    def expire(self, at: float, evidence_days: float) -> None:
+        """Erase what is too old, and then the oldest of what is too much. The tests of faults go last."""
+        if not self.file.exists():
+            return
+        verdicts = self.verdicts()
+        faults = {each.key for each in verdicts if each.given and each.given.verdict == "fault"}
+        by_machine: dict[str, list[str]] = {}
+        for entry in sorted(verdicts, key=lambda each: each.key in faults):
+            by_machine.setdefault(entry.machine.name, []).append(entry.key)
+        too_old = at - evidence_days * 86_400
+        with self._open() as database:
+            database.execute("DELETE FROM periods WHERE at <= ?", (too_old,))
+            database.execute("DELETE FROM parts WHERE name NOT IN (SELECT name FROM periods)")
+            surplus = ((key,) for keys in by_machine.values() for key in keys[:-MAX_KEPT_VERDICTS])
+            database.executemany("DELETE FROM entries WHERE key = ?", surplus)
+            database.execute("DELETE FROM samples WHERE key NOT IN (SELECT key FROM entries WHERE at > ?)", (too_old,))
+            sizes = database.execute(
+                "SELECT key, length(samples.body) FROM samples JOIN entries USING (key) ORDER BY at DESC"
+            )
+            total_bytes = 0
+            for key, size in sorted(sizes, key=lambda row: row[0] not in faults):
+                if (total_bytes := total_bytes + size) > MAX_TABLE_BYTES:
+                    database.execute("DELETE FROM samples WHERE key = ?", (key,))
+            database.execute("DELETE FROM entries WHERE NOT is_verdict AND key NOT IN (SELECT key FROM samples)")
+
+    def _open(self) -> AbstractContextManager[sqlite3.Connection]:
+        return transaction(self.file, _SCHEMA, STORE_FORMAT)

@@ -1,0 +1,105 @@
+"""The `Fitter` of a machine with readings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
+
+import numpy as np
+
+from fog_common.wire.data.baselines import HISTORY_INPUT
+from fog_common.wire.data.windows import Windowing
+from fog_learning.data.series.machines import GroupRows
+from fog_learning.models.baseline import Baseline, TaughtState, all_states
+from fog_learning.models.baseline_outputs import MAX_OFFSET, scores_of, window_features
+from fog_learning.sums.base import Array
+from fog_learning.sums.baseline.machine import MIN_WINDOWS, MachineFit
+from fog_learning.sums.baseline.period import sample_of
+from fog_learning.sums.baseline.sampling import MachineSample
+from fog_learning.sums.baseline.taught import covering, taught_states
+from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording
+from fog_learning.sums.teaching.stored_inputs import unpack_inputs
+
+
+def features_of(inputs: Mapping[str, Array]) -> Array:
+    """Return the features of a served example's short window, and those of its long one."""
+    short = window_features(
+        next(inputs[name][0] for name in inputs if name != HISTORY_INPUT).astype(float).clip(-MAX_OFFSET, MAX_OFFSET)
+    )
+    return np.array([short, inputs[HISTORY_INPUT][0] if HISTORY_INPUT in inputs else np.full_like(short, np.nan)])
+
+
+class ReadingsFitter:
+    """`fit` is that of the latest `learn`. `read_first` gives the machine's rows in the first recording."""
+
+    def __init__(
+        self, windowing: Windowing, features: tuple[str, ...], limit: int, read_first: Callable[[], Sequence[GroupRows]]
+    ) -> None:
+        self.fit: MachineFit | None = None
+        self._windowing, self._features, self._limit, self._read_first = windowing, features, limit, read_first
+
+    def learn(self, recording: PeriodRecording, left_out: Sequence[Lesson]) -> Baseline | None:
+        first = self._read_first() if recording.period.is_first else ()
+        sample = sample_of(recording.read(), self._windowing, self._features, self._limit, first)
+        sample.make_long_windows(self._limit)
+        for lesson in sorted(left_out, key=lambda lesson: lesson.first_time):
+            self._leave_out(sample, lesson)
+        self.fit = self._fit_of(sample)
+        return self.fit.baseline if self.fit else None
+
+    def teach(
+        self, base: Baseline, taught: Sequence[TaughtState], key: str, sample: AlarmSample
+    ) -> Sequence[TaughtState]:
+        rows = [np.frombuffer(each.content) for each in sorted(sample.windows, key=lambda each: each.at)]
+        short, long = self._in_order(rows, sample) if rows else self._of_inputs(sample)
+        return taught_states(base, taught, key, short, long, min(1.0, sample.threshold))
+
+    def scores(self, base: Baseline, taught: Sequence[TaughtState], sample: AlarmSample) -> Array:
+        pairs = zip(all_states(base, taught), self._of_inputs(sample), strict=True)
+        return np.asarray(np.max([scores_of(states, features) for states, features in pairs if states], 0))
+
+    def lacks(self, lessons: Sequence[Lesson]) -> tuple[int, ...]:
+        """Return the columns that are absent from a machine's latest alarm."""
+        for lesson in reversed(lessons):
+            if (sample := lesson.read()) and sample.inputs:
+                is_absent = np.isnan(self._of_inputs(sample)[0, 0, : len(self._features)])
+                return () if is_absent.all() else tuple(np.flatnonzero(is_absent).tolist())
+        return ()
+
+    def _of_inputs(self, sample: AlarmSample) -> Array:
+        return self._in_order([features_of(unpack_inputs(each.content)) for each in sample.inputs], sample)
+
+    def _in_order(self, rows: Sequence[Array], sample: AlarmSample) -> Array:
+        """Return (short and long, windows, features). The sample may be from a version with other quantities."""
+        table = np.reshape(rows, (len(rows), 2, 2, -1))
+        table = np.concatenate([table, np.full((len(rows), 2, 2, 1), np.nan)], -1)
+        columns = [sample.features.index(name) if name in sample.features else -1 for name in self._features]
+        return table[..., columns].reshape(len(rows), 2, -1).swapaxes(0, 1)
+
+    def _fit_of(self, sample: MachineSample) -> MachineFit | None:
+        return MachineFit(sample, self._windowing) if sample.short.points().weights.sum() >= MIN_WINDOWS else None
+
+    def _leave_out(self, sample: MachineSample, lesson: Lesson) -> None:
+        """Its alarm may have ended early, because a refit had learned it before anybody looked."""
+        period = self._windowing.period or 1.0
+        short_s, long_s = (rows * period for rows in (self._windowing.length, sample.long_rows))
+        times = np.sort(np.append(self._similar_times(sample, lesson), [lesson.first_time, lesson.last_time]))
+        for windows, margin_s in ((sample.short, 1.5 * short_s), (sample.long, long_s)):
+            own = windows.points().times
+            is_far = np.searchsorted(times, own - margin_s) == np.searchsorted(times, own + margin_s)
+            windows.keep(is_far & ((own < lesson.first_time) | (own > lesson.last_time)))
+
+    def _similar_times(self, sample: MachineSample, lesson: Lesson) -> list[float]:
+        """Return the times of the windows that resemble this alarm, and nothing that was usual before it."""
+        earlier = deepcopy(sample)
+        for windows in (earlier.short, earlier.long):
+            windows.keep(windows.points().times < lesson.first_time)
+        if not ((alarm := lesson.read()) and alarm.inputs and (fit := self._fit_of(earlier))):
+            return []
+        views = zip(all_states(fit.baseline, ()), self._of_inputs(alarm), (sample.short, sample.long), strict=True)
+        for states, features, windows in views:
+            if states and (is_unusual := scores_of(states, features) > 1).mean() >= 0.5:
+                points = windows.points()
+                is_similar = scores_of([covering(states, features[is_unusual])], points.features) < 1
+                return [*points.times[is_similar & (scores_of(states, points.features) > 1)]]
+        return []
