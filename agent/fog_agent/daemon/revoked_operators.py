@@ -31,6 +31,10 @@ class RevokedOperatorTracker:
         self._unchecked: list[RevokedOperators] = []
         """The list that is being checked, and the newest one that waits for that."""
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(self._names)
+
     def refusal(self, user: str) -> str | None:
         """Return the reason to refuse a query of this user, or None."""
         if user in self._names or any(user in revoked.revoked_by for revoked in self._unchecked):

@@ -473,7 +473,7 @@ class Daemon:
                         self._alarms.sender.on_receipt(time.monotonic(), time.time(), receipt)
                         self._workers.set_alarm_clock(self._alarms.sender.clock)
                         for settings in receipt.settings:
-                            self._workers.forward(settings)
+                            self._workers.forward(replace(settings, revoked=self._core.revoked_operators.names))
                     case do.RenewCertificate(certificate):
                         self._renewer.start_renewal(certificate)
                     case do.TrustCas(trust_list, table_signers):

@@ -90,6 +90,7 @@ class AlarmService:
         cameras = [name for name in feeds if setup.sources[name].traits.gives == "photos"]
         self._recorder = LearningRecorder(lessons, setup.record.max_mb, cameras)
         self._learning_refusal = ""
+        self._revoked: Sequence[str] = ()
         self._receipts: dict[GivenVerdict, VerdictReceipt | None] = {}
         self._keeper = AlarmKeeper(
             setup.job, self._rules, plan.alarm_classes, self._store, lessons, setup.alarm_clock, now
@@ -106,6 +107,7 @@ class AlarmService:
         self._inbox = queue.SimpleQueue[SignedSettings | AlarmClock | None]()
         self._thread = threading.Thread(target=self._run, name="alarms", daemon=True)
         with self._keeper.noting_problems():
+            self._revoked = self._store.fact("revoked", list[str]) or ()
             self._apply(self._store.fact(self._settings_fact, bytes) or b"", now)
         for name, feed in feeds.items():
             feed.sensitivity.place = self._rules[name].place
@@ -165,7 +167,7 @@ class AlarmService:
             with self._keeper.noting_problems():
                 problem = ""
                 try:
-                    check_verdict(self._setup, given)
+                    check_verdict(self._setup, given, self._revoked)
                     self._keeper.take_verdict(now, given)
                 except Refused as error:
                     problem = printable(str(error), MAX_PROBLEM_CHARS)
@@ -229,9 +231,10 @@ class AlarmService:
         except FogError as error:
             self._settings_problem = f"it refuses the settings of its machines: {error}"
             return
+        self._revoked = settings.revoked
         self._challenge, self._settings_problem = secrets.token_hex(12), ""
         with self._keeper.noting_problems():
-            self._store.set_facts({self._settings_fact: settings.content})
+            self._store.set_facts({self._settings_fact: settings.content, "revoked": settings.revoked})
 
     def _verify(self, settings: SignedSettings) -> None:
         if self._setup.identity is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from math import inf
 from typing import Final
 
@@ -29,11 +29,13 @@ def teaching_refusal(setup: WorkerSetup, changes_model: bool = True) -> str:
     return ""
 
 
-def check_verdict(setup: WorkerSetup, given: GivenVerdict) -> None:
+def check_verdict(setup: WorkerSetup, given: GivenVerdict, revoked: Container[str]) -> None:
     """Raise Refused unless one of the node's labellers has given it."""
     user = printable(given.user, 64)
     if reason := teaching_refusal(setup, given.verdict == "normal"):
         raise Refused(reason)
+    if given.user in revoked:
+        raise Refused(f"operator {user} is revoked; let another labeller close the alarm")
     if given.user not in setup.capture.labellers:
         raise Refused(
             f"it learns only from its labellers; add `{user}` to `policy.capture.labellers` in its agent.yaml, "

@@ -16,7 +16,15 @@ from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_MACHINES, MAX_SOURCES, SOURCE_KINDS, Problem, SourceKind
 from fog_common.wire.serving.verdicts import MAX_SENT_VERDICTS, GivenVerdict, LearningPeriod, Time, VerdictReceipt
 from fog_common.wire.text import printable
-from fog_common.wire.types import MAX_ITEMS, CertificateBytes, NonNegativeFloat, NonNegativeInt, ShortBytes, ShortStr
+from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
+    MAX_ITEMS,
+    CertificateBytes,
+    NonNegativeFloat,
+    NonNegativeInt,
+    ShortBytes,
+    ShortStr,
+)
 
 MIN_JOIN_S: Final = 300.0
 MAX_SPAN_S: Final = 7 * 86_400.0
@@ -133,6 +141,8 @@ class SignedSettings(Struct, frozen=True, tag="settings"):
     """The encoded `WatchSettings`."""
     certificate: CertificateBytes = b""
     signature: ShortBytes = b""
+    revoked: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    """The operators whose verdicts do not count. The daemon sets this for its worker."""
 
     def bytes_to_sign(self, node: str) -> bytes:
         return b"foglearn alarm settings: " + msgspec.msgpack.encode((node, self.job, self.challenge, self.content))

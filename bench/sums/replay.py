@@ -1,0 +1,204 @@
+"""Replays tables of readings through a node's alarms, its refits and the exported model, without a fleet or a clock."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pandas as pd
+from msgspec.structs import replace
+
+from fog_agent.shared.alarm_policy import AlarmPolicy
+from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.shared.lesson_store import LessonStore
+from fog_agent.shared.pipe_frames import AlarmUpdate, WorkerSetup
+from fog_agent.shared.record_policy import RecordPolicy
+from fog_agent.shared.source_config import SensorTopics, SourceConfig
+from fog_agent.sources.base import Example, MachineHealth, SensorHealth
+from fog_agent.worker.alarms.service import AlarmService
+from fog_agent.worker.events.messages import Answer
+from fog_agent.worker.events.sensitivity import Sensitivity
+from fog_common.bus.base import BrokerConfig
+from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT
+from fog_common.wire.serving.alarms import Episode, MachineId, MachineSettings, SignedSettings, WatchSettings
+from fog_common.wire.serving.deployment import Signature
+from fog_common.wire.serving.verdicts import GivenVerdict, LearningPeriod, Outcome, alarm_of
+from fog_learning.core.model_card import job_card, result_metadata
+from fog_learning.data.scaling import derive_model_inputs
+from fog_learning.methods.serve.plan import Plan
+from fog_learning.models.baseline import read_baselines
+from fog_learning.models.baseline_outputs import LongWindow
+from fog_learning.serving.export.source import export_source
+from fog_learning.serving.inference.flat_answers import flat_answers
+from fog_learning.serving.inference.messages import InferTensor, pack_texts
+from fog_learning.training.backends.baseline import BaselineBackend
+from fog_learning.training.backends.baseline_refit import RefitBackend
+from fog_learning.training.backends.baseline_rounds import BaselineRounds
+from fog_learning.validation.job_reader import job_from
+from fogctl.prediction.local_model import LocalModel
+
+
+class Replay:
+    """Trains on `first`, and then stands in for the feed and the coordinator of one node.
+
+    A table has the columns `time` and `machine`, and the readings. An alarm's number is its place in `alarms`, from 1.
+    """
+
+    def __init__(self, folder: Path, first: pd.DataFrame, length: int = 10, **setup_keys: Any) -> None:
+        sources = {"pump": SourceConfig(mqtt=SensorTopics(broker="plant", topic="hall/{machine}"))}
+        keys = {
+            "alarms": AlarmPolicy(),
+            "capture": CapturePolicy(labellers=("anna",)),
+            "record": RecordPolicy(("pump",)),
+        }
+        self.setup = WorkerSetup(
+            "pi",
+            "hall",
+            "edge",
+            "main",
+            BrokerConfig("127.0.0.1"),
+            str(folder),
+            "s",
+            1,
+            sources=sources,
+            **keys | setup_keys,
+        )
+        self.store = LessonStore(folder)
+        self.now = self._began_at = first["time"].min().timestamp()
+        self.version = 0
+        self.on_answers: Any = None
+        self._episodes: dict[str, Episode] = {}
+        self._settings: dict[str, MachineSettings] = {}
+        self._rows: dict[str, list[Any]] = {}
+        self._long_windows: dict[str, LongWindow] = {}
+        self._file = folder / "m.safetensors"
+        first.to_parquet(folder / "first.parquet", index=False)
+        self._arguments = ({"t": 0}, 1, {"first": str(folder / "first.parquet")}, self.setup.machine_place("pump"))
+        windows = {"length": length, "step": min(2, length // 2), "time": "time", "group": "machine"}
+        data = {"name": "first", "windows": windows, "features": [*first.columns.drop(["time", "machine"])]}
+        self._spec = {"name": "m", "method": {"name": "fedavg"}, "model": {"name": "baseline"}, "data": data}
+        backend = BaselineBackend(job_from(self._spec), *self._arguments)
+        if problems := backend.preflight():
+            raise ValueError(problems)
+        self._inputs = derive_model_inputs(backend.job.data, [backend.examples])
+        self._train(backend)
+        self.restart()
+
+    @property
+    def alarms(self) -> list[Episode]:
+        return [*self._episodes.values()]
+
+    @property
+    def outcomes(self) -> dict[int, Outcome]:
+        return {alarm_of(each.key): each for machine in self.baselines.machines for each in machine.teaching.outcomes}
+
+    def restart(self) -> None:
+        """Begin from what is on the disk, as after a kill."""
+        self.sensitivity = Sensitivity()
+        feeds: Mapping[str, Any] = {"pump": self}
+        self.service = AlarmService(
+            self.setup, "m", Plan(hold_s=2.0, sources=("pump",)), feeds, self._on_update, self.now
+        )
+        self.service.step(self.now)
+
+    def condition(self) -> tuple[SensorHealth, Signature]:
+        return SensorHealth(
+            state="live", machines=dict.fromkeys(self._rows, MachineHealth("live"))
+        ), self.model.signature
+
+    def feed(self, table: pd.DataFrame) -> list[tuple[str, float, bool]]:
+        """Return each answer's machine, time and `anomaly`."""
+        windowing, answers = self._inputs.windows, []
+        assert windowing
+        table = table.sort_values("time", kind="stable")
+        times = np.array(table["time"], "datetime64[ms]").astype(float) / 1000
+        for machine, time, row in zip(
+            table["machine"], times.tolist(), table[[*self._inputs.features]].to_numpy(float), strict=True
+        ):
+            self.now = time
+            (rows := self._rows.setdefault(machine, [])).append(row)
+            if len(rows) == windowing.length:
+                answers.append((machine, time, self._answer(machine, np.array(rows).T)))
+                del rows[: windowing.step]
+        self.service.step(self.now)
+        return answers
+
+    def learn(self, machine: str, until: float | None) -> None:
+        """Begin a learning period, or with None leave it."""
+        period = LearningPeriod(f"p{self.now:.0f}", self.now, until, self.now == self._began_at) if until else None
+        self._change(machine, learning=period)
+        self._send()
+
+    def close(self, number: int, verdict: Any, **fields: Any) -> str:
+        """Give a verdict, and return the node's problem with it."""
+        alarm = self.alarms[number - 1]
+        self.now += 0.001
+        given = GivenVerdict(
+            alarm=number,
+            model="m",
+            episodes=(alarm.key,),
+            verdict=verdict,
+            since=alarm.started_at,
+            at=self.now,
+            user="anna",
+        )
+        self._change(alarm.machine.name, closed=(*self._change(alarm.machine.name).closed[-16:], alarm.key))
+        self._send(replace(given, **fields))
+        return self.report.verdicts[0].problem
+
+    def refit(self, follows_recordings: bool = False) -> None:
+        self.store.expire(self.now, self.setup.alarms.evidence_days if self.setup.alarms else 0)
+        job = job_from(self._spec | {"retrain": {"model": "m:1", "old_rows": follows_recordings / 2}})
+        self._train(
+            RefitBackend(job, *self._arguments, parent=str(self._file), machines=partial(self.store.machines, "m"))
+        )
+
+    def _train(self, backend: BaselineRounds[Any]) -> None:
+        backend.assign({"t": 0}, 1, self._inputs)
+        weights = backend.initial_arrays()
+        for number in (1, 2):
+            update, metrics = backend.run("train", "t", {"weights": weights}, {"round": number})
+            inputs = {"weights": weights, "mean": update["weights"]}
+            weights = backend.run("aggregate", "t", inputs, {"round": number, **metrics})[0]["weights"]
+        content = bytes(weights.encode(result_metadata(job_card("m", backend.job, 1, self._inputs))))
+        self._file.write_bytes(content)
+        self.baselines = read_baselines("m", content, self._inputs)
+        self.model, self.version = LocalModel("m", export_source(content)), self.version + 1
+
+    def _answer(self, machine: str, window: Any) -> bool:
+        signature = self.model.signature
+        assert signature.baselines and signature.windows
+        learned = signature.baselines.machine(signature.baselines.number_of(machine))
+        earlier = self._long_windows.get(machine)
+        if earlier is None or earlier.rows != learned.long_rows:
+            self._long_windows[machine] = LongWindow(learned.long_rows, signature.windows, len(window))
+            self._long_windows[machine].take_over(earlier or self._long_windows[machine])
+        history = self._long_windows[machine].add(self.now, window)
+        inputs = (
+            InferTensor(signature.inputs[0].name, "FP64", (1, *window.shape), window.tobytes()),
+            InferTensor(MACHINE_INPUT, "BYTES", (1,), pack_texts([learned.name])),
+            InferTensor(HISTORY_INPUT, "FP64", (1, len(history)), history.tobytes()),
+        )
+        (fields,) = flat_answers(signature, self.model.infer(inputs)[1].outputs, max_values=0)
+        answer = Answer("", self.now, self.now, self.version, fields | {"series": machine})
+        self.sensitivity.apply(answer, signature)
+        self.on_answers([Example(self.now, self.now, inputs, {"series": machine})], [answer], signature)
+        return bool(answer.fields["anomaly"])
+
+    def _change(self, machine: str, **fields: Any) -> MachineSettings:
+        self._settings[machine] = replace(
+            self._settings.get(machine) or MachineSettings(MachineId("pump", machine)), **fields
+        )
+        return self._settings[machine]
+
+    def _send(self, *verdicts: GivenVerdict) -> None:
+        content = msgspec.msgpack.encode(WatchSettings(tuple(self._settings.values()), verdicts=verdicts))
+        self.service.step(self.now, SignedSettings("s", self.report.challenge, content))
+
+    def _on_update(self, update: AlarmUpdate) -> None:
+        self.report = update.worker
+        self._episodes |= {each.key: each for each in update.episodes}
