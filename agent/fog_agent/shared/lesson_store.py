@@ -107,7 +107,16 @@ class LessonStore:
             )
             read = partial(self.sample, entry.key)
             lessons.append(
-                Lesson(entry.key, entry.given, entry.first_time, last_time, read, entry.period == period, entry.is_over)
+                Lesson(
+                    entry.key,
+                    entry.given,
+                    entry.first_time,
+                    last_time,
+                    read,
+                    entry.period == period,
+                    entry.is_over,
+                    entry.learned_count,
+                )
             )
         machine = (state or entries[-1]).machine
         recording = state and PeriodRecording(

@@ -15,7 +15,14 @@ from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_store import AlarmStore
 from fog_agent.shared.lesson_store import LessonStore
 from fog_agent.sources.base import Example, MachineHealth, SensorHealth
-from fog_agent.worker.alarms.machine import Interruption, KeptEvidence, LiveEpisode, SourceRules, WatchedMachine
+from fog_agent.worker.alarms.machine import (
+    REMIND_AFTER_S,
+    Interruption,
+    KeptEvidence,
+    LiveEpisode,
+    SourceRules,
+    WatchedMachine,
+)
 from fog_agent.worker.alarms.observations import MAX_NAME_CHARS, Observer
 from fog_agent.worker.alarms.sampling import EpisodeSampler
 from fog_agent.worker.alarms.traces import Trace, curves
@@ -169,13 +176,14 @@ class AlarmKeeper:
                 its_episodes = [live for live in self._live_episodes() if live.episode.key in given.episodes]
             self._save_samples(self.clock.steady(now), its_episodes)
             store_verdict(self._lessons, given, self.clock.fleet_time)
-        self._note_verdict(given)
+        self._note_verdict(self.clock.steady(now), given)
 
-    def _note_verdict(self, given: GivenVerdict) -> None:
+    def _note_verdict(self, at: float, given: GivenVerdict) -> None:
         with self._lock:
             for live in self._live_episodes():
                 if live.episode.key in given.episodes:
                     live.called_normal_at = given.at if given.verdict == "normal" else inf
+                    live.remind_at = at + REMIND_AFTER_S if given.verdict == "fault" else inf
 
     def _save_samples(self, at: float, episodes: Sequence[LiveEpisode]) -> None:
         with self._lock:
@@ -247,7 +255,7 @@ class AlarmKeeper:
             if (entry := self._lessons.entry(live.episode.key)) and (sample := self._lessons.sample(entry.key)):
                 live.sampler = EpisodeSampler(entry, sample)
         for given in filter(None, (entry.given for entry in self._lessons.verdicts())) if restored else ():
-            self._note_verdict(given)
+            self._note_verdict(at, given)
 
     def _take_history(self, at: float, only: set[MachineId] | None) -> list[tuple[str, bytes]]:
         """Return the unsaved history of some machines. With all of them, also forget the episodes that are over."""

@@ -49,6 +49,10 @@ HISTORY_STEP_S: Final = 60.0
 MIN_SAVE_PAUSE_S: Final = 5.0
 STALE_S: Final = 3600.0
 """A source may be live and give nothing, such as a folder. Its last answer says nothing after this long."""
+MUCH_LOWER: Final = 4.0
+"""What stays so far below the mean score of a closed alarm is another one, such as the machine's state after a repair."""
+REMIND_AFTER_S: Final = 4 * 3600.0
+"""A fault that goes on this long after its verdict is a new alarm, since it hides all others until somebody acts."""
 PEAK_STEP: Final = 1.02
 """A peak that is higher by less than this is not worth a report."""
 
@@ -81,8 +85,20 @@ class LiveEpisode(Struct):
     sampler: EpisodeSampler | None = None
     called_normal_at: float = inf
     """By the coordinator's clock."""
+    remind_at: float = inf
     is_outdated: bool = False
     """Whether its machine's baseline has learned it, so that what still alarms is something else."""
+    score_sum: float = 0.0
+    score_count: int = 0
+    alike_at: float = 0.0
+
+    def has_become_another(self, at: float, ratio: float, is_closed: bool) -> bool:
+        """Take the score of each of its anomalies."""
+        if not (is_closed and self.score_count):
+            self.score_sum, self.score_count, self.alike_at = self.score_sum + ratio, self.score_count + 1, at
+        elif MUCH_LOWER * ratio * self.score_count >= self.score_sum:
+            self.alike_at = at
+        return ratio > 1 and is_closed and at > min(self.remind_at, self.alike_at + join_s(self.episode.span_s))
 
     def change(self, **fields: Any) -> None:
         is_known = self.is_reported or self.saved is self.episode
@@ -244,7 +260,11 @@ class WatchedMachine:
         goes_on = finding.is_bad and have_same_cause(episode.causes, finding.causes)
         if interruption and at > interruption.since + join_s(episode.span_s) + episode.span_s:
             live.change(ended_at=at if goes_on else min(at, interruption.latest_since))
-        elif finding.is_bad and not goes_on and episode.key in self.settings.closed and (finding.ratio or 1) >= 1:
+        elif (finding.is_bad and not goes_on and episode.key in self.settings.closed and (finding.ratio or 1) >= 1) or (
+            finding.is_bad
+            and finding.ratio
+            and live.has_become_another(at, finding.ratio, episode.key in self.settings.closed)
+        ):
             live.change(ended_at=at)
         elif interruption:
             live.change()  # the coordinator may have taken it for ended

@@ -46,10 +46,12 @@ class EpisodeSampler:
         if signature.features != sample.features:
             return
         sample.count, sample.last_time = sample.count + 1, example.time
+        chance = 1 / (1 - self._rng.random())
         if ratio is None or ratio > 1:  # the deadband lets lower scores count as anomalies
-            self._offer(sample.inputs, MAX_INPUTS, ratio or 1.0, at, lambda: pack_inputs(arrays_in(example), signature))
+            priority = (ratio or 1.0) * (chance if signature.accepted_image else 1.0)
+            self._offer(sample.inputs, MAX_INPUTS, priority, at, lambda: pack_inputs(arrays_in(example), signature))
         if signature.baselines and signature.windows:
-            self._offer(sample.windows, MAX_WINDOWS, 1.0, at, lambda: features_of(arrays_in(example)).tobytes())
+            self._offer(sample.windows, MAX_WINDOWS, chance, at, lambda: features_of(arrays_in(example)).tobytes())
 
     def take(self, is_over: bool) -> tuple[Entry, AlarmSample | None]:
         """Return what is to be stored. An unchanged sample is not written again."""
@@ -57,9 +59,11 @@ class EpisodeSampler:
         copy = None if was_saved else replace(sample, inputs=[*sample.inputs], windows=[*sample.windows])
         return replace(self.entry, is_over=is_over), copy
 
-    def _offer(self, kept: list[KeptInput], limit: int, weight: float, at: float, content: Callable[[], bytes]) -> None:
+    def _offer(
+        self, kept: list[KeptInput], limit: int, priority: float, at: float, content: Callable[[], bytes]
+    ) -> None:
         # Some of the first always stay, because an early verdict may reach the node days later.
-        priority = inf if 2 <= len(kept) < 2 + limit // 8 else weight / (1 - self._rng.random())
+        priority = inf if 2 <= len(kept) < 2 + limit // 8 else priority
         if len(kept) < limit or priority > kept[0].priority:
             insort(kept, KeptInput(priority, at, content()), key=_priority)
             del kept[:-limit]

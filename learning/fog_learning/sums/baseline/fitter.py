@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
+from functools import lru_cache
+from typing import Final
 
 import numpy as np
 
@@ -16,9 +18,11 @@ from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.machine import MIN_WINDOWS, MachineFit
 from fog_learning.sums.baseline.period import sample_of
 from fog_learning.sums.baseline.sampling import MachineSample
-from fog_learning.sums.baseline.taught import covering, taught_states
+from fog_learning.sums.baseline.taught import IsSafe, covering, taught_states
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording
 from fog_learning.sums.teaching.stored_inputs import unpack_inputs
+
+CACHED_INPUTS: Final = 8192
 
 
 def features_of(inputs: Mapping[str, Array]) -> Array:
@@ -35,6 +39,8 @@ class ReadingsFitter:
     def __init__(
         self, windowing: Windowing, features: tuple[str, ...], limit: int, read_first: Callable[[], Sequence[GroupRows]]
     ) -> None:
+        self.is_safe: IsSafe = lambda _: True
+        self._features_of = lru_cache(CACHED_INPUTS)(lambda content: features_of(unpack_inputs(content)))
         self.fit: MachineFit | None = None
         self._windowing, self._features, self._limit, self._read_first = windowing, features, limit, read_first
 
@@ -52,7 +58,7 @@ class ReadingsFitter:
     ) -> Sequence[TaughtState]:
         rows = [np.frombuffer(each.content) for each in sorted(sample.windows, key=lambda each: each.at)]
         short, long = self._in_order(rows, sample) if rows else self._of_inputs(sample)
-        return taught_states(base, taught, key, short, long, min(1.0, sample.threshold))
+        return taught_states(base, taught, key, short, long, min(1.0, sample.threshold), self.is_safe)
 
     def scores(self, base: Baseline, taught: Sequence[TaughtState], sample: AlarmSample) -> Array:
         pairs = zip(all_states(base, taught), self._of_inputs(sample), strict=True)
@@ -67,7 +73,7 @@ class ReadingsFitter:
         return ()
 
     def _of_inputs(self, sample: AlarmSample) -> Array:
-        return self._in_order([features_of(unpack_inputs(each.content)) for each in sample.inputs], sample)
+        return self._in_order([self._features_of(each.content) for each in sample.inputs], sample)
 
     def _in_order(self, rows: Sequence[Array], sample: AlarmSample) -> Array:
         """Return (short and long, windows, features). The sample may be from a version with other quantities."""

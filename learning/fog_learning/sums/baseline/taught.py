@@ -7,7 +7,7 @@ of a change, and the long ones, are also worked out.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations
 from typing import Final
 
@@ -34,9 +34,18 @@ SHIFT_SLACK: Final = 0.1
 MAX_WIDENING: Final = 1e12
 SHARES: Final = np.linspace(0, 1, 11)
 
+IsSafe = Callable[[Sequence[TaughtState]], bool]
+"""Whether the confirmed faults still alarm with these states."""
+
 
 def taught_states(
-    base: Baseline, taught: Sequence[TaughtState], key: str, short: Array, long: Array, threshold: float
+    base: Baseline,
+    taught: Sequence[TaughtState],
+    key: str,
+    short: Array,
+    long: Array,
+    threshold: float,
+    is_safe: IsSafe,
 ) -> Sequence[TaughtState]:
     """Take the features of an alarm's windows in their order, and return `taught` with the states that they need."""
     states, long_states = all_states(base, taught)
@@ -52,8 +61,8 @@ def taught_states(
             new.append(covering(base.states, rest, threshold))
             break
         new.append(covering(base.states, mode, threshold))
-        for way in _ways_to(base, arrays_of(new[-1])[0], threshold):
-            if scores_of(states + new, arrays_of(way)[0]) > threshold / MARGIN:
+        for way, needed in _ways_to(base, arrays_of(new[-1])[0], threshold):
+            if scores_of(states + new, arrays_of(way)[0]) > needed and is_safe([*taught, TaughtState((), way)]):
                 new.append(way)
         if base.long and len(base.states) >= 3:
             ends.append(arrays_of(_rescaled(base.long, base, mode.mean(0)))[0])
@@ -63,7 +72,8 @@ def taught_states(
             ends.append(np.median(short, 0))
         paths = np.vstack([_mixtures(arrays_of(base.long)[0], end, SHARES) for end in ends])
         added.append(TaughtState((key,), _widened(base.long, paths, threshold, 1.0), is_long=True))
-    return _within_bounds([*taught, *added]) if added else taught
+    taught = [*taught, *added]
+    return _within_bounds(taught, is_safe if is_safe(taught) else lambda _: True)
 
 
 def covering(states: Sequence[Gaussian], features: Array, threshold: float = 1.0) -> Gaussian:
@@ -117,11 +127,17 @@ def _mixtures(first: Array, second: Array, shares: Array) -> Array:
     return features_of_moments(level + share * step, variances)
 
 
-def _ways_to(base: Baseline, mean: Array, threshold: float) -> Iterator[Gaussian]:
-    """Yield a state for a step from the main one, and for the starts and stops of a machine that has them."""
-    yield _widened(base.states[0], _mixtures(arrays_of(base.states[0])[0], mean, SHARES[1:-1]), threshold, 1.0)
-    if len(base.states) >= 3:
-        yield _rescaled(base.states[2], base, mean)
+def _ways_to(base: Baseline, mean: Array, threshold: float) -> Iterator[tuple[Gaussian, float]]:
+    """Yield a state for a step from the main one, and for the starts and stops of a machine that has them.
+
+    Each is needed if its centre has more than the score beside it.
+    """
+    yield (
+        _widened(base.states[0], _mixtures(arrays_of(base.states[0])[0], mean, SHARES[1:-1]), threshold, 1.0),
+        threshold / MARGIN,
+    )
+    if len(base.states) >= 3 and base.long:
+        yield _rescaled(base.states[2], base, mean), 0.0
 
 
 def _rescaled(state: Gaussian, base: Baseline, features: Array) -> Gaussian:
@@ -142,14 +158,20 @@ def _rescaled(state: Gaussian, base: Baseline, features: Array) -> Gaussian:
     )
 
 
-def _within_bounds(taught: list[TaughtState]) -> list[TaughtState]:
+def _within_bounds(taught: list[TaughtState], is_safe: IsSafe) -> list[TaughtState]:
+    """Merge the most similar states that have no confirmed fault between them."""
     for is_long, limit in ((False, MAX_TAUGHT_STATES), (True, MAX_TAUGHT_LONG_STATES)):
         while len(alike := [each for each in taught if each.is_long == is_long]) > limit:
-            first, second = min(combinations(alike, 2), key=lambda pair: _distance(pair[0].gaussian, pair[1].gaussian))
-            keys = tuple(dict.fromkeys((*first.keys, *second.keys)))[-MAX_KEPT_VERDICTS:]
-            taught.remove(second)
-            taught[taught.index(first)] = TaughtState(keys, _merged(first.gaussian, second.gaussian), is_long)
+            pairs = sorted(combinations(alike, 2), key=lambda pair: _distance(pair[0].gaussian, pair[1].gaussian))
+            choices = (_with_merged(taught, *pair) for pair in pairs)
+            taught = next(filter(is_safe, choices), None) or _with_merged(taught, *pairs[0])
     return taught
+
+
+def _with_merged(taught: list[TaughtState], first: TaughtState, second: TaughtState) -> list[TaughtState]:
+    keys = tuple(dict.fromkeys((*first.keys, *second.keys)))[-MAX_KEPT_VERDICTS:]
+    merged = TaughtState(keys, _merged(first.gaussian, second.gaussian), first.is_long)
+    return [merged if each is first else each for each in taught if each is not second]
 
 
 def _distance(first: Gaussian, second: Gaussian) -> float:

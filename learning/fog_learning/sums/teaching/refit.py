@@ -13,6 +13,8 @@ from fog_learning.sums.teaching.interfaces import BaseT, Fitter, TaughtT
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording, is_caught
 
 MAX_UNASKED_LESSONS: Final = 12
+MATURE_SHARE: Final = 0.2
+"""An alarm is worth a review if it is still unusual, or came from a baseline that had seen this share of the period."""
 
 
 class MachineRefit(Generic[BaseT, TaughtT]):
@@ -70,6 +72,10 @@ class MachineRefit(Generic[BaseT, TaughtT]):
         outcomes = sorted(self._outcomes.values(), key=lambda each: (each.effect in ("test", "expired"), each.at))
         self.teaching = replace(self.teaching, outcomes=tuple(outcomes[-MAX_KEPT_VERDICTS:]))
         return True
+
+    def is_safe(self, taught: Sequence[TaughtT]) -> bool:
+        missed = self._missed(self.base, taught)
+        return not missed or missed <= self._missed(self.base, self.taught)
 
     def _note(self, given: GivenVerdict | Outcome, effect: Effect, others: Sequence[str] = ()) -> None:
         self._outcomes[given.key] = Outcome(given.key, given.at, effect, tuple(others[:MAX_KEPT_VERDICTS]))
@@ -195,4 +201,9 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             if score > 1 and (lesson.is_over or recording.is_complete) and (sample := lesson.read()):
                 self._teach(lesson.key, sample)
         if recording.is_complete and chooses_review:
-            self.teaching = replace(self.teaching, review=tuple(lesson.key for _, lesson in ranked[:MAX_REVIEWED]))
+            review = [
+                lesson.key
+                for score, lesson in ranked
+                if score > 1 or lesson.learned_count >= MATURE_SHARE * recording.count
+            ]
+            self.teaching = replace(self.teaching, review=tuple(review[:MAX_REVIEWED]))

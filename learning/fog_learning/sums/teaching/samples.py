@@ -34,7 +34,7 @@ class AlarmSample(Struct):
     """The machine's own, as a multiple of the learned one."""
     count: int = 0
     inputs: list[KeptInput] = []
-    """Higher scores are likelier here. They are a fault's test, and all that is kept of photos."""
+    """A fault's test: the windows with the highest scores, or photos that are drawn by their scores."""
     windows: list[KeptInput] = []
     """An even sample. The content is the features of the short and of the long window, as float64."""
 
@@ -50,6 +50,8 @@ class Lesson(NamedTuple):
     """It gives None once the evidence has expired or was erased."""
     is_provisional: bool = False
     is_over: bool = True
+    learned_count: int = 0
+    """That of the baseline which raised it."""
 
 
 class PeriodRecording(NamedTuple):

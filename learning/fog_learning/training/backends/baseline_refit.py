@@ -86,6 +86,7 @@ class RefitBackend(BaselineRounds[Offer]):
             lambda: [each for each in self._first_rows if each.machine == data.series],
         )
         refit = MachineRefit(fitter, self._parent.baseline_of(machine), machine.taught, machine.teaching, data)
+        fitter.is_safe = refit.is_safe
         if not refit.run(self._follows_recordings):
             return None
         was_own, machine = machine.uses_own, replace(machine, taught=tuple(refit.taught), teaching=refit.teaching)
