@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from fog_common.errors import Unreachable as Unreachable
     from fog_common.wire.api.alarms import Alarm as Alarm
     from fog_common.wire.api.alarms import Machine as Machine
+    from fog_common.wire.api.alarms import WatchStatus as WatchStatus
     from fog_common.wire.api.data_stats import DataStats as DataStats
     from fog_common.wire.api.datasets import FleetDataset as FleetDataset
     from fog_common.wire.api.fleet import NodeSummary as NodeSummary
@@ -76,7 +77,7 @@ deprecation.install()  # lets modules that have moved be imported by their old n
 
 _NAMES_BY_MODULE: Final = {
     "fog_common.errors": ("ConfigError", "FogError", "JobFailed", "Refused", "TimedOut", "Unreachable"),
-    "fog_common.wire.api.alarms": ("Alarm", "Machine"),
+    "fog_common.wire.api.alarms": ("Alarm", "Machine", "WatchStatus"),
     "fog_common.wire.data.evidence": ("Evidence",),
     "fog_common.wire.api.data_stats": ("DataStats",),
     "fog_common.wire.api.datasets": ("FleetDataset",),

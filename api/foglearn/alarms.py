@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import secrets
 import time
-from typing import TYPE_CHECKING, Final, Literal
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
-from fog_common.errors import ConfigError, Refused
-from fog_common.wire.api.alarms import Alarm, Delivery, Machine, Silence, Verdict
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError, Refused, Unreachable
+from fog_common.wire.api.alarms import Alarm, AlarmList, Delivery, Machine, Silence, Verdict
 from fog_common.wire.api.requests import (
     AcknowledgeAlarms,
     ApiRequest,
@@ -16,12 +19,15 @@ from fog_common.wire.api.requests import (
     ListAlarms,
     ListMachines,
     ReadAlarm,
+    RelearnMachine,
+    ReopenAlarms,
     ReplyBody,
     SilenceAlarms,
     TryNotifications,
     TuneMachine,
 )
 from fog_common.wire.data.evidence import Evidence
+from fog_common.wire.serving.verdicts import GivenVerdict
 from foglearn.client import Client
 
 if TYPE_CHECKING:
@@ -31,6 +37,8 @@ POLL_S: Final = 0.25
 CONFIRM_WAIT_S: Final = 10.0
 DELIVERY_WAIT_S: Final = 90.0
 
+_Request = TypeVar("_Request", CloseAlarms, ReopenAlarms)
+
 
 def ask(client: Client, request: ApiRequest[ReplyBody]) -> ReplyBody:
     try:
@@ -39,6 +47,43 @@ def ask(client: Client, request: ApiRequest[ReplyBody]) -> ReplyBody:
         if f"unknown request {request.command!r}" in str(error):
             raise Refused("the coordinator is too old to keep alarms; upgrade it") from None
         raise
+
+
+def with_signatures(client: Client, request: _Request) -> _Request:
+    """Sign each verdict for its node, if the operator has an identity."""
+    if client.signer is None:
+        return replace(request, signed=())
+    keys = client.signer.keys
+    alarms = [ask(client, ReadAlarm(number)) for number in dict.fromkeys(request.alarms)]
+    now = ask(client, ListAlarms(limit=0)).now
+    signed = []
+    for alarm in alarms:
+        if not alarm.episodes:
+            continue
+        given = GivenVerdict(
+            alarm=alarm.number,
+            model=alarm.model,
+            episodes=alarm.episodes,
+            verdict=request.verdict if isinstance(request, CloseAlarms) else None,
+            since=alarm.started_at,
+            at=now,
+            user=keys.local_holder.name,
+            force=isinstance(request, CloseAlarms) and request.force,
+            certificate=keys.certificate,
+        )
+        signed.append(replace(given, signature=keys.sign(given.bytes_to_sign(alarm.node))))
+    return replace(request, signed=tuple(signed))
+
+
+def with_effects(client: Client, reply: AlarmList, wait_s: float) -> AlarmList:
+    """Read the alarms again until none of their verdicts is pending, or the time is up."""
+    deadline = client.now() + wait_s
+    alarms = reply.alarms
+    with suppress(Unreachable):  # the verdicts are stored all the same
+        while client.now() < deadline and any(each.effect == "pending" for each in alarms):
+            time.sleep(POLL_S)
+            alarms = tuple(client.ask(ReadAlarm(each.number)) if each.effect == "pending" else each for each in alarms)
+    return replace(reply, alarms=alarms)
 
 
 class Alarms:
@@ -75,9 +120,30 @@ class Alarms:
         """Record that you have seen an alarm. It stays open."""
         return ask(self._client, AcknowledgeAlarms((alarm,))).alarms[0]
 
-    def close(self, alarm: int, verdict: Verdict, *, fault: str = "", note: str = "") -> Alarm:
-        """Close an alarm as `normal`, `expected` or a `fault`, which you can name. Closing it again corrects that."""
-        return ask(self._client, CloseAlarms((alarm,), verdict, fault, note)).alarms[0]
+    def close(
+        self, alarm: int, verdict: Verdict, *, fault: str = "", note: str = "", force: bool = False, wait: float = 0.0
+    ) -> Alarm:
+        """Close an alarm with a verdict. Closing it again corrects that.
+
+        Args:
+            alarm: Its number.
+            verdict: A `baseline` learns what is `normal`, must go on catching a `fault`, and ignores what is `expected`.
+            fault: What the fault was, such as `clog`.
+            note: A remark for your colleagues.
+            force: Learn from it although tests of the machine have expired or are out of reach.
+            wait: The most seconds to wait while its `effect` is `pending`.
+        """
+        request = with_signatures(self._client, CloseAlarms((alarm,), verdict, fault, note, force))
+        return with_effects(self._client, ask(self._client, request), wait).alarms[0]
+
+    def reopen(self, alarm: int, *, wait: float = 0.0) -> Alarm:
+        """Take a verdict back, with what the model has learned from it. `wait` is as in `close`."""
+        request = with_signatures(self._client, ReopenAlarms((alarm,)))
+        return with_effects(self._client, ask(self._client, request), wait).alarms[0]
+
+    def relearn(self, machine: str, *, seconds: float | None = None) -> tuple[Machine, ...]:
+        """Begin a watched machine's learning period anew, as after a repair. By default it is as long as the watch's."""
+        return ask(self._client, RelearnMachine(machine, seconds)).machines
 
     def machines(self) -> tuple[Machine, ...]:
         """Return the machines that served models watch or should watch, the worst state first."""

@@ -22,16 +22,18 @@ from msgspec.structs import replace
 
 from fog_common.config import convert
 from fog_common.errors import ConfigError
+from fog_common.wire.api.alarms import WatchStatus
 from fog_common.wire.api.data_stats import DataStats
 from fog_common.wire.api.datasets import FleetDataset
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.plans import DryRun
-from fog_common.wire.api.requests import ListJobs, ListNodes, Ping, ReadLoops, StopLoop
+from fog_common.wire.api.requests import ListJobs, ListNodes, ListWatches, Ping, ReadLoops, StopLoop, StopWatch
 from fog_common.wire.api.retraining import LoopStatus
 from fog_common.wire.api.serving import DriftAccepted
 from fog_common.wire.data.data_stats import MIN_ROWS
 from fog_common.wire.serving.monitoring import DriftState
 from fog_learning.core.registry import METHODS
+from fog_learning.job.sections import NodeSelector
 from foglearn import submission
 from foglearn.alarms import Alarms
 from foglearn.client import Client
@@ -305,14 +307,7 @@ class Fleet:
             Refused: No node can serve it.
             TimedOut: No node answers yet. The job keeps running.
         """
-        if tier and nodes:
-            raise ConfigError("nodes= names the nodes, whatever their tier; leave tier= out")
-        selectors = {"tier": tier, "site": site, "names": nodes}
-        select: dict[str, Any] = {
-            key: [value] if isinstance(value, str) else list(value) for key, value in selectors.items() if value
-        }
-        if labels:
-            select["labels"] = labels
+        select = _selection(tier, site, nodes, labels)
         source_names = [sources] if isinstance(sources, str) else list(dict.fromkeys(sources))
         job = submission.serving_job(model, has_sources=bool(source_names))
         source_keys = {"sources": source_names or None, "events": events, "hold_s": hold, "min_score": min_score}
@@ -342,6 +337,79 @@ class Fleet:
         job = Job(self._client, find_serving_job(self._client, model).job, serves=True)
         job.stop()
         return job
+
+    def watch(
+        self,
+        source: str,
+        *,
+        name: str = "",
+        learn: float | None = None,
+        tier: str | Iterable[str] = (),
+        site: str | Iterable[str] = (),
+        nodes: str | Iterable[str] = (),
+        labels: Mapping[str, str] | None = None,
+        events: str | None = None,
+        hold: float | None = None,
+        notify_provisional: bool = False,
+        changes: Mapping[str, Any] | None = None,
+        timeout: float | None = None,
+    ) -> WatchStatus:
+        """Record a sensor or a camera, train on it, serve the model and go on learning, as `fogctl watch` does.
+
+        It waits until the first model answers. The coordinator does the work, and goes on until `stop_watch`.
+
+        Args:
+            source: Its name in the nodes' agent.yaml.
+            name: The name of the model; by default that of the source.
+            learn: The seconds for which each machine is learned; by default a week.
+            tier: Only nodes of these tiers; by default all that have the source, now or later.
+            site: Only nodes of these sites.
+            nodes: The nodes by name, in place of `tier`.
+            labels: Only nodes with all of these labels.
+            events: The broker on which the events are published, by its name in agent.yaml.
+            hold: The seconds for which an anomaly must last; by default 2, and none for a folder or for parts.
+            notify_provisional: Send messages also for the alarms of a machine that is still learning.
+            changes: Keys of the training job, such as `{"data.features": ["flow"]}`.
+            timeout: Seconds after which to stop waiting; by default there is no limit. With 0 it returns at once.
+
+        Raises:
+            ConfigError: No node has the source, or an argument is wrong.
+            JobFailed: A problem holds the watch up. It goes on once that is mended.
+            TimedOut: No model answers yet. The watch goes on.
+        """
+        from foglearn.training import plain_changes
+        from foglearn.watching import follow_watch, require_served, watch_request
+
+        request = watch_request(
+            self._client,
+            source,
+            name=name,
+            learning_s=learn,
+            events=events or "",
+            hold_s=hold,
+            nodes=convert(_selection(tier, site, nodes, labels), NodeSelector),
+            changes=plain_changes(changes),
+            notify_provisional=notify_provisional,
+            log=submission.print_note,
+        )
+        watch = follow_watch(self._client, self._client.ask(request), timeout)
+        if timeout != 0:
+            require_served(watch)
+        for text in watch.problems:
+            warnings.warn(text, stacklevel=2)
+        return watch
+
+    def watches(self) -> dict[str, WatchStatus]:
+        """Return what each watch does or waits for, by the name of its model."""
+        return {watch.model: watch for watch in self._client.ask(ListWatches()).watches}
+
+    def stop_watch(self, name: str) -> WatchStatus:
+        """Stop the watch with this model or source. The model and the alarms stay.
+
+        Raises:
+            ConfigError: There is no such watch.
+        """
+        return self._client.ask(StopWatch(name))
 
     def start_loop(
         self,
@@ -569,3 +637,17 @@ def local_fleet(
             watchdog=lambda silent_s: running_fleet.check_alive(),  # ends a wait if a process has exited
         )
         return Fleet(exit_stack.enter_context(client), exit_stack.pop_all())
+
+
+def _selection(
+    tier: str | Iterable[str], site: str | Iterable[str], nodes: str | Iterable[str], labels: Mapping[str, str] | None
+) -> dict[str, Any]:
+    if tier and nodes:
+        raise ConfigError("nodes= names the nodes, whatever their tier; leave tier= out")
+    selectors = {"tier": tier, "site": site, "names": nodes}
+    select: dict[str, Any] = {
+        key: [value] if isinstance(value, str) else list(value) for key, value in selectors.items() if value
+    }
+    if labels:
+        select["labels"] = labels
+    return select

@@ -98,7 +98,7 @@ class JobCompleter:
     def _data_nodes(self, job: JobFile, nodes: Sequence[NodeSummary]) -> list[NodeSummary]:
         """Return the nodes that the job selects and that have its data set. Offline ones count if no other does."""
         name = job.data.name
-        selected = [node for node in nodes if _is_selected(job, node)]
+        selected = [node for node in nodes if is_selected(job, node)]
         holders = [node for node in selected if name in node.datasets]
         if holders:
             lacking = [node.node for node in selected if name not in node.datasets and node.state == ONLINE]
@@ -233,7 +233,7 @@ def _takes_work(node: NodeSummary) -> bool:
     return node.state == ONLINE and not node.draining
 
 
-def _is_selected(job: JobFile, node: NodeSummary) -> bool:
+def is_selected(job: JobFile, node: NodeSummary) -> bool:
     select = job.nodes.select
     matches_name_or_tier = node.node in select.names if select.names else not select.tier or node.tier in select.tier
     matches_site = not select.site or node.site in select.site
