@@ -57,6 +57,7 @@ nav:
           - how-to/detectors.md
           - how-to/cameras.md
           - how-to/record.md
+          - how-to/watch.md
           - how-to/alarms.md
           - how-to/notifications.md
           - how-to/events.md

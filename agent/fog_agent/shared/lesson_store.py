@@ -119,8 +119,10 @@ class LessonStore:
                 )
             )
         machine = (state or entries[-1]).machine
-        recording = state and PeriodRecording(
-            state.period, state.is_complete, state.count, partial(self.parts, machine)
+        recording = (
+            None
+            if state is None
+            else PeriodRecording(state.period, state.is_complete, state.count, partial(self.parts, machine))
         )
         return MachineData(machine.place, machine.series, lessons, recording)
 

@@ -14,8 +14,10 @@ from fog_agent.worker.alarms.verdicts import check_verdict
 from fog_common.errors import Refused
 from fog_common.identity.keyring import Keyring
 from fog_common.wire.data.examples import OrderContent
+from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.verdicts import GivenVerdict, alarm_of
 from fog_learning.models.baseline import MAX_TAUGHT_STATES
+from fog_learning.models.baseline_outputs import LongWindow
 from foglearn.fleet.identities import Identities
 from support.machines import hall, pump
 from support.sensors import START
@@ -263,3 +265,12 @@ def test_a_node_with_a_certificate_takes_only_what_a_labeller_has_signed_for_it(
             check_verdict(setup, forged, ())
     with pytest.raises(Refused, match="revoked"):
         check_verdict(setup, genuine, ["anna"])
+
+
+@pytest.mark.parametrize(("rows", "is_full"), [(560, True), (640, True), (1200, False)])
+def test_the_long_window_stays_full_when_a_refit_adjusts_its_length(rows, is_full):
+    old, new = (LongWindow(each, Windowing(10, 2), 1) for each in (600, rows))
+    for step in range(401):
+        old.add(step, np.full((1, 10), 3.0))
+    new.take_over(old)
+    assert all(new.add(step, np.full((1, 10), 3.0))[0] == pytest.approx(3) for step in range(20)) == is_full

@@ -8,6 +8,7 @@ from typing import Final
 import numpy as np
 
 from fog_learning.models.baseline import Gaussian
+from fog_learning.models.baseline_outputs import arrays_of
 from fog_learning.sums.base import Array
 
 BLOCKS: Final = 5
@@ -93,3 +94,8 @@ def _moments(sums: Array) -> tuple[Array, Array, Array]:
     mean = np.diag(totals) / counts.clip(1)
     products = sums[quantities:, quantities:] - totals * mean - (totals * mean).T + pair_counts * np.outer(mean, mean)
     return counts, mean, products / np.sqrt(np.outer(counts.clip(1), counts.clip(1)))
+
+
+def reaches_of(state: Gaussian) -> Array:
+    """Return how far each feature alone can go until the score is 1."""
+    return np.asarray(1 / np.linalg.norm(arrays_of(state)[1], axis=1).clip(1e-100))

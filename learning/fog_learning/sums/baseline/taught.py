@@ -7,7 +7,7 @@ of a change, and the long ones, are also worked out.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import combinations
 from typing import Final
 
@@ -25,12 +25,15 @@ from fog_learning.models.baseline import (
 )
 from fog_learning.models.baseline_outputs import arrays_of, features_of_moments, scores_of
 from fog_learning.sums.base import Array
-from fog_learning.sums.baseline.gaussians import MARGIN, QUANTILE, SHRINKAGE
+from fog_learning.sums.baseline.cycle_change import CycleChange
+from fog_learning.sums.baseline.gaussians import MARGIN, QUANTILE, SHRINKAGE, reaches_of
 
 MAX_MODES: Final = 2
 MIN_MODE_SHARE: Final = 0.25
 SHIFT_SLACK: Final = 0.1
 """A new state may return so much nearer to the known one, or further from it."""
+NOISE_SLACK: Final = (3.0, 0.4)
+"""Noisier readings let the level and the spread of a window vary more, which a few windows do not show."""
 MAX_WIDENING: Final = 1e12
 SHARES: Final = np.linspace(0, 1, 11)
 
@@ -49,48 +52,93 @@ def taught_states(
 ) -> Sequence[TaughtState]:
     """Take the features of an alarm's windows in their order, and return `taught` with the states that they need."""
     states, long_states = all_states(base, taught)
-    new: list[Gaussian] = []
-    ends = [*long[~np.isnan(long).all(1)]]
-    for attempt in range(MAX_MODES + 1):
-        scores = scores_of(states + new, short)
-        if np.quantile(scores, QUANTILE) <= threshold:
-            break
-        rest = short[scores > threshold / MARGIN]
-        mode = _mode(base, rest) if attempt < MAX_MODES else rest[:0]
-        if len(mode) < MIN_MODE_SHARE * len(short):
-            new.append(covering(base.states, rest, threshold))
-            break
-        new.append(covering(base.states, mode, threshold))
-        for way, needed in _ways_to(base, arrays_of(new[-1])[0], threshold):
-            if scores_of(states + new, arrays_of(way)[0]) > needed and is_safe([*taught, TaughtState((), way)]):
-                new.append(way)
-        if base.long and len(base.states) >= 3:
-            ends.append(arrays_of(_rescaled(base.long, base, mode.mean(0)))[0])
-    added = [TaughtState((key,), each) for each in new]
-    if base.long and ends and scores_of(long_states, np.array(ends)).max() > threshold / (MARGIN if new else 1):
-        if not new and _is_steady(base, short):  # a stop, with which the long window will go on filling
+    cover = _Cover(base, states, short, threshold, lambda guess: is_safe([*taught, TaughtState((), guess)]))
+    result = [*taught, *(TaughtState((key,), each) for each in cover.new)]
+    ends = [*long[~np.isnan(long).all(1)], *cover.long_windows]
+    if base.long and ends and scores_of(long_states, np.array(ends)).max() > threshold / (MARGIN if cover.new else 1):
+        if not cover.new and _is_steady(base, short):  # a stop, with which the long window will go on filling
             ends.append(np.median(short, 0))
         paths = np.vstack([_mixtures(arrays_of(base.long)[0], end, SHARES) for end in ends])
-        added.append(TaughtState((key,), _widened(base.long, paths, threshold, 1.0), is_long=True))
-    taught = [*taught, *added]
-    return _within_bounds(taught, is_safe if is_safe(taught) else lambda _: True)
+        result.append(TaughtState((key,), _widened(base.long, paths, threshold, 1.0), is_long=True))
+    return _within_bounds(result, is_safe if is_safe(result) else lambda _: True)
+
+
+class _Cover:
+    """`new` has the states that make these short windows normal, and `long_windows` what those are expected to become.
+
+    A state that is worked out and not seen is a guess, which is left out unless `may_guess` allows it.
+    """
+
+    def __init__(
+        self,
+        base: Baseline,
+        states: list[Gaussian],
+        windows: Array,
+        threshold: float,
+        may_guess: Callable[[Gaussian], bool],
+    ) -> None:
+        self.new: list[Gaussian] = []
+        self.long_windows: list[Array] = []
+        self._base, self._states, self._windows = base, states, windows
+        self._threshold, self._may_guess = threshold, may_guess
+        if not (count := len(self._uncovered())):
+            return
+        self._add_cycle()
+        for _ in range(MAX_MODES - bool(self.new)):
+            if len(rest := self._uncovered()) and len(mode := _mode(base, rest)) >= MIN_MODE_SHARE * count:
+                self._add(base.states[0], covering(base.states, mode, threshold))
+        if len(rest := self._uncovered()):
+            self.new.append(covering(base.states, rest, threshold))
+
+    def _ratios(self, features: Array) -> Array:
+        return scores_of(self._states + self.new, features) / self._threshold
+
+    def _uncovered(self) -> Array:
+        ratios = self._ratios(self._windows)
+        return np.asarray(self._windows[(ratios > 1 / MARGIN) & (np.quantile(ratios, QUANTILE) > 1)])
+
+    def _add(self, known: Gaussian, state: Gaussian) -> None:
+        """Add a state, and one for the windows of a step to it."""
+        self.new.append(state)
+        steps = _mixtures(arrays_of(known)[0], arrays_of(state)[0], SHARES[1:-1])
+        if self._ratios(steps).max() > 1 and self._may_guess(step := _widened(state, steps, self._threshold, 1.0)):
+            self.new.append(step)
+
+    def _add_cycle(self) -> None:
+        base = self._base
+        if not (base.long and (change := CycleChange.of(base, self._windows))):
+            return
+        for known, seen in zip(base.states, change.seen, strict=False):
+            state = covering([known], seen, self._threshold) if len(seen) else _changed(known, change)
+            if self._ratios(arrays_of(state)[0]) > 1 / MARGIN and (len(seen) or self._may_guess(state)):
+                self._add(known, state)
+        if self.new:
+            self.long_windows.append(arrays_of(change.applied(base.long))[0])
+            if self._may_guess(ramps := _changed(base.states[2], change)):
+                self._add(base.states[2], ramps)
 
 
 def covering(states: Sequence[Gaussian], features: Array, threshold: float = 1.0) -> Gaussian:
     """Return a state in which these windows are normal."""
-    return _widened(_resembled(states, np.median(features, 0)), features, threshold, QUANTILE)
+    known = _resembled(states, typical := np.median(features, 0))
+    noise = np.nan_to_num(np.split(typical, 2)[1] ** 2 - np.split(arrays_of(known)[0], 2)[1] ** 2).clip(0)
+    return _widened(known, features, threshold, QUANTILE, _slack(noise))
 
 
-def _reaches(state: Gaussian) -> Array:
-    """Return how far each feature alone can go until the score is 1."""
-    return np.asarray(1 / np.linalg.norm(arrays_of(state)[1], axis=1).clip(1e-100))
+def _slack(deviations: Array) -> Array:
+    return np.append(NOISE_SLACK[0] * deviations**2, NOISE_SLACK[1] * deviations)
+
+
+def _changed(known: Gaussian, change: CycleChange) -> Gaussian:
+    state = change.applied(known)
+    return _widened(state, arrays_of(state)[0][None], 1.0, 1.0, _slack(np.sqrt(change.noise)))
 
 
 def _resembled(states: Sequence[Gaussian], features: Array) -> Gaussian:
     """Anything scores lowest in the broadest state, so they are compared by how far each feature ranges over all."""
     means = np.array([arrays_of(state)[0] for state in states])
-    units = np.ptp(means, axis=0) + np.min([*map(_reaches, states)], 0)
-    return states[np.square(np.nan_to_num(features - means) / units).sum(1).argmin()]
+    units = np.ptp(means, axis=0) + np.min([*map(reaches_of, states)], 0)
+    return states[int(np.square(np.nan_to_num(features - means) / units).sum(1).argmin())]
 
 
 def _mode(base: Baseline, features: Array) -> Array:
@@ -104,7 +152,9 @@ def _is_steady(base: Baseline, features: Array) -> bool:
     return len(_mode(base, features)) > 0.9 * len(features)
 
 
-def _widened(known: Gaussian, features: Array, threshold: float, quantile: float) -> Gaussian:
+def _widened(
+    known: Gaussian, features: Array, threshold: float, quantile: float, slack: Array | float = 0.0
+) -> Gaussian:
     known_mean, whitening = arrays_of(known)
     features = np.where(np.isnan(features), known_mean, features)
     mean = features.mean(0)
@@ -114,7 +164,7 @@ def _widened(known: Gaussian, features: Array, threshold: float, quantile: float
     factors = np.append(0, np.geomspace(1, 1e6, 61))
     scores = np.square(points @ axes) @ (1 / (1 + np.outer(variances.clip(0), factors)))
     factor = factors[np.count_nonzero(np.quantile(scores[:, :-1], quantile, 0) > threshold / MARGIN)]
-    variances, axes = np.linalg.eigh(factor * spread + np.outer(shift, shift))
+    variances, axes = np.linalg.eigh(factor * spread + np.outer(shift, shift) + (whitening.T * slack) @ whitening)
     whitening = whitening @ (axes / np.sqrt(1 + variances.clip(0, MAX_WIDENING))) @ axes.T
     return Gaussian(mean.tobytes(), whitening.tobytes(), len(features), known.threshold)
 
@@ -127,44 +177,13 @@ def _mixtures(first: Array, second: Array, shares: Array) -> Array:
     return features_of_moments(level + share * step, variances)
 
 
-def _ways_to(base: Baseline, mean: Array, threshold: float) -> Iterator[tuple[Gaussian, float]]:
-    """Yield a state for a step from the main one, and for the starts and stops of a machine that has them.
-
-    Each is needed if its centre has more than the score beside it.
-    """
-    yield (
-        _widened(base.states[0], _mixtures(arrays_of(base.states[0])[0], mean, SHARES[1:-1]), threshold, 1.0),
-        threshold / MARGIN,
-    )
-    if len(base.states) >= 3 and base.long:
-        yield _rescaled(base.states[2], base, mean), 0.0
-
-
-def _rescaled(state: Gaussian, base: Baseline, features: Array) -> Gaussian:
-    """Return what becomes of a state that spans the machine's first two, if one of those moves to these features."""
-    moved, fixed, new, reach = (
-        np.split(each, 2)[0]
-        for each in (*(arrays_of(each)[0] for each in base.states[:2]), features, _reaches(base.states[0]))
-    )
-    new = np.where(np.isnan(new), moved, new)
-    if 4 * np.linalg.norm((new - fixed) / reach) < np.linalg.norm((new - moved) / reach):
-        moved, fixed = fixed, moved
-    gains = np.divide(new - fixed, moved - fixed, np.ones(len(new)), where=abs(moved - fixed) > reach).clip(0.1, 10)
-    mean, whitening = arrays_of(state)
-    levels, spreads = np.split(mean, 2)
-    mean = np.append(new + gains * (levels - moved), np.sqrt(gains) * spreads)
-    return replace(
-        state, mean=mean.tobytes(), whitening=(whitening / np.append(gains, np.sqrt(gains))[:, None]).tobytes()
-    )
-
-
 def _within_bounds(taught: list[TaughtState], is_safe: IsSafe) -> list[TaughtState]:
     """Merge the most similar states that have no confirmed fault between them."""
     for is_long, limit in ((False, MAX_TAUGHT_STATES), (True, MAX_TAUGHT_LONG_STATES)):
         while len(alike := [each for each in taught if each.is_long == is_long]) > limit:
             pairs = sorted(combinations(alike, 2), key=lambda pair: _distance(pair[0].gaussian, pair[1].gaussian))
             choices = (_with_merged(taught, *pair) for pair in pairs)
-            taught = next(filter(is_safe, choices), None) or _with_merged(taught, *pairs[0])
+            taught = next((each for each in choices if is_safe(each)), None) or _with_merged(taught, *pairs[0])
     return taught
 
 
@@ -181,7 +200,7 @@ def _distance(first: Gaussian, second: Gaussian) -> float:
 def _merged(first: Gaussian, second: Gaussian) -> Gaussian:
     """Return a state that is as wide as either in every direction, and in which their centres score at most 1/4."""
     (mean, whitening), (other_mean, other_whitening) = arrays_of(first), arrays_of(second)
-    units = _reaches(first)[:, None] * whitening.any(1)[:, None]
+    units = reaches_of(first)[:, None] * whitening.any(1, keepdims=True)
     conversion = np.linalg.lstsq(units * other_whitening, units * whitening, rcond=None)[0]
     variances, axes = np.linalg.eigh(conversion.T @ conversion)
     step = (other_mean - mean) @ whitening
