@@ -81,7 +81,7 @@ def with_effects(client: Client, reply: AlarmList, wait_s: float) -> AlarmList:
     alarms = reply.alarms
     with suppress(Unreachable):  # the verdicts are stored all the same
         while client.now() < deadline and any(each.effect == "pending" for each in alarms):
-            time.sleep(POLL_S)
+            client.process_next_event(client.now() + POLL_S)
             alarms = tuple(client.ask(ReadAlarm(each.number)) if each.effect == "pending" else each for each in alarms)
     return replace(reply, alarms=alarms)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
@@ -85,8 +84,8 @@ def follow_watch(
         if watch.state != state:
             state = watch.state
             log(f"{watch.model}: {watch.line}")
-        time.sleep(POLL_S)
-        watches = ask_with_retry(client, ListWatches(watch.model), math.inf, client.now, time.sleep).watches
+        client.process_next_event(now + POLL_S)
+        watches = ask_with_retry(client, ListWatches(watch.model)).watches
         watch = next((each for each in watches if each.model == watch.model), watch)
     return watch
 

@@ -19,6 +19,7 @@ _JOB_RECORDS: Final = ("history:history", "history:compare", "history:nodes", "h
 SECTIONS: Final = {
     "First steps": (
         Command("demo", "demo:demo", "Try foglearn with a small fleet on this machine.", connects=False),
+        Command("watch", "watch:watch", "Learn what is normal for a sensor or camera, and raise alarms."),
         Command("train", "train:train", "Train a model on a data set of the nodes, or on a folder here."),
         Command("serve", "serving:serve", "Run a trained model on the nodes."),
         Command("status", "status:status", "Show what needs attention, the nodes and the served models."),

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from fog_learning.job.sections import NodeSelector
 
 _SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+MAX_LEARNING_DAYS: Final = 90
 
 
 def is_pattern(text: str) -> bool:
@@ -86,4 +87,13 @@ def parse_age_s(text: str | None) -> float | None:
         return None
     if (seconds := parse_duration_s(text)) is None:
         raise ConfigError(f"--older-than: expected a time with its unit, such as 12h or 30d, got {text!r}")
+    return seconds
+
+
+def parse_learning_s(text: str | None, option: str) -> float | None:
+    """Parse a learning period, which is None if the option is not given."""
+    if text is None:
+        return None
+    if not 1 <= (seconds := parse_duration_s(text) or 0.0) <= MAX_LEARNING_DAYS * 86_400:
+        raise ConfigError(f"{option}: expected a time from 1s to {MAX_LEARNING_DAYS}d, such as 10m or 7d, got {text!r}")
     return seconds

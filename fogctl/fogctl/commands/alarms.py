@@ -2,26 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
 from fog_common.errors import ConfigError, FogError
-from fog_common.wire.api.alarms import MAX_LISTED_ALARMS, MAX_SILENCE_S, Verdict
-from fog_common.wire.api.requests import AcknowledgeAlarms, CloseAlarms, ListAlarms, ListMachines, SilenceAlarms
+from fog_common.wire.api.alarms import MAX_LISTED_ALARMS, MAX_SILENCE_S, AlarmList, Verdict
+from fog_common.wire.api.requests import (
+    AcknowledgeAlarms,
+    CloseAlarms,
+    ListAlarms,
+    ListMachines,
+    ReopenAlarms,
+    SilenceAlarms,
+)
 from fog_common.wire.data.evidence import Evidence
-from fogctl.selection import parse_duration_s
+from fogctl.selection import parse_duration_s, parse_learning_s
 from fogctl.session import Session, command
-from fogctl.show.alarm_records import alarm_details, alarm_lines, machine_lines, silence_lines
-from foglearn.alarms import Alarms, ask
+from fogctl.show.alarm_records import alarm_details, alarm_lines, effect_lines, machine_lines, silence_lines
+from foglearn.alarms import Alarms, ask, with_effects, with_signatures
+from foglearn.client import Client
 
 app = typer.Typer(
     help="List, explain and answer the alarms of the machines. Without a command, it lists the open ones."
 )
 
-NO_MACHINES = "No machine is watched; `fogctl serve MODEL --source NAME` begins to."
+EFFECT_WAIT_S: Final = 15.0
+NO_MACHINES = "No machine is watched; `fogctl watch SOURCE` begins to."
 Number = Annotated[int, typer.Argument(metavar="NUMBER", min=1, max=2**53, help="An alarm that `fogctl alarms` lists.")]
 Numbers = Annotated[
     list[int], typer.Argument(metavar="NUMBER...", min=1, max=2**53, help="Alarms that `fogctl alarms` lists.")
@@ -46,6 +56,7 @@ def list_alarms(
     lines = alarm_lines(reply.alarms, reply.now) or ["No alarm is recorded." if everything else "No alarm is open."]
     if hidden := reply.total - len(reply.alarms):
         lines.append(f"and {hidden} older; name a machine, or raise --limit")
+    lines += effect_lines([each for each in reply.alarms if each.effect in ("conflict", "untested")])
     counts = ", ".join(f"{count} {state}" for state, count in Counter(each.state for each in watched.machines).items())
     lines += ["", f"Machines: {counts} (`fogctl alarms machines`)" if counts else NO_MACHINES]
     session.out.result(reply, [*lines, *silence_lines(watched.silences, watched.now)])
@@ -68,9 +79,9 @@ def show(
         lines += _write_photos(evidence, out.expanduser(), number) or ["It has no photos to write."]
     elif evidence.photos:
         lines.append("`fogctl ui` shows its photos, and --out FOLDER writes them.")
-    if alarm.open and needs_verdict:
+    if needs_verdict and not alarm.verdict and (alarm.open or alarm.provisional):
         lines += ["", f"Next: `fogctl alarms close {number}` with --normal, --fault NAME or --expected"]
-    elif alarm.open:
+    elif alarm.open and not needs_verdict:
         lines += ["", "It ends when that is mended. For a machine that is gone for good, run `fogctl alarms forget`."]
     session.out.result({"alarm": alarm, "evidence": evidence}, lines)
 
@@ -87,18 +98,49 @@ def acknowledge(session: Session, numbers: Numbers) -> None:
 def close(
     session: Session,
     numbers: Numbers,
-    normal: Annotated[bool, typer.Option("--normal", help="Nothing was wrong.")] = False,
-    fault: Annotated[str | None, typer.Option(metavar="NAME", help="It was this fault, such as clog.")] = None,
-    expected: Annotated[bool, typer.Option("--expected", help="It was planned, such as a stop for service.")] = False,
+    normal: Annotated[
+        bool, typer.Option("--normal", help="Nothing was wrong, and the model is to learn that.")
+    ] = False,
+    fault: Annotated[
+        str | None, typer.Option(metavar="NAME", help="It was this fault, such as clog. Later versions must catch it.")
+    ] = None,
+    expected: Annotated[
+        bool, typer.Option("--expected", help="It was planned, such as a stop for service. Nothing is learned.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Go on without the machine's tests that have expired or are out of reach.")
+    ] = False,
     note: Note = "",
 ) -> None:
-    """Close alarms with a verdict. Closing one again corrects its verdict."""
+    """Close alarms with a verdict, and show what the model makes of it. Closing one again corrects its verdict."""
     if normal + expected + (fault is not None) != 1:
         raise ConfigError("give one verdict: --normal, --fault NAME or --expected")
     verdict: Verdict = "normal" if normal else "expected" if expected else "fault"
     with session.client() as client:
-        reply = ask(client, CloseAlarms(tuple(numbers), verdict, fault or "", note))
-    session.out.result(reply, alarm_lines(reply.alarms, reply.now))
+        request = CloseAlarms(tuple(numbers), verdict, fault or "", note, force)
+        _show_effects(session, client, ask(client, with_signatures(client, request)))
+
+
+@command(app, "reopen")
+def reopen(session: Session, numbers: Numbers) -> None:
+    """Take verdicts back, with what the model has learned from them."""
+    with session.client() as client:
+        _show_effects(session, client, ask(client, with_signatures(client, ReopenAlarms(tuple(numbers)))))
+
+
+@command(app, "relearn")
+def relearn(
+    session: Session,
+    machine: MachineName,
+    duration: Annotated[
+        str | None, typer.Option("--for", metavar="TIME", help="How long, such as 2d (default: as in its watch).")
+    ] = None,
+) -> None:
+    """Learn a machine anew, as after a repair. That drops what verdicts have taught it."""
+    seconds = parse_learning_s(duration, "--for")
+    with session.client() as client:
+        changed = Alarms(client).relearn(machine, seconds=seconds)
+    session.out.result({"machines": changed}, machine_lines(changed))
 
 
 @command(app, "silence")
@@ -178,6 +220,17 @@ def try_addresses(session: Session) -> None:
     if any(each.state != "sent" for each in deliveries):
         raise FogError(f"not every address has taken the message: {'; '.join(lines)}")
     session.out.result({"deliveries": deliveries}, lines)
+
+
+def _show_effects(session: Session, client: Client, reply: AlarmList) -> None:
+    if any(each.effect == "pending" for each in reply.alarms):
+        with contextlib.suppress(KeyboardInterrupt):
+            session.out.note("stored; waiting a few seconds for what comes of it")
+            reply = with_effects(client, reply, EFFECT_WAIT_S)
+    lines = [*alarm_lines(reply.alarms, reply.now), *effect_lines(reply.alarms)]
+    if pending := [each.number for each in reply.alarms if each.effect == "pending"]:
+        lines.append(f"That goes on by itself, and `fogctl alarms show {pending[0]}` says what has come of it.")
+    session.out.result(reply, lines)
 
 
 def _write_photos(evidence: Evidence, folder: Path, number: int) -> list[str]:

@@ -7,16 +7,27 @@ from typing import Final
 
 from fog_common.wire.api.alarms import Alarm, Machine, Silence
 from fog_common.wire.data.evidence import Evidence, Points
-from fog_common.wire.text import duration_words, group_nodes_by_text
+from fog_common.wire.text import duration_words, format_list, group_nodes_by_text
 from fogctl.show.output import align_columns, format_table, format_timestamp
 
 BARS: Final = "▁▂▃▄▅▆▇█"
 CURVE_COLUMNS: Final = 48
 MAX_CURVES: Final = 4
+_EFFECTS: Final = {
+    "pending": "not yet in the model",
+    "learned": "learned",
+    "test": "kept as a test",
+    "conflict": "conflicts with {}",
+    "untested": "waits for the test of {}",
+}
 
 
 def alarm_lines(alarms: Sequence[Alarm], now: float) -> list[str]:
     return align_columns([(str(each.number), each.machine, _story(each, now)) for each in alarms]) if alarms else []
+
+
+def effect_lines(alarms: Sequence[Alarm]) -> list[str]:
+    return group_nodes_by_text([(f"alarm {each.number}", each.effect_text) for each in alarms if each.effect_text])
 
 
 def alarm_details(alarm: Alarm, evidence: Evidence) -> list[str]:
@@ -30,6 +41,8 @@ def alarm_details(alarm: Alarm, evidence: Evidence) -> list[str]:
         "at its peak": "; ".join(evidence.causes),
         "seen by": alarm.acknowledged_by,
         "verdict": verdict,
+        "provisional": "it began while its machine was learning" if alarm.provisional else "",
+        "effect": alarm.effect_text or _effect(alarm),
         "note": alarm.note,
         "message": "held back by a silence" if alarm.silenced else "",
         "no evidence": evidence.problem,
@@ -56,7 +69,8 @@ def machine_lines(machines: Sequence[Machine]) -> list[str]:
         )
         for each in machines
     ]
-    remarks = [(each.machine, each.reason) for each in machines if each.reason]
+    remarks = [(each.machine, each.learning) for each in machines if each.learning not in each.reason]
+    remarks += [(each.machine, each.reason) for each in machines if each.reason]
     remarks += [(each.machine, "its node has yet to confirm a change") for each in machines if each.settings_pending]
     columns = ("machine", "state", "score", "threshold", "hold", "open alarms", "model", "node")
     return [*format_table(columns, rows), *group_nodes_by_text(remarks)]
@@ -82,7 +96,13 @@ def _story(alarm: Alarm, now: float) -> str:
         if alarm.verdict
         else alarm.acknowledged_by and f"seen by {alarm.acknowledged_by}"
     )
-    return "; ".join(filter(None, (f"{when}, {alarm.text}", answer, "silenced" if alarm.silenced else "")))
+    marks = ("provisional" if alarm.provisional else "", answer, _effect(alarm), "silenced" if alarm.silenced else "")
+    return "; ".join(filter(None, (f"{when}, {alarm.text}", *marks)))
+
+
+def _effect(alarm: Alarm) -> str:
+    others = format_list([f"alarm {number}" for number in alarm.conflicts]) if alarm.conflicts else "a fault"
+    return _EFFECTS.get(alarm.effect or "", "").format(others)
 
 
 def _verdict(alarm: Alarm) -> str:

@@ -1,0 +1,139 @@
+"""`fogctl watch` has the coordinator record a source, train on it, serve the model and go on learning."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import typer
+
+from fog_common import config
+from fog_common.errors import ConfigError
+from fog_common.wire.api.alarms import WatchStatus
+from fog_common.wire.api.requests import ListWatches, StopWatch
+from fogctl.selection import parse_learning_s, parse_node_selector
+from fogctl.session import Session
+
+FOLLOW_S: Final = 180.0
+"""A slow sensor needs hours for its first model, and nobody should wait for that."""
+
+
+def watch(
+    session: Session,
+    source: Annotated[
+        str,
+        typer.Argument(
+            metavar="SOURCE", help="A sensor or camera under `sources` in agent.yaml. Without one, list the watches."
+        ),
+    ] = "",
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Name of the model (default: SOURCE).")] = "",
+    learn: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="How long each machine is learned, such as 10m or 2d (default: 7d)."),
+    ] = None,
+    on: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--on",
+            metavar="KEY=VALUE",
+            help="Only these nodes: tier=edge, site=hall-2 or label.line=3 (default: all that have the source, now or later).",
+        ),
+    ] = None,
+    events: Annotated[
+        str,
+        typer.Option(
+            metavar="BROKER", help="Publish events on this broker, by its name under `brokers` in agent.yaml."
+        ),
+    ] = "",
+    hold: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            min=0,
+            max=86_400,
+            help="How long an anomaly must last (default: 2, and none for a folder or for parts).",
+        ),
+    ] = None,
+    notify_provisional: Annotated[
+        bool, typer.Option("--notify-provisional", help="Send messages also while a machine is still learning.")
+    ] = False,
+    sets: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set", metavar="KEY=VALUE", help="A key of the training job, as in data.features=[flow]. Repeatable."
+        ),
+    ] = None,
+    stop: Annotated[bool, typer.Option("--stop", help="Stop watching. The model and the alarms stay.")] = False,
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Do not wait for the first model.")] = False,
+) -> None:
+    """Learn what is normal for the machines of a sensor or a camera, and raise alarms.
+
+    The coordinator records, trains and serves, and the model goes on learning from your verdicts on its alarms. The
+    command waits up to three minutes for the first model. See `fogctl docs watch`.
+    """
+    has_settings = any((learn, on, events, hold is not None, notify_provisional, sets))
+    if not source and (has_settings or name or stop):
+        raise ConfigError("name the source, as in `fogctl watch pump`; `fogctl watch` alone lists the watches")
+    if stop and has_settings:
+        raise ConfigError("--stop ends the whole watch on all of its nodes; leave out the other options")
+    if not source:
+        _list_watches(session)
+        return
+    if stop:
+        with session.client() as client:
+            status = client.ask(StopWatch(name or source))
+        session.out.result(status, _watch_lines(status))
+        return
+
+    from foglearn.watching import follow_watch, is_served, require_served, watch_request
+
+    learning_s = parse_learning_s(learn, "--learn")
+    with session.client() as client:
+        request = watch_request(
+            client,
+            source,
+            name=name,
+            learning_s=learning_s,
+            events=events,
+            hold_s=hold,
+            nodes=parse_node_selector(on or ()),
+            changes=dict(config.parse_assignment(text, "--set") for text in sets or ()),
+            notify_provisional=notify_provisional,
+            log=session.out.note,
+        )
+        status = client.ask(request)
+        if not (no_wait or is_served(status)):
+            client.on_silence = session.out.note
+            try:
+                session.out.note(
+                    "waiting for the first model; the watch goes on if you press Ctrl-C or close the terminal"
+                )
+                status = follow_watch(client, status, FOLLOW_S, session.out.note)
+            except KeyboardInterrupt:
+                raise KeyboardInterrupt(
+                    f"the watch goes on; `fogctl watch` shows it, and `fogctl watch {status.model} --stop` ends it"
+                ) from None
+            if status.problems or status.state == "stopped":
+                require_served(status)
+    lines = [*_watch_lines(status), ""]
+    if status.state == "learning":
+        lines.append(
+            "While it learns, everything counts as normal unless you close its alarm with --fault or --expected."
+        )
+    if is_served(status):
+        lines.append("Next: `fogctl alarms` lists its alarms, and takes your verdicts.")
+    else:
+        lines.append("No model answers yet, and the watch goes on by itself. Next: `fogctl watch` shows how far it is.")
+    session.out.result(status, lines)
+
+
+def _list_watches(session: Session) -> None:
+    with session.client() as client:
+        reply = client.ask(ListWatches())
+    lines = [line for each in reply.watches for line in _watch_lines(each)]
+    session.out.result(reply, lines or ["There is no watch; `fogctl watch SOURCE` begins one."])
+
+
+def _watch_lines(status: WatchStatus) -> list[str]:
+    source = "" if status.source == status.model else f" (source {status.source})"
+    remarks = (*status.notes, *(f"problem: {text}" for text in status.problems))
+    return [f"{status.model}{source}: {status.line}", *(f"  {text}" for text in remarks)]
