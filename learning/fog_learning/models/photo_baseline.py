@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 from fog_common.errors import ConfigError
 from fog_common.wire import tensors
 from fog_common.wire.data.baselines import MAX_LEARNED_MACHINES, Baselines, LearnedMachine, MachineName
-from fog_common.wire.serving.verdicts import Teaching
+from fog_common.wire.serving.verdicts import Teaching, VerdictKeys
 from fog_common.wire.types import MAX_FLEET_ITEMS
 from fog_learning.models.baseline import Amount, decode_stored
 from fog_learning.models.layers import Shape
@@ -24,6 +24,7 @@ PHOTO_BASELINES_TENSOR: Final = "photo_baselines"
 SCORED_PATCHES: Final = 10
 """A photo's score is the mean of its worst patches."""
 MAX_CAMERA_SCENES: Final = 8
+MAX_TAUGHT_SCENES: Final = 8
 MAX_SCENES: Final = 256
 MAX_NAMED_PHOTOS: Final = 10
 MAX_FILE_CHARS: Final = 120
@@ -47,6 +48,13 @@ class Scene(Struct, frozen=True):
             return False
         # NaN and infinity have all five bits of the exponent set.
         return all(high_byte & 0x7C != 0x7C for high_byte in {*self.means[1::2], *self.whitening[1::2]})
+
+
+class TaughtScene(Struct, frozen=True):
+    """A further scene, from alarms that were normal."""
+
+    keys: VerdictKeys
+    scene: Scene
 
 
 class Tally(Struct, frozen=True):
@@ -76,7 +84,12 @@ class Camera(Struct, frozen=True):
     """Without any, it has the fleet's baseline, and its photos are in the fleet's tallies."""
     tallies: Tallies = Tallies()
     unusual: Annotated[tuple[UnusualPhoto, ...], Meta(max_length=MAX_NAMED_PHOTOS)] = ()
+    taught: Annotated[tuple[TaughtScene, ...], Meta(max_length=MAX_TAUGHT_SCENES)] = ()
     teaching: Teaching = Teaching()
+
+    @property
+    def taught_scenes(self) -> tuple[Scene, ...]:
+        return tuple(each.scene for each in self.taught)
 
 
 class PhotoBaselines(Struct, frozen=True):
@@ -89,21 +102,46 @@ class PhotoBaselines(Struct, frozen=True):
     """Those of the job whose cameras have arrived."""
     format: int = PHOTO_BASELINES_FORMAT
 
+    @property
+    def machines(self) -> tuple[Camera, ...]:
+        return self.cameras
+
+    @property
+    def all_scenes(self) -> tuple[Scene, ...]:
+        return (*self.base_of(0), *(scene for camera in self.cameras for scene in camera.taught_scenes))
+
     def scenes_of(self, number: int) -> tuple[Scene, ...]:
-        """Take a camera's number from 1. For 0, which stands for any other camera, return all scenes."""
+        return (*self.base_of(number), *(self.cameras[number - 1].taught_scenes if number else ()))
+
+    def base_of(self, number: int) -> tuple[Scene, ...]:
+        """Take a camera's number from 1. For 0, which stands for any other camera, return those of all cameras."""
         pooled = (self.pooled,) if self.pooled else ()
         if number and (scenes := self.cameras[number - 1].scenes or pooled):
             return scenes
         return (*(scene for camera in self.cameras for scene in camera.scenes), *pooled)
 
     def for_signature(self) -> Baselines:
-        return Baselines(tuple(LearnedMachine(camera.name, bool(camera.scenes)) for camera in self.cameras))
+        machines = (
+            LearnedMachine(
+                each.name,
+                bool(each.scenes or each.taught),
+                taught_at=each.teaching.taught_at,
+                learned_count=each.teaching.count,
+            )
+            for each in self.cameras
+        )
+        return Baselines(tuple(machines))
 
 
 def read_photo_baselines(path: str, content: tensors.Buffer, shape: Shape) -> PhotoBaselines:
     """Return the baselines in a result for features of this shape. Raises ConfigError, or FormatError."""
     model = decode_stored(path, content, PHOTO_BASELINES_TENSOR, PHOTO_BASELINES_FORMAT, PhotoBaselines)
-    scenes = model.scenes_of(0)
-    if not (len(shape) == 3 and 0 < len(scenes) <= MAX_SCENES and all(scene.fits(shape) for scene in scenes)):
+    scenes = model.all_scenes
+    if not (
+        len(shape) == 3
+        and model.base_of(0)
+        and len(scenes) <= MAX_SCENES
+        and all(scene.fits(shape) for scene in scenes)
+    ):
         raise ConfigError(f"{path}: its baselines do not suit its pretrained base; fetch the result again")
     return model

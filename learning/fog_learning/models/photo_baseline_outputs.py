@@ -26,8 +26,11 @@ class SceneScorer:
         self.means = np.array([np.frombuffer(each.means, "<f2").reshape(-1, width) for each in scenes], np.float32)
         self.whitenings = np.array([np.frombuffer(each.whitening, "<f2").reshape(-1, width) for each in scenes])
 
+    def nearest(self, patches: Array) -> int:
+        return int(np.argmin([np.square(patches - means).sum() for means in self.means]))
+
     def patch_scores(self, patches: Array) -> Array:
-        nearest = np.argmin([np.square(patches - means).sum() for means in self.means])
+        nearest = self.nearest(patches)
         return np.asarray(
             np.square((patches - self.means[nearest]) @ self.whitenings[nearest].astype(np.float32)).sum(1)
         )

@@ -20,7 +20,7 @@ from fog_learning.serving.export.graph import BlockModel, ExpressionWriter, batc
 
 def build_photo_baseline_model(model: PhotoBaselines, grid: Shape, inputs: Inputs) -> BlockModel:
     """The input `machine` has a default, so the file also runs on photos alone."""
-    scenes = model.scenes_of(0)
+    scenes = model.all_scenes
     scorer = SceneScorer(scenes)
     _, places, width = scorer.means.shape
     writer = ExpressionWriter()

@@ -183,7 +183,7 @@ def _within_bounds(taught: list[TaughtState], is_safe: IsSafe) -> list[TaughtSta
         while len(alike := [each for each in taught if each.is_long == is_long]) > limit:
             pairs = sorted(combinations(alike, 2), key=lambda pair: _distance(pair[0].gaussian, pair[1].gaussian))
             choices = (_with_merged(taught, *pair) for pair in pairs)
-            taught = next((each for each in choices if is_safe(each)), None) or _with_merged(taught, *pairs[0])
+            taught = next(filter(is_safe, choices), []) or _with_merged(taught, *pairs[0])
     return taught
 
 

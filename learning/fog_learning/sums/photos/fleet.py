@@ -77,13 +77,22 @@ def join_baselines(first: Mapping[str, Array], second: Mapping[str, Array], offe
     names = dict.fromkeys(offer.name for offer in offers)
     cameras = tuple(_camera([offer for offer in offers if offer.name == name], threshold) for name in names)
     result = PhotoBaselines(pooled, cameras, model.photos, tallies)
-    if not result.scenes_of(0):
+    if not result.all_scenes:
         raise OpError(
             public("the threshold needs the scores of some photos; take `rating` out of a node's policy.withhold")
         )
-    if len(result.scenes_of(0)) > MAX_SCENES:
-        raise OpError(public(f"a model holds the baselines of up to {MAX_SCENES - 1} cameras; train one for each site"))
-    return result
+    return _within_bounds(result)
+
+
+def refitted_baselines(parent: PhotoBaselines, offers: Sequence[Camera]) -> PhotoBaselines:
+    cameras = tuple({each.name: each for each in (*parent.cameras, *offers)}.values())
+    return _within_bounds(replace(parent, cameras=cameras, photos=sum(each.photos for each in cameras)))
+
+
+def _within_bounds(model: PhotoBaselines) -> PhotoBaselines:
+    if len(model.all_scenes) > MAX_SCENES:
+        raise OpError(public(f"a model holds up to {MAX_SCENES - 1} scenes of cameras; make one for each site"))
+    return model
 
 
 def _camera(offers: Sequence[Camera], threshold: float) -> Camera:

@@ -54,7 +54,7 @@ class Lesson(NamedTuple):
     """That of the baseline which raised it."""
 
 
-class PeriodRecording(NamedTuple):
+class PeriodRecording(Struct, frozen=True):
     period: LearningPeriod
     is_complete: bool
     count: int

@@ -78,6 +78,9 @@ class BaseFeatures:
         train, test = (lazy_rows(_FeatureReader(x, self), len(x)) for x in (raw.train_x, raw.test_x))
         return replace(raw, train_x=train, test_x=test)
 
+    def of_example(self, example: Array) -> Array:
+        return np.asarray(_FeatureReader(example[None], self).read(np.zeros(1, int))[0])
+
     def key_of(self, example: Array) -> bytes:
         return bytes(blake3(self._key_prefix + example.tobytes()).digest(KEY_BYTES))
 

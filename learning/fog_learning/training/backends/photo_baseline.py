@@ -130,7 +130,9 @@ class PhotoBaselineBackend(BaselineRounds[Camera]):
 
     def _is_valid(self, offer: Camera) -> bool:
         are_counts_possible = all(tally.alarms <= tally.photos for tally in msgspec.structs.astuple(offer.tallies))
-        return are_counts_possible and all(scene.fits(self._features.shape) for scene in offer.scenes)
+        return are_counts_possible and all(
+            scene.fits(self._features.shape) for scene in (*offer.scenes, *offer.taught_scenes)
+        )
 
     def _join(self, first: Arrays, second: Mapping[str, Any], offers: list[Camera]) -> PhotoBaselines:
         return join_baselines(first, second, offers)

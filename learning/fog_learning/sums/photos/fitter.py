@@ -1,0 +1,78 @@
+"""The `Fitter` of a camera."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import numpy as np
+
+from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS
+from fog_learning.models.photo_baseline import MAX_TAUGHT_SCENES, Scene, TaughtScene
+from fog_learning.models.photo_baseline_outputs import SceneScorer
+from fog_learning.sums.base import Array
+from fog_learning.sums.photos.camera import CameraFit, Photos
+from fog_learning.sums.photos.period import MAX_PHOTOS, PhotoSampler, photos_in
+from fog_learning.sums.photos.taught import moved_scene
+from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording
+
+Scenes = tuple[Scene, ...]
+COMPARED_PHOTOS: Final = 24
+SIMILAR_SHARE: Final = 0.5
+"""A photo resembles an alarm if it lies so much nearer to that than to any earlier photo, by squared distance."""
+
+
+class PhotoFitter:
+    """`fit` is that of the latest `learn`. `patches_of` takes a stored input, and `read_first` gives the first recording."""
+
+    def __init__(self, patches_of: Callable[[bytes], Array], read_first: Callable[[], Photos | None]) -> None:
+        self.fit: CameraFit | None = None
+        self._patches_of, self._read_first = patches_of, read_first
+
+    def learn(self, recording: PeriodRecording, left_out: Sequence[Lesson]) -> Scenes | None:
+        kept = photos_in(recording.read())
+        first = self._read_first() if recording.period.is_first and len(kept) < MAX_PHOTOS else None
+        earlier = first[:: 1 + len(first) // COMPARED_PHOTOS] if first else ()
+        patches = [each.astype(np.float16) for each in earlier]
+        patches += [self._patches_of(each.content).astype(np.float16) for each in kept]
+        times = np.array([-np.inf] * len(earlier) + [each.at for each in kept])
+        photos = Photos(lambda row: patches[row].astype(np.float32), [""] * len(times), np.arange(len(times)))
+        for lesson in sorted(left_out, key=lambda lesson: lesson.first_time):
+            photos = photos[~self._belongs_to(lesson, photos, times[photos.rows])]
+        self.fit = CameraFit(photos) if len(photos) >= PhotoSampler.min_count else None
+        return self.fit.scenes if self.fit else None
+
+    def teach(
+        self, base: Scenes, taught: Sequence[TaughtScene], key: str, sample: AlarmSample
+    ) -> Sequence[TaughtScene]:
+        threshold = min(1.0, sample.threshold)
+        if not sample.inputs or self.scores(base, taught, sample).max() <= threshold:
+            return taught
+        photos = self._photos(sample)
+        if len(taught) < MAX_TAUGHT_SCENES:
+            known = base[SceneScorer(base).nearest(photos.mean(0))]
+            return [*taught, TaughtScene((key,), moved_scene(known, photos, threshold))]
+        old = taught[SceneScorer([each.scene for each in taught]).nearest(photos.mean(0))]
+        scene = moved_scene(old.scene, photos, threshold, old.scene.photos + 1)
+        return [TaughtScene((*old.keys, key)[-MAX_KEPT_VERDICTS:], scene) if each is old else each for each in taught]
+
+    def scores(self, base: Scenes, taught: Sequence[TaughtScene], sample: AlarmSample) -> Array:
+        scorer = SceneScorer([*base, *(each.scene for each in taught)])
+        return np.array([scorer.score(self._patches_of(each.content)) for each in sample.inputs])
+
+    def _photos(self, sample: AlarmSample) -> Array:
+        return np.array([self._patches_of(each.content) for each in sample.inputs])
+
+    def _belongs_to(self, lesson: Lesson, photos: Photos, times: Array) -> Array:
+        """Its alarm may have ended early, because a refit had learned it before anybody looked."""
+        is_during = np.asarray((times >= lesson.first_time) & (times <= lesson.last_time))
+        before = photos[times < lesson.first_time]
+        if not ((sample := lesson.read()) and sample.inputs and len(before)):
+            return is_during
+        groups = self._photos(sample), np.array([*before[:: 1 + len(before) // COMPARED_PHOTOS]])
+        to_alarm, to_earlier = np.transpose([[_distances(group, each).min() for group in groups] for each in photos])
+        return np.asarray(is_during | ((times > lesson.last_time) & (to_alarm < SIMILAR_SHARE * to_earlier)))
+
+
+def _distances(photos: Array, patches: Array) -> Array:
+    return np.asarray(np.square(photos - patches).sum((1, 2)))
