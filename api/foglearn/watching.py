@@ -23,7 +23,6 @@ from foglearn.job_polling import POLL_S, ask_with_retry
 from foglearn.pretrained import with_pretrained_base
 from foglearn.submission import serving_job
 
-DEFAULT_HOLD_S: Final = 2.0
 PROBLEM_PATIENCE_S: Final = 30.0
 """How long a watch that has a problem is followed without a change of its state."""
 
@@ -48,7 +47,7 @@ def watch_request(
     source = validate_id(source, "the source")
     name = validate_id(name, "--name") if name else source
     if learning_s is not None:
-        config.convert(learning_s, LearningTime, key="the seconds to learn")  # type: ignore[arg-type]
+        config.convert(learning_s, LearningTime, key="the seconds to learn")
     select = nodes if isinstance(nodes, NodeSelector) else NodeSelector(names=list(nodes))
     serving = config.Document(serving_job(name, has_sources=True), "")
     serving = serving.with_override("the source", "method.sources", [source])
@@ -57,8 +56,6 @@ def watch_request(
         if value := getattr(select, key):
             serving = serving.with_override("--on", f"nodes.select.{key}", value)
     traits = _source_traits(client, source, job_from_document(serving))
-    if hold_s is None and (traits.gives == "readings" or traits.is_video):  # a camera that finds parts ignores it
-        hold_s = DEFAULT_HOLD_S
     serving_spec = job_spec(job_from_document(serving.with_override("--hold", "method.hold_s", hold_s)))
     training = with_pretrained_base(_training_job(name, traits, changes or {}), client, push=True, log=log)
     return StartWatch(name, training, serving_spec, learning_s, notify_provisional)

@@ -54,6 +54,7 @@ from fog_coordinator.security.refused_senders import RefusedSenders
 from fog_coordinator.security.signed_requests import RequestAuthenticator
 from fog_coordinator.security.user_directories import UserListing
 from fog_coordinator.serving.inference_access import InferenceAccess
+from fog_coordinator.serving.rollout_holding import FaultKeeper
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.debug_trace import DebugTrace, worker_lines
 from fog_coordinator.state.disk_status import DiskStatus
@@ -226,6 +227,7 @@ class Core:
         )
         self.ca_change = CaChange(fleet_state, self.enrolments, self.operators, self.wall_clock)
         self.alarms = AlarmController(nonce, fleet_state, readable_tables, self.wall_clock)
+        self.rollout_controller.faults = FaultKeeper(self.alarms.verdicts, self.models, self.registrar, self.files)
         self._trace = DebugTrace()
         self._payload_limits_due_at: float | None = None
         """When to recompute the largest message size of each job, after a node has announced a new limit."""

@@ -8,12 +8,10 @@ from typing import Any, Final
 from fog_common.wire.data.baselines import MAX_QUANTITIES
 from fog_common.wire.text import format_list
 from fog_learning.job.model_traits import BASELINE
+from fog_learning.job.sensor_choices import baseline_windows, quantities_of_any_machine
 from foglearn.choosing.choice import Draft, Survey
-from foglearn.choosing.recorded import quantities_of_any_machine
 from foglearn.choosing.table_facts import TableFacts
 
-WINDOW_ROWS: Final = 10
-MIN_STEP, MAX_STEP = 2, 5
 MAX_NOISE_PERIOD_S, MAX_OSCILLATION_PERIOD_S = 0.04, 0.5
 """Readings that come this quickly and swing are a waveform, whose spectrum says more than its level and spread."""
 _KEYS_OF_OTHERS: Final = ("train_limit", "test_limit", "partition", "scale")
@@ -56,10 +54,7 @@ def suits_baseline(survey: Survey, facts: TableFacts) -> bool:
 
 def use_baseline(draft: Draft, period: float) -> None:
     """The window is never longer than that of `kmeans`, so that a version can follow one of that model."""
-    windows = draft.data["windows"]
-    length = min(WINDOW_ROWS, windows["length"])
-    step = MAX_STEP if period < 1 / MAX_STEP else max(MIN_STEP, round(1 / period))
-    windows |= {"length": length, "step": min(step, max(1, length // 2))}
+    draft.data["windows"] |= baseline_windows(draft.data["windows"]["length"], period)
     draft.model = {"name": BASELINE}
     draft.model_reason = (
         f"It is `{BASELINE}`, which learns the usual levels and spreads of each machine, and its cycle."

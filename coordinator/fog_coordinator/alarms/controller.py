@@ -10,14 +10,16 @@ from math import inf
 from typing import Final
 
 from fog_common.wire.api.states import OFFLINE
-from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport
+from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport, WatchReport
 from fog_common.wire.text import duration_words, format_list
-from fog_coordinator.alarms import machine_table, notifier, records
+from fog_coordinator.alarms import machine_table, notifier, records, watch_table
 from fog_coordinator.alarms.machine_states import WATCHED_STATES, Condition, MachineStates
 from fog_coordinator.alarms.machine_table import MachineTable, Watch
 from fog_coordinator.alarms.node_settings import NodeSettings
 from fog_coordinator.alarms.notifier import Notifier
 from fog_coordinator.alarms.records import AlarmRecord, AlarmRecords
+from fog_coordinator.alarms.verdicts import Verdicts
+from fog_coordinator.alarms.watch_table import WatchTable
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.effects import JournalTables, Notice, SendToNode
 from fog_coordinator.state.nodes.node import Node
@@ -46,7 +48,9 @@ class AlarmController:
         self.table = MachineTable(rows(machine_table.TABLE), effects)
         self.notifier = Notifier(nonce, rows(notifier.TABLE), effects)
         self.states = MachineStates(self.table, self._nodes, fleet_state.job_table)
-        self.settings = NodeSettings(fleet_state, self.table, self.records)
+        self.verdicts = Verdicts(self.records)
+        self.watches = WatchTable(rows(watch_table.TABLE), effects)
+        self.settings = NodeSettings(fleet_state, self.table, self.records, self.verdicts, self.watches)
         self.conditions: dict[Watch, Condition] = {}
         """As of the last sweep."""
         self._suspected_since: dict[tuple[str, str, str], float] = {}
@@ -66,16 +70,21 @@ class AlarmController:
             return
         time = self.unix_time(now)
         self.states.on_report(now, node, report)
+        workers = {each.job: each for each in report.workers if (each.job, node.node) in self.states.reports}
+        for worker in workers.values():
+            self.verdicts.on_receipts(now, node.node, worker.verdicts)
+            self._begin_periods(time, node.node, worker)
         if report.episodes:
             watches = self.table.watches_on(node.node)
             sources = {*(node.profile.sources or ()), *(watch.id.source for watch in watches)}
             unmissed = {(watch.id, "unwatched") for watch in watches if watch.is_forgotten}
             for episode in report.episodes:
                 if episode.machine.source in sources and (episode.machine, episode.kind) not in unmissed:
-                    self.records.add_episode(node.node, node.profile.site, episode, time)
+                    machine = episode.machine.full_name(node.node, node.profile.site)
+                    periods = self.watches.periods.get(episode.model, {}) if self.watches.running(episode.model) else {}
+                    self.records.add_episode(node.node, node.profile.site, episode, time, periods.get(machine))
             self._announce(time)
             self.notifier.send_due(now)
-        workers = {each.job: each for each in report.workers if (each.job, node.node) in self.states.reports}
         outdated = (each for each in workers.values() if not self.settings.are_applied(time, node.node, each))
         settings = tuple(self.settings.signed(time, node.node, worker) for worker in outdated)
         self._send(node, AlarmReceipt(report.number, time, settings))
@@ -128,6 +137,15 @@ class AlarmController:
         for name, count in self._asked.items():
             if count & (count - 1) == 0:  # less and less often, since its link may be metered
                 self._send(due[name], AlarmReceipt(0, time))
+
+    def _begin_periods(self, time: float, node: str, worker: WatchReport) -> None:
+        """A machine of a watch begins to learn when the model first sees it."""
+        known = self.table.watches.get((worker.job, node), {})
+        for report in worker.machines:
+            if report.state in WATCHED_STATES and (each := known.get(report.machine)):
+                watch = self.watches.running(each.model)
+                if watch and watch.job == each.job and each.machine not in self.watches.periods.get(each.model, ()):
+                    self.watches.begin_period(each.model, each.machine, time, watch.learning_s)
 
     def _send(self, node: Node, receipt: AlarmReceipt) -> None:
         self._effects.emit(SendToNode(node.node, node.profile.site, receipt))
@@ -201,7 +219,8 @@ class AlarmController:
     def _announce(self, time: float) -> None:
         """An alarm that outlasts a silence is announced when that ends."""
         for record in [each for each in self.records.recent.values() if each.due_message in ("alarm", "worse")]:
-            if record.verdict is not None:
+            watch = self.watches.by_model.get(record.model)
+            if record.verdict is not None or (record.provisional and not (watch and watch.notify_provisional)):
                 continue
             was_silenced = all(self._is_silenced(record, at or time) for at in (record.started_at, record.ended_at))
             if was_silenced or self._is_silenced(record, time):
@@ -210,7 +229,8 @@ class AlarmController:
                     self.records.save(record)
                 continue
             is_worse, is_over = record.due_message == "worse", not record.may_recur(time)
-            title = f"Alarm {record.number}{' is worse' * is_worse}: {record.machine}"
+            name = "Provisional alarm" if record.provisional else "Alarm"
+            title = f"{name} {record.number}{' is worse' * is_worse}: {record.machine}"
             text = f"{record.text}.{f' It ended after {_duration(record)}.' if is_over else ''}"
             self.notifier.add(Notice("alarm", title, text, time if is_worse else record.started_at))
             record.due_message, record.silenced = "" if is_over else "end", False

@@ -8,12 +8,23 @@ from msgspec.structs import replace
 from fog_common.wire.serving.alarms import MachineSettings, SignedSettings, WatchReport, WatchSettings, settings_digest
 from fog_coordinator.alarms.machine_table import MachineTable
 from fog_coordinator.alarms.records import AlarmRecords
+from fog_coordinator.alarms.verdicts import Verdicts
+from fog_coordinator.alarms.watch_table import WatchTable
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.jobs.job import Job
 
 
 class NodeSettings:
-    def __init__(self, fleet_state: FleetState, table: MachineTable, records: AlarmRecords) -> None:
+    def __init__(
+        self,
+        fleet_state: FleetState,
+        table: MachineTable,
+        records: AlarmRecords,
+        verdicts: Verdicts,
+        watches: WatchTable,
+    ) -> None:
+        self._verdicts = verdicts
+        self._watches = watches
         self._fleet_state = fleet_state
         self._table = table
         self._records = records
@@ -58,14 +69,17 @@ class NodeSettings:
                 if record.may_recur(time):
                     keys = (part.key for part in record.parts if part.node == node)
                     is_closed = dict.fromkeys(keys, record.verdict is not None) | is_closed
+            learning = self._watches.open_period(watch.model, name)
             machines[machine_id] = MachineSettings(
                 machine_id,
                 sensitivity.threshold,
                 sensitivity.hold_s,
                 self._table.silenced_until(name, watch.site, time) or 0.0,
                 tuple(key for key in is_closed if is_closed[key]),
+                learning.period if learning else None,
             )
         changed = tuple(machines[each] for each in sorted(machines) if machines[each] != MachineSettings(each))
         entry = self._fleet_state.job_table.get(job)
         thresholds = self.learned_thresholds(entry.job) if entry is not None else {}
-        return msgspec.msgpack.encode(WatchSettings(changed, thresholds))
+        verdicts = self._verdicts.to_send(entry.job.serving.model, node) if entry and entry.job.serving else ()
+        return msgspec.msgpack.encode(WatchSettings(changed, thresholds, verdicts))

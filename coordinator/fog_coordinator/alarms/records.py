@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from heapq import nsmallest
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
-from fog_common.wire.api.alarms import Alarm, AlarmKind, Verdict
+from fog_common.wire.api.alarms import Alarm, AlarmKind, Verdict, VerdictEffect
 from fog_common.wire.serving.alarms import MAX_CAUSES, Episode, have_same_cause, join_s
 from fog_common.wire.text import printable
+from fog_coordinator.alarms.verdict_state import VerdictState
+from fog_coordinator.alarms.watch_table import MachinePeriod
 from fog_coordinator.state.effects import EffectQueue, JournalRow
 
 TABLE: Final = "alarms"
@@ -24,6 +26,8 @@ JOINABLE_RECORDS: Final = 16
 """A recurrence is compared with this many of its machine's latest alarms."""
 MUCH_HIGHER: Final = 3.0
 MIN_RISE_S: Final = 60.0
+_PROVISIONAL_TEXT: Final = "it counts as normal, unless you close it with --fault or --expected"
+_REVIEW_TEXT: Final = f"it is among the most unusual that its machine has learned; {_PROVISIONAL_TEXT}"
 
 
 class Part(Struct, array_like=True, gc=False):
@@ -65,6 +69,11 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     verdict: Verdict | None = None
     fault: str = ""
     note: str = ""
+    provisional: bool = False
+    is_learned: bool = False
+    """Whether a refit of its learning period has come since, so that it needs no verdict."""
+    is_in_review: bool = False
+    verdict_state: VerdictState | None = None
 
     @property
     def is_from_model(self) -> bool:
@@ -72,7 +81,20 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
 
     @property
     def is_open(self) -> bool:
-        return self.verdict is None and (self.ended_at is None or self.is_from_model)
+        needs_verdict = self.is_from_model and (self.is_in_review or not self.is_learned)
+        return self.verdict is None and (self.ended_at is None or needs_verdict)
+
+    @property
+    def effect(self) -> VerdictEffect | None:
+        return self.verdict_state.effect if self.verdict_state else None
+
+    @property
+    def needs_person(self) -> bool:
+        return self.is_open or self.effect in ("conflict", "untested")
+
+    @property
+    def episodes(self) -> tuple[str, ...]:
+        return tuple(part.key for part in self.parts if part.key and part.node == self.node)
 
     def may_recur(self, time: float) -> bool:
         return self.ended_at is None or time <= self.ended_at + join_s(self.span_s)
@@ -89,9 +111,16 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
         return what + (f", {self.count} times" if self.count > 1 else "") + (f"; {self.reason}" if self.reason else "")
 
     def to_api(self) -> Alarm:
-        fields = {name: getattr(self, name) for name in Alarm.__struct_fields__ if name not in ("open", "episodes")}
-        episodes = tuple(part.key for part in self.parts if part.key and part.node == self.node)
-        return Alarm(**fields, open=self.is_open, episodes=episodes)
+        derived: dict[str, Any] = {"open": self.is_open, "effect_text": "", "conflicts": ()}
+        if state := self.verdict_state:
+            derived |= {"effect_text": state.text(self.machine, self.node), "conflicts": state.others}
+        elif self.provisional and self.verdict is None:
+            derived["effect_text"] = _REVIEW_TEXT if self.is_in_review else _PROVISIONAL_TEXT
+        elif self.kind == "class" and self.verdict == "normal":
+            derived["effect_text"] = "a classifier learns from labels, and not from verdicts; see `fogctl docs label`"
+        return Alarm(
+            **{name: derived[name] if name in derived else getattr(self, name) for name in Alarm.__struct_fields__}
+        )
 
 
 decode_alarm = msgspec.msgpack.Decoder(AlarmRecord).decode
@@ -125,7 +154,9 @@ class AlarmRecords:
         self.recent[record.number] = record
         self._effects.write(JournalRow(TABLE, (record.number,), msgspec.msgpack.encode(record)))
 
-    def add_episode(self, node: str, site: str, episode: Episode, time: float) -> None:
+    def add_episode(
+        self, node: str, site: str, episode: Episode, time: float, period: MachinePeriod | None = None
+    ) -> None:
         """Take a report of an episode, which may be a repetition or overtaken. No time of it may lie after `time`."""
         causes = tuple(printable(cause) for cause in episode.causes)
         new = AlarmRecord(
@@ -138,6 +169,8 @@ class AlarmRecords:
             started_at=min(episode.started_at, time),
             causes=causes,
         )
+        if period and episode.kind == "anomaly" and period.covers(new.started_at, episode.version):
+            new.provisional, new.is_learned = True, period.ended_at is not None
         if (record := self._by_episode.get((node, episode.key))) is None:
             record = self._joined(new, episode.ended_at or time)
             part = self._add_part(record, Part(node, episode.key))
@@ -185,8 +218,9 @@ class AlarmRecords:
         self._save_parts(record)
 
     def prune(self, time: float) -> None:
-        """Delete old records. The newest stays, so that no number is used twice."""
-        records = (record for record in self.by_number.values() if record.number != self._last_number)
+        """Delete old records, but no verdict that has an effect. The newest stays, so that no number is used twice."""
+        others = (record for record in self.by_number.values() if record.number != self._last_number)
+        records = (record for record in others if record.effect in (None, "none"))
         self._delete([record for record in records if record.ended_at is not None and record.ended_at < time - KEEP_S])
 
     def _joined(self, new: AlarmRecord, lasts_until: float) -> AlarmRecord:
@@ -194,7 +228,8 @@ class AlarmRecords:
         for record in self.latest(new.machine, new.model):
             is_alike = record.kind == new.kind and have_same_cause(record.causes, new.causes)
             is_near = record.may_recur(new.started_at) and record.started_at <= lasts_until + join_s(record.span_s)
-            if is_alike and is_near and record.verdict is None and len(record.parts) < MAX_PARTS:
+            is_joinable = record.verdict is None and not record.is_learned and record.provisional == new.provisional
+            if is_alike and is_near and is_joinable and len(record.parts) < MAX_PARTS:
                 record.started_at = min(record.started_at, new.started_at)
                 return record
         return self._add(new)

@@ -29,6 +29,10 @@ def add_alarm_samples(samples: Samples, core: Core, now: float) -> None:
     ongoing = {(each.machine, each.model) for each in records if each.is_from_model and each.may_recur(listed.now)}
 
     def is_in_alarm(machine: Machine) -> bool:
+        """A provisional alarm must not reach a phone through an alert rule either."""
+        watch = core.alarms.watches.running(machine.model)
+        if machine.learning and watch and not watch.notify_provisional:
+            return False
         return machine.state == "alarm" or (machine.machine, machine.model) in ongoing
 
     def rank(machine: Machine) -> tuple[bool, ...]:

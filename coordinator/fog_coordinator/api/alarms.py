@@ -10,28 +10,39 @@ from typing import get_args
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.wire.api.alarms import AlarmList, Machine, MachineList, MachineState, Silence
-from fog_common.wire.api.requests import CloseAlarms, ForgetMachine, ListAlarms, SilenceAlarms, TuneMachine
+from fog_common.wire.api.alarms import Alarm, AlarmList, Machine, MachineList, MachineState, Silence, Verdict
+from fog_common.wire.api.requests import (
+    CloseAlarms,
+    ForgetMachine,
+    ListAlarms,
+    RelearnMachine,
+    ReopenAlarms,
+    SilenceAlarms,
+    TuneMachine,
+)
 from fog_common.wire.serving.sources import SOURCE_KINDS
 from fog_common.wire.text import format_list, printable
 from fog_coordinator.alarms.consent import missing_consent, raises_alarms
 from fog_coordinator.alarms.machine_states import WATCHED_STATES, Condition
 from fog_coordinator.alarms.machine_table import Sensitivity, Watch
 from fog_coordinator.alarms.records import AlarmRecord
+from fog_coordinator.alarms.verdicts import verdict_for
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs.job import Job
 
 
 def list_alarms(core: Core, now: float, request: ListAlarms) -> AlarmList:
-    conditions = _conditions(core, now)
+    conditions = current_conditions(core, now)
     stored = core.alarms.records
     records: Iterable[AlarmRecord] = stored.by_number.values()
     if request.machine:
         known = {*stored.by_machine, *(watch.machine for watch in conditions)}
         records = stored.by_machine.get(_full_name(request.machine, known), ())
     if request.state != "all":
-        records = [record for record in records if record.is_open == (request.state == "open")]
+        records = [record for record in records if record.needs_person == (request.state == "open")]
     newest = sorted(records, key=lambda record: record.started_at)[::-1]
+    if request.state == "open":  # provisional alarms must not push others out of sight
+        newest.sort(key=lambda record: record.provisional)
     return replace(_listed(core, now, newest[request.offset : request.offset + request.limit]), total=len(newest))
 
 
@@ -39,6 +50,23 @@ def require_alarm(core: Core, number: int) -> AlarmRecord:
     if (record := core.alarms.records.by_number.get(number)) is None:
         raise ConfigError(f"there is no alarm {number}; `fogctl alarms list --all` lists them")
     return record
+
+
+def described(core: Core, record: AlarmRecord) -> Alarm:
+    """Say what a pending verdict waits for."""
+    alarm, state = record.to_api(), record.verdict_state
+    if state is None or state.effect != "pending":
+        return alarm
+    node, progress = core.node_table.get(record.node), core.alarms.watches.progress(record.model)
+    if core.job_table.serving_entry(record.model) is None:
+        text = f"it takes effect when {record.model} is served again"
+    elif node is None or not node.online:
+        text = f"it takes effect when {record.node} is back"
+    elif state.stage == "stored" and (failure := progress.failures.get(record.node)):
+        text = f"the refit has failed, and will be tried again: {failure.text}"
+    else:
+        text = progress.line if state.stage == "stored" else ""
+    return replace(alarm, effect_text=text or alarm.effect_text)
 
 
 def acknowledge(core: Core, now: float, user: str, numbers: Sequence[int]) -> AlarmList:
@@ -49,11 +77,10 @@ def acknowledge(core: Core, now: float, user: str, numbers: Sequence[int]) -> Al
     return _listed(core, now, records)
 
 
-def close(core: Core, now: float, user: str, request: CloseAlarms) -> AlarmList:
+def close(core: Core, now: float, user: str, request_id: str, request: CloseAlarms) -> AlarmList:
     if request.fault and request.verdict != "fault":
         raise ConfigError(f"fault: the verdict {request.verdict} names no fault; write it in the note")
-    records = [require_alarm(core, number) for number in dict.fromkeys(request.alarms)]
-    for record in records:
+    for record in _give_verdicts(core, now, user, request_id, request, request.verdict, request.force):
         record.verdict, record.fault = request.verdict, printable(request.fault)
         record.note = printable(request.note) or record.note
         record.closed_by, record.closed_at = user, record.closed_at or core.alarms.unix_time(now)
@@ -61,11 +88,52 @@ def close(core: Core, now: float, user: str, request: CloseAlarms) -> AlarmList:
     return acknowledge(core, now, user, request.alarms)
 
 
+def reopen(core: Core, now: float, user: str, request_id: str, request: ReopenAlarms) -> AlarmList:
+    for record in _give_verdicts(core, now, user, request_id, request, None, False):
+        record.verdict, record.fault, record.closed_by, record.closed_at = None, "", "", None
+        core.alarms.records.save(record)
+    core.alarms.ask_nodes(now)
+    return _listed(core, now, [require_alarm(core, number) for number in dict.fromkeys(request.alarms)])
+
+
+def _give_verdicts(
+    core: Core,
+    now: float,
+    user: str,
+    request_id: str,
+    request: CloseAlarms | ReopenAlarms,
+    verdict: Verdict | None,
+    force: bool,
+) -> list[AlarmRecord]:
+    """Return the records that are to change, which a repeated request has none of."""
+    records = [require_alarm(core, number) for number in dict.fromkeys(request.alarms)]
+    if core.audit.is_repeat(user, request_id, request.command):
+        return []
+    time = core.alarms.unix_time(now)
+    verdicts = [verdict_for(each, user, verdict, force, request.signed, time) for each in records]
+    for record, given in zip(records, verdicts, strict=True):
+        if given:
+            core.alarms.verdicts.give(record, given)
+    return records
+
+
+def relearn(core: Core, now: float, user: str, request_id: str, request: RelearnMachine) -> MachineList:
+    owned = _owned_watches(core, now, user, request)
+    name, table = owned[0][0].machine, core.alarms.watches
+    watches = {watch.model: watch for each, _ in owned if (watch := table.running(each.model))}
+    if not watches:
+        raise Refused(f"no watch has {name}; record and train it again, or see `fogctl docs watch`")
+    for watch in () if core.audit.is_repeat(user, request_id, request.command) else watches.values():
+        table.begin_period(watch.model, name, core.alarms.unix_time(now), request.learning_s or watch.learning_s)
+    core.alarms.ask_nodes(now)
+    return list_machines(core, now, name)
+
+
 def silence(core: Core, now: float, user: str, request: SilenceAlarms) -> MachineList:
     if bool(request.machine) == bool(request.site):
         raise ConfigError("name either a machine or a site")
     table, time = core.alarms.table, core.alarms.unix_time(now)
-    known: list[Watch | Silence] = [*_conditions(core, now), *table.silences(time)]
+    known: list[Watch | Silence] = [*current_conditions(core, now), *table.silences(time)]
     sites = {*(node.profile.site for node in core.node_table), *(each.site for each in known)} - {""}
     if request.site and request.site not in sites:
         raise ConfigError(f"there is no site {request.site}; the fleet has {format_list(sorted(sites)) or 'none'}")
@@ -97,7 +165,7 @@ def tune(core: Core, now: float, user: str, request: TuneMachine) -> MachineList
 
 
 def forget(core: Core, now: float, user: str, request: ForgetMachine) -> MachineList:
-    conditions = _conditions(core, now)
+    conditions = current_conditions(core, now)
     watches = [watch for watch, _ in _owned_watches(core, now, user, request)]
     missed = [watch for watch in watches if watch not in conditions or conditions[watch].state not in WATCHED_STATES]
     if not missed:
@@ -108,7 +176,7 @@ def forget(core: Core, now: float, user: str, request: ForgetMachine) -> Machine
 
 
 def list_machines(core: Core, now: float, name: str = "") -> MachineList:
-    conditions = _conditions(core, now)
+    conditions = current_conditions(core, now)
     if name:
         name = _full_name(name, {watch.machine for watch in conditions})
         conditions = {watch: condition for watch, condition in conditions.items() if watch.machine == name}
@@ -130,6 +198,10 @@ def machine_list(core: Core, now: float, conditions: Mapping[Watch, Condition]) 
         if (job := alarms.states.job(watch.job)) is None:
             continue
         condition = _with_alarms(reported, alarms.records.latest(machine, watch.model), time)
+        period = alarms.watches.open_period(watch.model, machine)
+        learning = period.text(time) if period else ""
+        if learning and condition.state in ("normal", "unlearned", "watched"):
+            condition = condition._replace(state="learning", reason=learning)
         sensitivity = alarms.table.sensitivity(machine)
         job_hold_s = job.spec["method"].get("hold_s")
         is_unconfirmed = (watch.job, watch.node) not in alarms.states.reports and not sensitivity.is_default
@@ -150,13 +222,14 @@ def machine_list(core: Core, now: float, conditions: Mapping[Watch, Condition]) 
                 hold_s=job_hold_s if sensitivity.hold_s is None else sensitivity.hold_s,
                 settings_pending=is_unconfirmed or (watch.job, watch.node) in pending,
                 silenced_until=alarms.table.silenced_until(machine, watch.site, time),
+                learning=learning,
             )
         )
     machines.sort(key=lambda each: (get_args(MachineState).index(each.state), each.machine, each.model))
     return MachineList(now=time, machines=tuple(machines), silences=tuple(alarms.table.silences(time)))
 
 
-def _conditions(core: Core, now: float) -> dict[Watch, Condition]:
+def current_conditions(core: Core, now: float) -> dict[Watch, Condition]:
     """A coordinator that cannot write gives no alarm a number."""
     return core.alarms.sweep(now) if core.disk_status.writable else core.alarms.states.update_watches(now)
 
@@ -184,7 +257,9 @@ def _tuning_problem(core: Core, watch: Watch, job: Job, request: TuneMachine) ->
     return None
 
 
-def _owned_watches(core: Core, now: float, user: str, request: TuneMachine | ForgetMachine) -> list[tuple[Watch, Job]]:
+def _owned_watches(
+    core: Core, now: float, user: str, request: TuneMachine | ForgetMachine | RelearnMachine
+) -> list[tuple[Watch, Job]]:
     core.alarms.sweep(now)
     watches = core.alarms.table.all_watches()
     name = _full_name(request.machine, {watch.machine for watch in watches})
@@ -196,7 +271,7 @@ def _owned_watches(core: Core, now: float, user: str, request: TuneMachine | For
 
 
 def _listed(core: Core, now: float, records: Sequence[AlarmRecord]) -> AlarmList:
-    alarms = tuple(record.to_api() for record in records)
+    alarms = tuple(described(core, record) for record in records)
     return AlarmList(now=core.alarms.unix_time(now), alarms=alarms, total=len(alarms))
 
 

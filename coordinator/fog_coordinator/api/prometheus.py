@@ -114,7 +114,7 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
         add("fog_serving_request_joules", joules, *labels)
     if (rollout := serving.rollout) is not None:
         add("fog_rollout_state", 1, str(rollout.new_version), rollout.phase)
-        add("fog_rollout_stuck_nodes", sum(bool(transition.reason) for transition in rollout.lagging.values()))
+        add("fog_rollout_stuck_nodes", len(rollout.stuck_nodes))
         add("fog_rollout_shadowed_requests", rollout.shadow_counts.requests)
         if rollout.shadow_counts.requests:
             add("fog_rollout_agreement_ratio", rollout.shadow_counts.agreed / rollout.shadow_counts.requests)

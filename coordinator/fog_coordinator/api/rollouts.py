@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
+from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ControlRollout, ReadRollout, StartRollout
 from fog_common.wire.api.rollouts import RolloutPolicy, RolloutStatus
 from fog_common.wire.api.states import ENDED_STATES, RUNNING
@@ -26,12 +27,15 @@ from fog_coordinator.serving.rollout_controller import node_report
 from fog_coordinator.serving.rollout_text import earlier_version_advice, rollout_advice, rollout_line
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.serving.rollout import FORWARD_PHASES, Rollout
+from fog_coordinator.state.serving.rollout_faults import FaultGate
 from fog_coordinator.state.serving.rollout_gates import gate_results, label_gate_results
 from fog_coordinator.state.serving.served import ServingJobState
 from fog_learning.job.model_traits import traits_of
+from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 
 BASELINE_SLOWDOWN: Final = 20.0
 """The default for the model `baseline`, which takes microseconds, but more for its causes and for each further state."""
+KEYS_OF_OTHER_GATES: Final = frozenset({"min_agreement", "min_requests", "max_slowdown", "max_more_errors", "labels"})
 
 
 def read_rollout(core: Core, now: float, request: ReadRollout) -> RolloutStatus:
@@ -113,21 +117,25 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
         raise ConfigError(f"{job.id} serves {serving.model}, not {version.name}")
     if last_rollout is not None and not last_rollout.settled:
         # FORWARD_PHASES are those of a rollout that is under way and is not being rolled back.
-        if last_rollout.new_version != version.number or last_rollout.phase not in FORWARD_PHASES:
+        fault_gate = last_rollout.fault_gate
+        numbers = last_rollout.new_version, fault_gate.requested_version if fault_gate else 0
+        if version.number not in numbers or last_rollout.phase not in FORWARD_PHASES:
             raise Refused(
                 f"{rollout_line(serving.model, last_rollout)}; "
                 f"wait for its end, or `fogctl rollout {serving.model} --abort`"
             )
         policy = _parse_policy({**msgspec.to_builtins(last_rollout.policy), **request.policy})
-        if policy != last_rollout.policy:
+        changes_gate = fault_gate is not None and not KEYS_OF_OTHER_GATES.isdisjoint(request.policy)
+        if policy != last_rollout.policy or changes_gate:
             if policy.labels:
                 check_label_gate(serving)
             with core.rollout_controller.edit_rollout(now, job, f"{user} changes the gates of {version.ref}"):
                 # A new attempt number tells the canaries that they must compare the versions in another way.
-                if bool(policy.labels) != bool(last_rollout.policy.labels):
+                if changes_gate or bool(policy.labels) != bool(last_rollout.policy.labels):
+                    last_rollout.fault_gate = None
                     last_rollout.attempt += 1
                 last_rollout.policy = policy
-                if not policy.canary:
+                if not policy.canary and not (policy.breaking and last_rollout.fault_gate):
                     last_rollout.promote()
         return
     policy = _parse_policy(request.policy)
@@ -138,21 +146,32 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
         )
     if version.number != serving.active.version:
         validate_candidate(job, version, policy, core.models, core.node_table)
-        is_baseline = version.card is not None and traits_of(version.card.model.get("name")).learns_machines
-        if (
-            is_baseline
-            and serving.active.export.signature.windows
-            and policy.max_slowdown == RolloutPolicy().max_slowdown
-        ):
-            policy = replace(policy, max_slowdown=BASELINE_SLOWDOWN)
-        core.rollout_controller.start(
-            now, job, Rollout(serving.active.version, version.number, policy, now, request_id=request_id), user
-        )
+        policy = _with_default_slowdown(policy, serving, version)
+        rollout = Rollout(serving.active.version, version.number, policy, now, request_id=request_id)
+        # `breaking` always comes without canaries, which is no wish to skip the faults.
+        has_default_gate = (policy.canary or policy.breaking) and KEYS_OF_OTHER_GATES.isdisjoint(request.policy)
+        if has_default_gate and _may_have_faults(core, job, serving):
+            rollout.fault_gate = FaultGate()
+        core.rollout_controller.start(now, job, rollout, user)
     elif last_rollout is not None and any(transition.reason for transition in last_rollout.lagging.values()):
         with core.rollout_controller.edit_rollout(
             now, job, f"{user} retries {version.ref} on the nodes that are behind"
         ):
             last_rollout.retry(policy.load_timeout_s)
+
+
+def _may_have_faults(core: Core, job: Job, serving: ServingJobState) -> bool:
+    """Where nobody can confirm a fault, as in any fleet of 0.3.0, agreement stays the gate."""
+    if not job.source_names or serving.split_state or not is_anomaly_detector(serving.active.export.signature):
+        return False
+    return any(node.profile.reports_alarms for node in filter(None, map(core.node_table.get, job.roster)))
+
+
+def _with_default_slowdown(policy: RolloutPolicy, serving: ServingJobState, version: ModelVersion) -> RolloutPolicy:
+    is_baseline = version.card is not None and traits_of(version.card.model.get("name")).learns_machines
+    if is_baseline and serving.active.export.signature.windows and policy.max_slowdown == RolloutPolicy().max_slowdown:
+        return replace(policy, max_slowdown=BASELINE_SLOWDOWN)
+    return policy
 
 
 def _parse_policy(keys: dict[str, Any]) -> RolloutPolicy:

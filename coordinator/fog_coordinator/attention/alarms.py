@@ -11,8 +11,9 @@ from fog_common.wire.api.requests import ListAlarms
 from fog_common.wire.text import duration_words
 from fog_coordinator.alarms.consent import raises_alarms
 from fog_coordinator.api.alarms import list_alarms, list_machines
-from fog_coordinator.attention.wording import names, sentence
+from fog_coordinator.attention.wording import capitalised, names, sentence
 from fog_coordinator.core import Core
+from fog_coordinator.watching.status import refit_problems, watch_problems
 
 MAX_ALARMS: Final = 5
 MAX_SILENCES: Final = 5
@@ -23,6 +24,7 @@ _STATES: Final[dict[str, tuple[Severity, str]]] = {
     "withheld": ("warning", "No alarm would be shown"),
     "unsettled": ("warning", "Unsettled"),
     "unlearned": ("warning", "Not learned"),
+    "learning": ("waiting", "Still learning, so no alarm is final"),
     "starting": ("waiting", "Not watched yet"),
 }
 
@@ -44,6 +46,7 @@ def alarm_items(core: Core, now: float) -> Iterator[AttentionItem]:
             next_step="Check the service, and `notify` in the coordinator's configuration.",
             command="fogctl alarms test",
         )
+    yield from _watch_items(core)
     machines = list_machines(core, now)
     yield from _machine_items(core, machines.machines)
     for silence in machines.silences[:MAX_SILENCES]:
@@ -57,19 +60,39 @@ def alarm_items(core: Core, now: float) -> Iterator[AttentionItem]:
         )
 
 
+def _watch_items(core: Core) -> Iterator[AttentionItem]:
+    watches = core.alarms.watches.by_model
+    served = (
+        entry.job.serving.model for entry in core.job_table.placed if entry.job.serving and entry.job.source_names
+    )
+    for model in sorted({*watches, *served}):
+        for text in watch_problems(core, watches[model]) if model in watches else refit_problems(core, model):
+            yield AttentionItem(
+                kind="watch",
+                severity="warning",
+                text=sentence(f"For {model}, {text}"),
+                next_step="It goes on once that is mended.",
+                command="fogctl watch" if model in watches else "",
+                model=model,
+            )
+
+
 def _alarm_item(core: Core, alarm: Alarm) -> AttentionItem:
     remarks = (
+        "provisional" if alarm.provisional else "",
+        f"closed as {alarm.verdict}" if alarm.verdict else "",
         "quiet now" if alarm.ended_at is not None else "",
         f"seen by {alarm.acknowledged_by}" if alarm.acknowledged_by else "",
         "silenced" if alarm.silenced else "",
     )
     place = alarm.machine if alarm.machine.startswith(alarm.node) else f"{alarm.machine} on {alarm.node}"
     needs_verdict = alarm.kind in ("anomaly", "class")
+    next_step = "look at it, and close it with a verdict" if needs_verdict else "it ends once that is mended"
     return AttentionItem(
         kind="alarm",
-        severity="problem",
+        severity="warning" if alarm.provisional or alarm.verdict else "problem",
         text=sentence("; ".join(filter(None, (f"Alarm {alarm.number}, {place}: {alarm.text}", *remarks)))),
-        next_step="Look at it, and close it with a verdict." if needs_verdict else "It ends once that is mended.",
+        next_step=capitalised(alarm.effect_text if alarm.provisional or alarm.verdict else next_step),
         command=f"fogctl alarms show {alarm.number}",
         model=alarm.model,
         nodes=(alarm.node,) if alarm.node else (),

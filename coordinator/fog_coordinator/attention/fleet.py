@@ -9,6 +9,7 @@ from fog_common.wire.api.attention import AttentionItem, AttentionList, Severity
 from fog_common.wire.api.states import FAILED, OFFLINE, PAUSED, PREPARING, RUNNING, WAITING
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S
 from fog_common.wire.text import format_list, mask_paths_and_numbers
+from fog_coordinator.alarms.watch_table import is_refit_job
 from fog_coordinator.api import job_status
 from fog_coordinator.api.nodes import clock_skew_s, node_problems
 from fog_coordinator.attention.alarms import alarm_items
@@ -173,12 +174,12 @@ def _node_items(core: Core, now: float) -> Iterator[AttentionItem]:
 
 
 def _failed_job_items(core: Core, now: float) -> Iterator[AttentionItem]:
-    """Yield the jobs that have failed lately and were not submitted again. A loop reports its own jobs."""
+    """Yield the jobs that have failed lately and were not submitted again. Loops and refits are reported elsewhere."""
     newest_by_name = {job.name: job for job in sorted(core.job_table.jobs, key=lambda job: job.order)}
     jobs_by_cause: dict[str, list[Job]] = {}
     for job in sorted(newest_by_name.values(), key=lambda job: -job.order):
         is_recent = job.ended_at is not None and now - job.ended_at < FAILED_JOB_SHOWN_S
-        if job.state == FAILED and is_recent and not is_cycle_job(job.token):
+        if job.state == FAILED and is_recent and not (is_cycle_job(job.token) or is_refit_job(job.token)):
             jobs_by_cause.setdefault(mask_paths_and_numbers(job.reason), []).append(job)
     for job, *others in jobs_by_cause.values():
         likewise = f" (and so has {format_list([other.id for other in others], 3)})" if others else ""

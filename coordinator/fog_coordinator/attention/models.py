@@ -245,8 +245,7 @@ class ServedModel:
             advice = capitalised(rollout_advice(model, rollout) or "see what it waits for")
             step = NextStep(advice, f"fogctl rollout {model}")
             yield self._item("rollout", "waiting", rollout_line(model, rollout), step)
-        stuck = [(node, lag.reason) for node, lag in rollout.lagging.items() if lag.reason and rollout.settled]
-        for group in group_similar(stuck):
+        for group in group_similar(rollout.stuck_nodes.items() if rollout.settled else ()):
             nodes = tuple(group.nodes)
             stable = f"{model}:{rollout.stable_version}"
             text = f"{names(nodes)} could not switch to {stable}: {group.text}"

@@ -93,7 +93,7 @@ def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deploym
         serving.model, active, standby, versions.falls_back, versions.shadow, serving.rollout.attempt, stable, task
     )
     # The rollout's policy may judge the candidate on the node's labelled examples instead of on copied requests.
-    if versions.shadow and serving.rollout.policy.labels:
+    if versions.shadow and serving.rollout.compares_on_labels:
         return replace(deployment, shadow=False, compare_on_labels=True)
     return deployment
 

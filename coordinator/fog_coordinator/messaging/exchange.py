@@ -57,6 +57,7 @@ from fog_coordinator.security.rate_limit import RateLimit
 from fog_coordinator.state.effects import Effect as CoreEffect
 from fog_coordinator.state.effects import EraseResult, SendReply, SendToNode
 from fog_coordinator.state.nodes.unknown_nodes import UnknownNodes
+from fog_coordinator.watching.controller import step_watches
 
 CONTROL_BURST_BYTES: Final = 2 * MAX_MESSAGE_BYTES
 """The bytes of control messages that one user may send at once. Reading 15 MB takes the coordinator about a second."""
@@ -266,6 +267,7 @@ class Exchange:
             if self._core.files.uploads.active_digests():  # an operator is uploading a file
                 self._core.files.uploads.payload_bytes = self._payload_limit
             step_loops(self._core, now)  # the loops that retrain served models
+            step_watches(self._core, now)
             self._core.on_timer(now)
             self._send_files(self._core.files.uploads.take_outgoing())
         due_at = self._result_intake.next_timer()

@@ -41,6 +41,7 @@ from fog_common.wire.api.requests import (
     ListModels,
     ListNodes,
     ListOperators,
+    ListWatches,
     OpenFile,
     OpenInference,
     PauseJob,
@@ -72,9 +73,11 @@ from fog_common.wire.api.requests import (
     ReadUpload,
     ReadWorkerLog,
     RelayExamples,
+    RelearnMachine,
     RemoveJob,
     RemoveModel,
     RemoveNode,
+    ReopenAlarms,
     ResumeJob,
     RevokeDevices,
     RevokeNode,
@@ -83,8 +86,10 @@ from fog_common.wire.api.requests import (
     SilenceAlarms,
     StartLoop,
     StartRollout,
+    StartWatch,
     StopJob,
     StopLoop,
+    StopWatch,
     SubmitJob,
     TagModel,
     TryNotifications,
@@ -113,6 +118,7 @@ from fog_coordinator.retraining.commands import read_loops, start_loop, stop_loo
 from fog_coordinator.security import audit
 from fog_coordinator.state.effects import ShareResult
 from fog_coordinator.state.wall_clock import WallClock
+from fog_coordinator.watching.commands import list_watches, start_watch, stop_watch
 
 RELATIVE_TIME_FIELDS: Final = frozenset({"now", "since", "until", "made_at", "expires_at"})
 """The time fields that clients read relative to the reply's `now`."""
@@ -252,7 +258,8 @@ def _audit_subject(request: Request) -> str:
         name: value
         for name, value in request.arguments.items()
         if (value or (value == 0 and name in _MEANINGFUL_ZEROS.get(request.command, ())))
-        and name not in ("spec", "token", "session", "order", "certificate", "one_time_key")
+        and name
+        not in ("spec", "training", "serving", "token", "session", "order", "certificate", "one_time_key", "signed")
     }
     if isinstance(module := arguments.pop("module", None), dict):
         arguments |= {name: module.get(name) for name in ("file", "factory")}
@@ -386,11 +393,21 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
         case ListAlarms():
             return alarms.list_alarms(core, now, request)
         case ReadAlarm():
-            return alarms.require_alarm(core, request.alarm).to_api()
+            return alarms.described(core, alarms.require_alarm(core, request.alarm))
         case AcknowledgeAlarms():
             return alarms.acknowledge(core, now, user, request.alarms)
         case CloseAlarms():
-            return alarms.close(core, now, user, request)
+            return alarms.close(core, now, user, request_id, request)
+        case ReopenAlarms():
+            return alarms.reopen(core, now, user, request_id, request)
+        case RelearnMachine():
+            return alarms.relearn(core, now, user, request_id, request)
+        case StartWatch():
+            return start_watch(core, now, user, request)
+        case ListWatches():
+            return list_watches(core, now, request.model)
+        case StopWatch():
+            return stop_watch(core, now, user, request.model)
         case SilenceAlarms():
             return alarms.silence(core, now, user, request)
         case TryNotifications():

@@ -238,7 +238,9 @@ def _version_from_result(entry: JobEntry, source: StoredFile) -> ModelVersion:
     retrain = entry.file.retrain
     metrics = without_breakdowns(job.metrics)
     reads_data = entry.method.reads_data and entry.file.learner is UNSET
-    if retrain:  # `old_rows` is the fraction of each batch that comes from the job's `data` section
+    if (
+        retrain and not entry.file.learns_machines
+    ):  # `old_rows` is the fraction of each batch that comes from the job's `data` section
         reads_data = reads_data and retrain.old_rows > 0
     primary_metrics = {
         metric.name: metrics[metric.name] for metric in entry.method.headline_of(entry.file) if metric.name in metrics

@@ -13,6 +13,7 @@ import msgspec
 from fog_coordinator.alarms.machine_table import decode_machine_row
 from fog_coordinator.alarms.notifier import decode_notice
 from fog_coordinator.alarms.records import decode_alarm
+from fog_coordinator.alarms.watch_table import decode_watch_row
 from fog_coordinator.fleet.enrolment import decode_enrolment_token
 from fog_coordinator.security.audit import decode_entry
 from fog_coordinator.security.revocations import decode_certificate_row
@@ -41,6 +42,7 @@ DECODERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "alarms": decode_alarm,
     "machines": decode_machine_row,
     "notices": decode_notice,
+    "watches": decode_watch_row,
     "checks": msgspec.json.Decoder(CheckModel).decode,
 }
 """The decoder of each journal table.

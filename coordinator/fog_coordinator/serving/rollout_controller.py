@@ -24,6 +24,7 @@ from fog_coordinator.placement.eligible import NOT_SEEN_YET, absence_refusal
 from fog_coordinator.registry.set_aside import mark_rollback, mark_switch
 from fog_coordinator.serving.batch_memory import corrected_memory
 from fog_coordinator.serving.rollout_candidate import validate_candidate
+from fog_coordinator.serving.rollout_holding import FaultKeeper
 from fog_coordinator.serving.rollout_text import rollout_line
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import failed_on_helpers, failed_versions, serving_state
@@ -63,6 +64,9 @@ class RolloutController:
     - The rollout is stored with its job, so it continues after a coordinator restart. The controller itself holds only
       timings and request counts, and downtime does not count as elapsed time.
     """
+
+    faults: FaultKeeper
+    """The core sets it, once it has read the alarms."""
 
     def __init__(self, fleet_state: FleetState) -> None:
         self._fleet_state = fleet_state
@@ -116,6 +120,8 @@ class RolloutController:
         assert job.serving is not None
         if (last_rollout := job.serving.rollout) is not None:
             rollout.follow(last_rollout)
+        if rollout.fault_gate:
+            rollout.waive(self.faults.verdicts.waived_faults(job.serving.model))
         job.serving.rollout = rollout
         self._fleet_state.raise_view(now, job, f"{user} rolls out {job.serving.model}:{rollout.new_version}")
         self._step(now, job, 0.0, {})
@@ -134,6 +140,7 @@ class RolloutController:
         # The label gate compares the two versions on labelled examples.
         old_stage = (rollout.phase, rollout.attempt, rollout.label_gate_passed)
         old_tests = rollout.label_tests
+        awaited_decision = rollout.awaits_fault_decision
         old_stable_version = rollout.stable_version
         old_transitions = set(rollout.transitions)
         old_lagging = {node: transition.reason for node, transition in rollout.lagging.items()}
@@ -161,6 +168,8 @@ class RolloutController:
             )
         if rollout.label_tests != old_tests and rollout.awaits_labels:
             lines.append(rollout_line(serving.model, rollout))  # this also journals what the test has spent
+        if rollout.awaits_fault_decision and not awaited_decision:
+            lines.append(rollout_line(serving.model, rollout))
         for text in lines:
             fleet_state.log(now, job, text)
         serving.sync_with_rollout()
@@ -190,12 +199,17 @@ class RolloutController:
                 for name in nodes
             }
             self._last_steps[job.id] = now, {name: report.requests for name, report in reports.items()}
+            serving, _ = _serving_and_rollout(job)
+            tests_faults = rollout.fault_gate is not None and rollout.phase == "canary"
+            faults = self.faults.verdicts.faults(serving.model) if tests_faults else None
             # The step returns the nodes whose workers hang. Marking a worker's incarnation (start count) as stale
             # restarts it.
-            for name in rollout.step(now, elapsed_s, reports):
+            for name in rollout.step(now, elapsed_s, reports, faults):
                 if (worker := worker_of(job, fleet_state.node_table.get(name))) is not None:
                     job.stale_incarnations[name] = worker.incarnation
                     fleet_state.desired_state.mark_changed(name, force=True)
+            if tests_faults:
+                self.faults.hold_back(now, serving, rollout)
 
     def _check_export(self, job: Job) -> None:
         """End the exporting phase once the export exists, or roll back if the version is refused."""
@@ -237,16 +251,28 @@ def node_report(
         # Lost means that the node fell silent without shutting down properly, while the coordinator was listening.
         lost = not (available or node.online or node.reason == STOPPED) and node.silent_since > listening_since
         return NodeReport(
-            available, crashing=crashing, lost_at=node.silent_since if lost else None, site=node.profile.site
+            available,
+            crashing=crashing,
+            lost_at=node.silent_since if lost else None,
+            site=node.profile.site,
+            reports_alarms=node.profile.reports_alarms,
         )
     if worker.age_s >= STALE_REPORT_S:
-        return NodeReport(available, silent=True)
+        return NodeReport(available, silent=True, reports_alarms=node.profile.reports_alarms)
     # A version also counts as failed if the helpers, which compute later parts of a split model, cannot load it.
     state = replace(state, failed_versions=failed_on_helpers(job, node, state) | failed_versions(job, node))
     requests = worker.counters.get(REQUESTS_COUNTER, 0.0)
     recent_requests = 0.0 if previous_requests is None else max(0.0, requests - previous_requests)
     counts_copies = is_before(node.profile.version, MIN_VERSION_FOR_DISTINCT_EXAMPLES)
-    return NodeReport(available, state, recent_requests, requests, crashing=crashing, counts_copies=counts_copies)
+    return NodeReport(
+        available,
+        state,
+        recent_requests,
+        requests,
+        crashing=crashing,
+        counts_copies=counts_copies,
+        reports_alarms=node.profile.reports_alarms,
+    )
 
 
 def _serving_and_rollout(job: Job) -> tuple[ServingJobState, Rollout]:

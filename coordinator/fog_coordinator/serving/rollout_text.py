@@ -10,17 +10,30 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fog_common.wire.text import format_list
+from fog_common.wire.text import format_list, printable
 from fog_coordinator.state.serving.rollout import Rollout
+from fog_coordinator.state.serving.rollout_faults import FaultGate, Obstacle
 from fog_coordinator.state.serving.rollout_gates import JITTER_REQUESTS_FACTOR, failed_gates, format_accuracies
 
 _GATE_OPTIONS = {"agreement": "--min-agreement", "p95": "--max-slowdown", "errors": "--max-more-errors"}
 MAX_WORSE_NODES_NAMED = 20
+MAX_FAULTS_NAMED = 5
+_OBSTACLES = {
+    "lost": "it misses the fault of {}",
+    "expired": "the evidence of {} has expired or was erased",
+    "unfit": "it cannot be tested on the evidence of {}",
+    "pending": "the evidence of {} is out of reach",
+}
 
 
 def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> str:
     """Return one line on the rollout's state. `awaited` are the nodes that it waits for (`Rollout.awaited_nodes`)."""
     line = _phase_line(model, rollout)
+    if (gate := rollout.fault_gate) and gate.held and not rollout.reason:
+        line += (
+            f"; it is a copy of {model}:{gate.requested_version}, which misses the fault of "
+            f"{format_faults(gate.held)}, and keeps the earlier baseline there"
+        )
     if rollout.worse_nodes:
         line += f"; it is clearly worse on {format_list(list(rollout.worse_nodes), MAX_WORSE_NODES_NAMED)}"
     if outdated := sorted(node for node, labels in rollout.tested_nodes.items() if labels.counts_copies):
@@ -33,6 +46,8 @@ def _phase_line(model: str, rollout: Rollout) -> str:
     nodes = format_list(sorted(rollout.transitions), 3)
     if not nodes and rollout.phase in ("canary", "loading", "switching"):
         return f"{new} waits for a node that serves"
+    if rollout.fault_gate and rollout.phase == "canary":
+        return f"{new} {_fault_progress(rollout.fault_gate)}"
     if rollout.awaits_promotion:
         overall = " overall" if rollout.worse_nodes else ""
         accuracies = format_accuracies(rollout.label_counts)
@@ -52,11 +67,38 @@ def _phase_line(model: str, rollout: Rollout) -> str:
         "canary": f"{new} {'stays' if rollout.stalled else 'is'} a canary on {nodes}: {_canary_progress(rollout)}",
         "loading": f"{new} is being loaded beside {old} on {nodes}",
         "switching": f"{new} takes over on {nodes}",
-        "done": f"{new} has replaced {old}"
+        "done": f"{new} has replaced {old}{_fault_outcome(rollout.fault_gate)}"
         + (f": {format_accuracies(rollout.label_counts)}" if rollout.label_gate_passed else ""),
         "rolling_back": f"{new} is being rolled back: {rollout.reason}",
         "rolled_back": f"{new} was rolled back to {old}{exceptions}: {rollout.reason}",
     }[rollout.phase]
+
+
+def format_faults(faults: Sequence[Obstacle]) -> str:
+    names = [f"alarm {each.test.alarm} ({printable(each.machine or each.node, 80)})" for each in faults]
+    return format_list(names, MAX_FAULTS_NAMED)
+
+
+def _fault_progress(gate: FaultGate) -> str:
+    if not gate.needs_person:
+        nodes = f" of {format_list(sorted(gate.untested_nodes), 3)}" if gate.untested_nodes else ""
+        return f"is being tested on the confirmed faults{nodes}"
+    texts = [
+        text.format(format_faults(faults))
+        for result, text in _OBSTACLES.items()
+        if (faults := [each for each in gate.obstacles if each.test.result == result])
+    ]
+    if gate.lost:
+        texts[0] += f", and no machine can be held back alone ({gate.holding_problem})"
+    return f"waits for your decision: {'; '.join(texts)}"
+
+
+def _fault_outcome(gate: FaultGate | None) -> str:
+    if gate is None or gate.obstacles or gate.untested_nodes:
+        return ""
+    return (
+        f", and loses no confirmed fault ({gate.passed} tested)" if gate.passed else ", with no confirmed fault to test"
+    )
 
 
 def format_more_labels(count: int) -> str:
@@ -69,6 +111,11 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
         return (
             f"if no worker can run {model}:{rollout.old_version}, "
             f"stop the job and run `fogctl serve {model}:{rollout.new_version}`"
+        )
+    if rollout.fault_gate and rollout.phase == "canary":
+        return (
+            f"{model}:{rollout.old_version} answers until all tests have passed; "
+            f"`fogctl rollout {model} --promote` switches all machines without them, `--abort` drops the new version"
         )
     if rollout.awaits_promotion and rollout.worse_nodes:
         return (
@@ -101,7 +148,7 @@ def rollout_advice(model: str, rollout: Rollout) -> str:
             f"{' and '.join(_GATE_OPTIONS[gate] for gate in gates)}"
         )
     # A lagging node has missed the switch to `stable_version`, the version that the other nodes run.
-    if rollout.settled and any(transition.reason for transition in rollout.lagging.values()):
+    if rollout.settled and rollout.stuck_nodes:
         return f"`fogctl rollout {model}:{rollout.stable_version}` retries on the nodes that are behind"
     # `previous_version` is the one that `old_version` had replaced, or 0 if none.
     if rollout.phase == "rolled_back" and rollout.previous_version:

@@ -81,6 +81,10 @@ class RecordingRelay:
             skipped=open_order.skipped,
         )
 
+    def forget(self, user: str, request: ChangeRecording) -> None:
+        """Let the same order get new answers."""
+        self._open_orders.pop((user, request.order()), None)
+
     def on_answer(self, answer: RecordingAnswer) -> None:
         """Store the answer of a node that was asked. The caller has verified the sender."""
         for (_, order), open_order in self._open_orders.items():

@@ -124,16 +124,17 @@ def rollout(
         ),
     ] = None,
     gate: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="agreement|labels",
             help=(
                 "With labels, both versions answer the labelled, held-out examples of all nodes, "
-                "and sign tests decide as labels arrive."
+                "and sign tests decide as labels arrive (default: agreement, but the confirmed faults for an anomaly "
+                "model that raises alarms)."
             ),
             rich_help_panel="Canary and gates",
         ),
-    ] = "agreement",
+    ] = None,
     min_labels: Annotated[
         int | None,
         _gate_option(
@@ -160,7 +161,7 @@ def rollout(
         "breaking": breaking or None,
     }
     label_options = {"min_labels": min_labels, "significance": _parse_percent("--significance", significance)}
-    policy = _with_gate(gate, _without_none(options), _without_none(label_options))
+    policy = _with_gate("agreement" if gate is None else gate, _without_none(options), _without_none(label_options))
     config.convert(policy, RolloutPolicy)  # only to validate it
     name, separator, _ = model.partition(":")
     is_steering = promote or abort or rollback
@@ -176,6 +177,9 @@ def rollout(
     with session.client(watching=True) as client:  # `watching` prints a note if the coordinator goes silent
         status = client.ask(ReadRollout(job, name))
         if has_version:
+            if gate == "agreement":  # the key asks for this gate, and a rollout under way keeps its value
+                current = status.policy if status.phase not in ENDED_ROLLOUT_PHASES else None
+                policy.setdefault("min_agreement", (current or DEFAULT_POLICY).min_agreement)
             status = roll_out(client, StartRollout(status.job, model, policy), session.out.note, at_most)
             if status.note:
                 write_note(f"warning: {status.note}")
@@ -258,7 +262,9 @@ def _follow_rollout(client: Client, status: RolloutStatus, out: Output, timeout_
                     out.note(line)
             time.sleep(job_polling.POLL_S)
             status = job_polling.ask_with_retry(client, ReadRollout(initial_status.job))
-            if (status.old, status.new) != (initial_status.old, initial_status.new):
+            # A rollout that holds back a machine goes on with another version.
+            has_other_versions = (status.old, status.new) != (initial_status.old, initial_status.new)
+            if has_other_versions and status.started_at != initial_status.started_at:
                 raise JobFailed(
                     f"another rollout has followed that of {initial_status.model}:{initial_status.new}; "
                     f"`fogctl job logs {initial_status.job}` shows how it ended"

@@ -216,7 +216,8 @@ class RecordingManager:
             if not recording.class_name:
                 return (
                     f"{name} was recorded already, and only a data set with classes can grow; "
-                    f"choose another name, or run `fogctl data rm {name}`"
+                    f"choose another name, or run `fogctl data rm {name}`. "
+                    "To teach its model a further normal state, see `fogctl docs watch`"
                 )
             if not order.class_name:
                 return f"{name} has classes; add --class, or choose another name"

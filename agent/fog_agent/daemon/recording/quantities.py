@@ -69,8 +69,9 @@ def quantity_kinds(recordings: Sequence[Recording], names: Sequence[str]) -> dic
             kinds[name] = "incomplete" if ranges else "text"
         else:
             steps = Steps(*map(sum, zip(*(each.steps.get(name, Steps()) for each in recordings), strict=True)))
-            words = split_words(_VALUE_ENDING.sub("", name).rpartition(".")[2])
-            numeric[name] = quantity = _Quantity(name, words, min(ranges)[0], max(high for _, high in ranges), steps)
+            numeric[name] = quantity = _Quantity(
+                name, _words(name), min(ranges)[0], max(high for _, high in ranges), steps
+            )
             is_fixed_by_machine = all(each.machines for each in recordings) and not any(steps) and len({*ranges}) == 1
             if quantity.lowest == quantity.highest or is_fixed_by_machine:
                 kinds[name] = "constant"
@@ -83,6 +84,22 @@ def quantity_kinds(recordings: Sequence[Recording], names: Sequence[str]) -> dic
             kinds[name] = kind
     rare = _rare_among_machines(recordings, numeric.keys() - kinds.keys())
     return kinds | {name: "rare" if sum(numeric[name].steps) >= MIN_RARE_STEPS else "incomplete" for name in rare}
+
+
+def resting_quantities(recording: Recording, kinds: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the constant quantities that may be measurements, such as the flow of a pump that was off."""
+    numeric = {
+        name: _Quantity(name, _words(name), *bounds, recording.steps.get(name, Steps()))
+        for name, bounds in recording.ranges.items()
+        if bounds
+    }
+    measured = numeric.keys() - _about_the_device(numeric)
+    constant = (name for name, kind in kinds.items() if kind == "constant" and name in measured)
+    return tuple(name for name in constant if not _kind_of(numeric[name], numeric))
+
+
+def _words(name: str) -> str:
+    return split_words(_VALUE_ENDING.sub("", name).rpartition(".")[2])
 
 
 def _kind_of(quantity: _Quantity, others: Mapping[str, _Quantity]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from fog_agent.daemon.recording.quantities import quantity_kinds
+from fog_agent.daemon.recording.quantities import quantity_kinds, resting_quantities
 from fog_agent.daemon.recording.store import Recording
 from fog_agent.sources.sensor_times import format_seconds
 from fog_common.wire.data.recordings import (
@@ -14,6 +14,7 @@ from fog_common.wire.data.recordings import (
     RecordedDataset,
     RecordingState,
     RecordingStatus,
+    SensorOutline,
 )
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS
@@ -62,6 +63,9 @@ def describe_dataset(
                 has_losses=bool(losses),
             )
         )
+    outline = None
+    if latest.kind == "sensor" and not (private or latest.class_name):
+        outline = SensorOutline(latest.rows, latest.period_s, resting_quantities(latest, kinds))
     return RecordedDataset(
         name=latest.name,
         source=latest.source,
@@ -73,6 +77,7 @@ def describe_dataset(
         quantity_kinds=kinds,
         machines=len({machine for recording in described for machine in recording.machines if machine}),
         recordings=tuple(states),
+        outline=outline,
     )
 
 

@@ -90,6 +90,9 @@ class Recording(Struct, frozen=True, kw_only=True):
     dropped: int = 0
     """The messages or photos that were lost, or could not be used in whole."""
     drop_reason: str = ""
+    rows: int = 0
+    period_s: float = 0.0
+    """See `SensorOutline` for these two."""
 
     @property
     def is_mostly_outage(self) -> bool:

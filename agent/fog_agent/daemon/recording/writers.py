@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import math
 import os
+from array import array
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 from msgspec.structs import replace
@@ -28,6 +30,7 @@ MAX_PHOTOS: Final = 2000
 MAX_NAME_CHARS: Final = 128
 MAX_RESET_SHARE: Final = 0.25
 """A counter that has begun anew has at most this share of its value before."""
+MAX_TIMED_VALUES: Final = 200_000
 _MAX_FLOAT32: Final = 3.4e38
 _LAST_TIME: Final = 2.5e11
 """A later time has a year of five digits."""
@@ -69,7 +72,9 @@ class TableWriter:
         names = list(recording.ranges)
         self._machines = {machine: {names[index] for index in each} for machine, each in recording.machines.items()}
         self._ranges = dict(recording.ranges)
+        self._intervals: dict[str, array[float]] = {}
         self._line_end = f",{recording.class_name}\n" if recording.class_name else "\n"
+        self._timed_values = 0
         self._header = ",".join(COLUMNS) + (",class\n" if recording.class_name else "\n")
         self._open_series: dict[str, list[_Series]] = {}
         """For each machine, the series that is furthest ahead, and one for a backlog or a clock that was set back."""
@@ -120,6 +125,9 @@ class TableWriter:
         series.newest = max(series.newest, time)
         for name, value in values.items():
             time_before, before = series.latest.get(name, (time, math.nan))
+            if time > time_before and self._timed_values < MAX_TIMED_VALUES:
+                self._intervals.setdefault(name, array("d")).append(time - time_before)
+                self._timed_values += 1
             if time >= time_before:
                 series.latest[name] = (time, value)
                 if value > before or value < before:
@@ -135,6 +143,9 @@ class TableWriter:
         self._file.flush()
         os.fsync(self._file.fileno())
         indices = {name: index for index, name in enumerate(self._ranges)}
+        intervals = max(self._intervals.values(), key=len, default=array("d"))
+        if (rows := len(intervals) // max(1, len(self._machines))) > recording.rows:
+            recording = replace(recording, rows=rows, period_s=median(intervals))
         return replace(
             recording,
             count=self._count,

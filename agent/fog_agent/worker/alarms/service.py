@@ -261,7 +261,7 @@ class AlarmService:
             rules = self._rules[name]
             feed.sensitivity.learned_thresholds = settings.thresholds
             feed.sensitivity.by_series = {
-                series: SeriesSettings(each.threshold, each.hold_s, each.silenced_until - ahead_s)
+                series: SeriesSettings(each.threshold, each.hold_s, each.silenced_until - ahead_s, bool(each.learning))
                 for each in settings.machines
                 if rules.machine_id(series := rules.series_of(each.machine)) == each.machine
             }

@@ -18,6 +18,7 @@ class SeriesSettings(NamedTuple):
     hold_s: float | None = None
     silenced_until: float = -inf
     """By `time.monotonic`."""
+    is_learning: bool = False
 
 
 DEFAULT_SETTINGS: Final = SeriesSettings()
@@ -50,6 +51,8 @@ class Sensitivity:
         settings = by_series.get(series, DEFAULT_SETTINGS)
         if answer.arrived_at < settings.silenced_until:
             fields.setdefault("silenced", True)
+        if settings.is_learning:
+            fields.setdefault("provisional", True)
         learned = 1.0 if signature.baselines else self.learned_thresholds.get(answer.version)
         if not learned or "score" not in fields:
             return

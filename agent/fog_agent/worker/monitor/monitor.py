@@ -40,11 +40,13 @@ from fog_common.wire.serving.monitoring import CaptureState, LabelCounts, Monito
 from fog_common.wire.text import printable
 from fog_learning.job.drift_settings import Drift
 from fog_learning.serving.inference.checks import has_independent_rows, labelling_problem
+from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 from fog_learning.serving.inference.request_sample import MAX_SAMPLED_REQUESTS, RequestSample
 from fog_learning.serving.inference.session import ModelSession
 
 if TYPE_CHECKING:
     from fog_agent.shared.capture_store import CaptureStore
+    from fog_agent.worker.monitor.fault_comparison import FaultComparison
 
 log = logging.getLogger(__name__)
 
@@ -98,6 +100,7 @@ class Monitor:
                 log.warning("drift is not measured: %s", error)
         self._class_tally = ClassTally() if may_count_classes(setup) else None
         self._comparison: LabelComparison | None = None
+        self._faults: FaultComparison | None = None
         self._idle_from = 0.0
         self._capture_state = CaptureState()
         self._counted_version = -1
@@ -108,7 +111,7 @@ class Monitor:
 
     @property
     def is_enabled(self) -> bool:
-        return self.store is not None or self._drift is not None or self._class_tally is not None
+        return any(part is not None for part in (self.store, self._drift, self._class_tally, self._setup.alarms))
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="monitor", daemon=True).start()
@@ -159,7 +162,10 @@ class Monitor:
         classes = self._class_tally.report(time.monotonic()) if self._class_tally and not metered else None
 
         def with_monitor(serving: ServingState) -> ServingState:
-            return replace(serving, monitor=replace(self.state(serving), classes=classes or msgspec.UNSET))
+            monitor = replace(self.state(serving), classes=classes or msgspec.UNSET)
+            if (faults := self._faults) and faults.attempt == serving.attempt and faults.tests is not None:
+                monitor = replace(monitor, fault_tests=faults.tests)
+            return replace(serving, monitor=monitor)
 
         tasks = (replace(task, serving=with_monitor(task.serving)) if task.serving else task for task in state.tasks)
         return replace(state, tasks=tuple(tasks))
@@ -187,8 +193,9 @@ class Monitor:
         )
 
     def tick(self) -> None:
-        """Process a new sample of requests, refresh the state of the capture, and advance the label comparison."""
+        """Process a new sample of requests, refresh the state of the capture, and advance the comparisons."""
         served_versions, deployment = self._process_sample()
+        self._run_logging_errors(lambda: self._test_faults(deployment))
         if self.store is None:
             return
         problem: str | None = None
@@ -281,6 +288,19 @@ class Monitor:
         if isinstance(feedback, list):
             return 200, msgspec.json.encode({"status": 200, "results": outcomes})
         return outcomes[0].status, msgspec.json.encode(outcomes[0])
+
+    def _test_faults(self, deployment: Deployment | None) -> None:
+        """The labels of an anomaly model are its confirmed faults."""
+        if not (self._setup.alarms and deployment and deployment.compare_on_labels and deployment.standby):
+            self._faults = None
+            return
+        old, new = (self._sessions.get(each.version) for each in (deployment.active, deployment.standby))
+        if old is not None and new is not None and is_anomaly_detector(old.signature):
+            if self._faults is None or self._faults.attempt != deployment.attempt:
+                from fog_agent.worker.monitor.fault_comparison import FaultComparison
+
+                self._faults = FaultComparison(deployment.attempt, Path(self._setup.state_dir), self._model)
+            self._faults.advance(old, new)
 
     def _compare_versions(self, store: CaptureStore, deployment: Deployment) -> None:
         if self._comparison is None or self._comparison.attempt != deployment.attempt:

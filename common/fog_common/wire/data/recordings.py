@@ -117,6 +117,16 @@ class RecordingState(Struct, frozen=True, kw_only=True):
     """Whether its source had a notable outage, or something was dropped. `reason` says more."""
 
 
+class SensorOutline(Struct, frozen=True):
+    """What a watch needs to know of a sensor's latest recording. Only the first readings are looked at."""
+
+    rows: NonNegativeInt = 0
+    """The readings of the busiest quantity, for an average machine."""
+    period_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
+    resting: ShortStrs = ()
+    """The constant quantities whose names do not speak against a measurement."""
+
+
 class RecordedDataset(Struct, frozen=True, kw_only=True):
     """A recorded data set on one node."""
 
@@ -138,6 +148,8 @@ class RecordedDataset(Struct, frozen=True, kw_only=True):
     """
     machines: NonNegativeInt = 0
     """The number of machines, if the source tells several apart."""
+    outline: SensorOutline | None = None
+    """This field is internal."""
 
 
 class RecordingAnswer(Struct, frozen=True, tag="RecordingAnswer"):

@@ -22,9 +22,11 @@ MAX_COUNTED_CLASSES: Final = 8
 MIN_COUNTED_ANSWERS: Final = 10
 """Classes are counted over at least this many answers, so that no report is about a single request."""
 MAX_COUNT: Final = 10**9
+MAX_FAULT_TESTS: Final = 1000
 
 
 DriftCause = Literal["changed", "black", "frozen", "stuck"]
+FaultResult = Literal["pending", "passed", "lost", "expired", "unfit"]
 
 
 class DriftState(Struct, frozen=True):
@@ -97,6 +99,16 @@ class LabelCounts(Struct, frozen=True):
     """The further rows that the versions have yet to answer."""
 
 
+class FaultTest(Struct, frozen=True, array_like=True):
+    """What a rollout's new version makes of a confirmed fault. One that the old version misses too is not `lost`."""
+
+    alarm: NonNegativeInt
+    result: FaultResult
+    old_machine: NonNegativeInt = 0
+    new_machine: NonNegativeInt = 0
+    """The machine's number in each version, or 0 if that has not learned it."""
+
+
 class ClassCounts(Struct, frozen=True, array_like=True):
     """How often the served version has answered with each class in one window of time, estimated from a sample."""
 
@@ -119,3 +131,5 @@ class MonitorState(Struct, frozen=True):
     """The comparison for the current rollout, or None if it has not begun."""
     classes: ClassCounts | UnsetType = UNSET
     """It is absent if the node is idle or on a metered link, or if its policy forbids reporting it."""
+    fault_tests: Annotated[tuple[FaultTest, ...], Meta(max_length=MAX_FAULT_TESTS)] | UnsetType = UNSET
+    """It is present while a rollout tests an anomaly model on a node with `policy.alarms`."""

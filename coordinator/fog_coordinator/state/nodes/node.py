@@ -277,6 +277,10 @@ class Node(Struct):
         return max(0.0, self.restart_score - (now - self.last_restart_at) / RESTART_DECAY_S)
 
     @property
+    def has_metered_link(self) -> bool:
+        return self.metered or (self.link is not None and self.link.metered)
+
+    @property
     def leaving(self) -> bool:
         return self.drain or self.said_goodbye
 

@@ -30,6 +30,8 @@ These rules always hold:
   canaries.
 - The label gate keeps an *undecided* version in the canary phase, and tests again as labels arrive (`rollout_labels`).
   A version that passes, but is clearly worse on some node, always waits for an operator.
+- With the gate on faults (`rollout_faults`), all nodes are canaries. If machines are held back, the rollout returns to
+  `exporting` with another version.
 
 The rollout is stored with its job in the coordinator's database, so it continues after a crash of the coordinator.
 """
@@ -40,13 +42,13 @@ from collections.abc import Iterable, Mapping
 from math import ceil
 from typing import Annotated, Final, NamedTuple
 
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, field
 from msgspec.structs import replace
 
 from fog_common.ids import Id
 from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, LabelGate, LabelVerdict, RolloutPhase, RolloutPolicy
 from fog_common.wire.serving.deployment import ServingState, ShadowCounts
-from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, LabelCounts, MonitorState
+from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, FaultTest, LabelCounts, MonitorState
 from fog_common.wire.text import printable
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
@@ -57,6 +59,7 @@ from fog_common.wire.types import (
     ShortStr,
     Text,
 )
+from fog_coordinator.state.serving.rollout_faults import ConfirmedFaults, FaultGate
 from fog_coordinator.state.serving.rollout_gates import (
     are_label_counts_plausible,
     are_shadow_counts_plausible,
@@ -76,6 +79,7 @@ from fog_coordinator.state.serving.rollout_labels import (
     total_counts,
 )
 
+SPARED_REASON: Final = "its link is metered, and nothing has changed for its machines"
 MAX_CRASHES: Final = 2
 """The number of crashes of a node's worker at which the version is blamed. A single crash may have any cause."""
 CANARY_LOST_AFTER_S: Final = 10.0
@@ -115,6 +119,7 @@ class NodeReport(NamedTuple):
     """The name of its local network."""
     counts_copies: bool = False
     """Whether its agent is so old that it counts each copy of an input as a labelled example."""
+    reports_alarms: bool = False
 
 
 class VersionAssignment(NamedTuple):
@@ -204,6 +209,26 @@ class Rollout(Struct):
     """While the gate waits for canaries to compare their rows, the fewest rows that have been left so far."""
     uncompared_s: NonNegativeFloat = 0.0
     """For how long that number has not fallen. Labels that arrive meanwhile must not prolong the wait."""
+    fault_gate: FaultGate | None = None
+    """It is no part of the policy, because clients of 0.3.0 refuse a policy with further keys."""
+    waived_alarms: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    """The faults without whose tests a person has gone on. The next rollout inherits them."""
+    spared: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    """The nodes that keep their version, because the new one would cost them traffic and change nothing for them."""
+
+    @property
+    def stuck_nodes(self) -> dict[str, str]:
+        """Why each has failed to switch."""
+        return {node: each.reason for node, each in self.lagging.items() if each.reason not in ("", SPARED_REASON)}
+
+    @property
+    def compares_on_labels(self) -> bool:
+        """Whether the canaries run stored examples in place of requests."""
+        return bool(self.policy.labels or self.fault_gate)
+
+    @property
+    def awaits_fault_decision(self) -> bool:
+        return self.phase == "canary" and self.fault_gate is not None and self.fault_gate.needs_person
 
     @property
     def stable_version(self) -> int:
@@ -217,7 +242,7 @@ class Rollout(Struct):
     @property
     def stalled(self) -> bool:
         """Whether the rollout cannot go on by itself, so that an operator should look at it."""
-        return self.quiet_s >= 2 * CANARY_IDLE_AFTER_S or self.awaits_promotion
+        return self.quiet_s >= 2 * CANARY_IDLE_AFTER_S or self.awaits_promotion or self.awaits_fault_decision
 
     @property
     def awaits_promotion(self) -> bool:
@@ -295,18 +320,35 @@ class Rollout(Struct):
         """Take over what outlasts the job's previous rollout."""
         self.attempt = last_rollout.attempt + 1  # numbers the job's rollouts
         self.lagging = last_rollout.lagging
+        self.waive(last_rollout.waived_alarms)
         self.previous_version = last_rollout.rollback_version
         if last_rollout.old_version == self.old_version:
             self.label_tests = dict(sorted(last_rollout.label_tests.items())[-MAX_REMEMBERED_VERSIONS:])
 
     def on_exported(self) -> None:
-        self._enter_phase("canary" if self.policy.canary else "loading")
+        self._enter_phase("canary" if self.policy.canary or self.fault_gate else "loading")
+
+    def waive(self, alarms: Iterable[int]) -> None:
+        self.waived_alarms = tuple(sorted({*self.waived_alarms, *alarms}))[-MAX_FLEET_ITEMS:]
+
+    def continue_with(self, version: int) -> None:
+        """Begin again with a copy of the new version, in which the machines with lost faults keep their baselines."""
+        gate = self.fault_gate
+        assert gate is not None
+        held = (*gate.held, *gate.lost)[:MAX_FLEET_ITEMS]
+        self.fault_gate = FaultGate(held=held, requested_version=gate.requested_version or self.new_version)
+        self.new_version, self.transitions = version, {}
+        self.attempt += 1
+        self._enter_phase("exporting")
 
     def promote(self) -> None:
         """Continue without waiting for the gates."""
         if self.phase == "exporting":
             self.policy = replace(self.policy, canary=0.0)
+            self.fault_gate = None
         elif self.phase == "canary":
+            if self.fault_gate:
+                self.waive(each.test.alarm for each in self.fault_gate.obstacles)
             self._enter_phase("loading")
 
     def roll_back(self, reason: str, nodes: Iterable[str] = ()) -> None:
@@ -336,13 +378,16 @@ class Rollout(Struct):
                 reason if given_up else f"its worker ended {transition.crashes} times: {reason}", MAX_REASON_CHARS
             )
 
-    def step(self, now: float, elapsed_s: float, reports: Mapping[str, NodeReport]) -> list[str]:
+    def step(
+        self, now: float, elapsed_s: float, reports: Mapping[str, NodeReport], faults: ConfirmedFaults | None = None
+    ) -> list[str]:
         """Advance the rollout with the newest reports.
 
         Args:
             now: The coordinator's time.
             elapsed_s: The part of the time since the last step in which the coordinator could receive reports.
             reports: The reports of all of the job's nodes or, once the rollout has ended, of the lagging ones.
+            faults: Those that the gate on faults expects the nodes to test.
 
         Returns:
             The nodes whose worker hangs and must be replaced.
@@ -377,7 +422,10 @@ class Rollout(Struct):
             self._enter_phase("loading")  # no node has another version to compare it with
         elif self.phase == "canary":
             self._choose_canaries(elapsed_s, now - self.started_at, reports)
-            self._apply_gates(elapsed_s, now - self.started_at, reports)
+            if self.fault_gate:
+                self._apply_fault_gate(self.fault_gate, reports, faults or {})
+            else:
+                self._apply_gates(elapsed_s, now - self.started_at, reports)
         if self.phase == "loading":
             self.transitions |= {node: self._new_transition(node) for node in self._candidates(reports)}
             if self._all_reached_target(reports):
@@ -410,6 +458,8 @@ class Rollout(Struct):
         self.previous_version = 0
         self._enter_phase("done")
         self._mark_lagging((node for node in missed if not reports[node].crashing), self.old_version)
+        for node in self.lagging.keys() & self.spared:
+            self.lagging[node].reason = SPARED_REASON
 
     def _enter_phase(self, phase: RolloutPhase) -> None:
         self.phase = phase
@@ -517,6 +567,7 @@ class Rollout(Struct):
         Among the nodes that have requests, the stuck ones come last.
         """
         nodes = [node for node, report in reports.items() if report.available and report.state and not report.crashing]
+        nodes = [node for node in nodes if node not in self.spared] or nodes
         nodes = [
             node
             for node in nodes
@@ -581,7 +632,7 @@ class Rollout(Struct):
         busy_candidates = sum(reports[node].recent_requests > 0 for node in candidates)
         for node, transition in list(self.transitions.items()):
             idle = (
-                not self.policy.labels
+                not self.compares_on_labels
                 and self._has_reached_target(node, reports[node])
                 and not self._shadow_counts_of(reports[node], age_s).requests
             )
@@ -597,6 +648,21 @@ class Rollout(Struct):
         for node in candidates[:missing_canaries]:
             replaced_canary = self.lost_canaries.pop() if self.lost_canaries else None
             self.transitions[node] = self._new_transition(node, replaced_canary)
+
+    def _apply_fault_gate(self, gate: FaultGate, reports: Mapping[str, NodeReport], faults: ConfirmedFaults) -> None:
+        canaries: dict[str, tuple[FaultTest, ...] | None] = {}
+        for node, transition in self.transitions.items():
+            if reports[node].available and reports[node].reports_alarms:
+                state = self._current_state(reports[node])
+                tests = state.monitor.fault_tests if state and state.monitor else UNSET
+                canaries[node] = None if tests is UNSET else tests
+            if self._has_reached_target(node, reports[node]):
+                transition.replaces = None  # a person may take days, and a later loss has another cause
+        passed_before = gate.passed
+        if gate.follow(canaries, faults, {*self.waived_alarms}) and self._all_reached_target(reports):
+            self._enter_phase("loading")
+        elif gate.passed != passed_before:
+            self.quiet_s = 0.0
 
     def _apply_label_gate(self, gate: LabelGate, elapsed_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Test the versions on labelled rows if that is due, and go on to loading if the new one may answer."""
@@ -714,7 +780,7 @@ class Rollout(Struct):
 
     def _canaries_among(self, node_count: int) -> int:
         # Rounding first keeps a floating-point error from adding a canary.
-        return max(1, ceil(round(self.policy.canary * node_count, 6)))
+        return max(1, ceil(round((1 if self.fault_gate else self.policy.canary) * node_count, 6)))
 
     def _apply_gates(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Roll back or go on to loading, once the label gate (`policy.labels`) or the other gates can decide."""

@@ -258,6 +258,11 @@ def labelling_problem(signature: Signature) -> str | None:
             "an object detector cannot be labelled or retrained in a loop; record photos with `fogctl data record`, "
             "draw their boxes in a labelling tool, and see `fogctl docs train-a-detector`"
         )
+    if signature.baselines:
+        return (
+            "it learns from your verdicts on its alarms, and needs no labels and no loop; "
+            "run `fogctl alarms`, and then `fogctl alarms close NUMBER` with --normal or --fault NAME"
+        )
     if not is_classifier(signature):
         return "labels need a classifier with named classes (a Learner names them in its attribute `classes`)"
     # A model that takes texts (`signature.text`) may have free axes.

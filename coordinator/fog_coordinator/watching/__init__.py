@@ -1,0 +1,1 @@
+"""Carries out `fogctl watch`, and refits the served baselines from verdicts and learning periods (ADR 100)."""

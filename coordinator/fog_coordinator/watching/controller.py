@@ -1,0 +1,68 @@
+"""Takes the next step of every watch and of every served anomaly model, with the commands that an operator would use."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fog_common.errors import FogError
+from fog_common.wire.api.requests import SubmitJob
+from fog_common.wire.api.states import ENDED_STATES, RUNNING
+from fog_coordinator.alarms.watch_table import SourceWatch
+from fog_coordinator.api import job_commands
+from fog_coordinator.core import Core
+from fog_coordinator.serving.rollout_controller import NODES_PER_S
+from fog_coordinator.watching.first_model import FirstModel
+from fog_coordinator.watching.refits import Refits
+
+STEP_INTERVAL_S: Final = 0.5
+
+
+def step_watches(core: Core, now: float) -> None:
+    table = core.alarms.watches
+    if now < table.next_step_at or core.started_at is None or not core.disk_status.writable:
+        return
+    table.next_step_at = now + max(STEP_INTERVAL_S, len(core.node_table) / NODES_PER_S)
+    for watch in list(table.by_model.values()):
+        step_watch(core, now, watch)
+    for job in [entry.job for entry in core.job_table.placed if entry.job.source_names]:
+        if job.serving is not None and job.state == RUNNING:
+            progress = table.progress(job.serving.model)
+            try:
+                progress.line = Refits(core, now, job).step()
+            except FogError as error:
+                progress.line = f"{job.serving.model} cannot be refitted: {error}"
+
+
+def step_watch(core: Core, now: float, watch: SourceWatch) -> None:
+    first_model = FirstModel(core, now, watch)
+    try:
+        first_model.delete_recordings()
+        if watch.stopped_at is None and watch.phase != "serving":
+            core.alarms.watches.progress(watch.model).line = first_model.step()
+        if watch.stopped_at is None and watch.phase == "serving":
+            _follow_serving(core, now, watch)
+    except FogError as error:
+        stop(core, now, watch, str(error))
+
+
+def stop(core: Core, now: float, watch: SourceWatch, failure: str = "") -> None:
+    """A watch without a model will begin anew. Any other keeps all that it has learned."""
+    for job in [entry.job for entry in core.job_table.live]:
+        if job.id == watch.job:
+            job_commands.stop(core, now, job)
+        elif job.token.endswith(watch.token("train")):
+            core.cancel(now, job)
+    if watch.phase != "serving":
+        watch.record_again()
+    watch.stopped_at, watch.failure, watch.job = watch.stopped_at or now, failure, ""
+    core.alarms.watches.save(watch)
+
+
+def _follow_serving(core: Core, now: float, watch: SourceWatch) -> None:
+    if not watch.job:
+        request = SubmitJob(watch.serving, watch.token(f"serve {watch.starts}"))
+        watch.job = job_commands.submit(core, now, watch.user, "", request).job
+        core.alarms.watches.save(watch)
+    elif (entry := core.job_table.get(watch.job)) is None or entry.job.state in ENDED_STATES:
+        reason = f": {entry.job.reason}" if entry and entry.job.reason else ""
+        stop(core, now, watch, f"its job {watch.job} has ended{reason}")
