@@ -1,4 +1,4 @@
-"""The story of `fogctl demo --sensor`: record two made-up pumps, train on that, serve the model, and get an alarm.
+"""The story of `fogctl demo --sensor`: watch two made-up pumps, correct a false alarm, and get a true one.
 
 The steps are real fogctl commands in child processes, so what is printed is what has run.
 """
@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,7 +22,9 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.errors import JobFailed
 from fog_common.system.child_process import child_environment
 from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.wire.api.requests import ListAlarms, ListWatches
 from fogctl.show.output import Output
+from foglearn.client import Client
 from foglearn.demo.plant import ALARM_TOPIC, READINGS_PER_S, Plant, mode_topic
 from foglearn.fleet.broker import Broker
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
@@ -30,8 +32,9 @@ from foglearn.settings import Settings
 
 PUMP_BY_NODE: Final = {"agent-1": "pump-1", "agent-2": "pump-2"}
 MODEL: Final = "pumps"
-RECORD_S: Final = 15
-HOLD_S: Final = 2
+LEARN_S: Final = 20
+STATE_S: Final = 5.0
+"""How long a pump stays in a state, which is two swings of its demand."""
 PATIENCE_S: Final = 120.0
 """How long an event or an answer of the coordinator may take on a busy machine."""
 POLL_S: Final = 0.1
@@ -39,9 +42,11 @@ MAX_EVENTS: Final = 1000
 
 
 @contextlib.contextmanager
-def start_sensor_demo(folder: Path, broker: str, seed: int, out: Output) -> Iterator[SensorDemo]:
+def start_sensor_demo(folder: Path, broker: str, seed: int, notify: Sequence[str], out: Output) -> Iterator[SensorDemo]:
     """Run a fleet and a plant with a broker of its own for the duration of the `with` block."""
-    with LocalFleet(folder, len(PUMP_BY_NODE), broker=broker, start_agents=False) as fleet:
+    with LocalFleet(
+        folder, len(PUMP_BY_NODE), broker=broker, start_agents=False, coordinator_options={"notify": list(notify)}
+    ) as fleet:
         assert fleet.broker is not None
         if fleet.broker.fallback_notice:
             out.note(fleet.broker.fallback_notice)
@@ -85,13 +90,15 @@ class SensorDemo:
         """Go through all steps, and return the summary for --json."""
         node, pump = next(iter(PUMP_BY_NODE.items()))
         self._show_configuration(node, pump)
-        self._record_and_train()
+        with self.fleet.client_without_timeout(self._out.note) as client:
+            self._learn(client)
+            corrected_after_s = self._correct_an_alarm(client, node, pump)
 
-        self._heading(f"4. Serve the model. A change is an event on the plant's broker once it has lasted {HOLD_S} s.")
-        self._type(f"fogctl serve {MODEL} --source pump --events plant --hold {HOLD_S}")
-        self._out.note(f"$ mosquitto_sub -p {self.plant_broker.port} -v -t '{ALARM_TOPIC}/#'")
-        for each_node in PUMP_BY_NODE:
-            self.wait_for(each_node, "events", f"{each_node} did not report normal running", anomaly=False)
+        self._heading(f"4. {pump} slows down, and speeds up again. The model now knows both states.")
+        for mode in ("normal", "fast"):
+            self._set_mode(pump, mode)
+            self._let_run()
+        self.wait_for(node, "events", f"{pump} alarmed again for what it was taught", anomaly=False)
 
         self._heading(f"5. The pipe of {pump} clogs, so it gives less flow at a higher pressure.")
         fault_at = self._set_mode(pump, "fault")
@@ -114,10 +121,11 @@ class SensorDemo:
             "nodes": len(PUMP_BY_NODE),
             "broker": self.plant_broker.kind,
             "alarm": alarm,
+            "corrected_after_s": round(corrected_after_s, 1),
             "alarm_after_s": round(alarm_after_s, 1),
             "normal_after_s": round(normal_after_s, 1),
             "silence_after_s": round(silence_after_s, 1),
-            "false_alarms": sum(event.get("anomaly") is True and event is not alarm for event in self._events),
+            "false_alarms": sum(event.get("anomaly") is True for event in self._events) - 2,  # all but steps 3 and 5
             "events": list(self._events),
         }
 
@@ -137,7 +145,7 @@ class SensorDemo:
             self.show_next_message()
         return self._latest[f"{topic}/{topic_end}"]
 
-    def show_next_message(self) -> None:
+    def show_next_message(self, quietly: bool = False) -> None:
         """Wait briefly for a message, and print it if it is an event or a status with a new `state`."""
         self.fleet.check_alive()
         try:
@@ -146,6 +154,9 @@ class SensorDemo:
         except (queue.Empty, ValueError):  # the user may publish anything on the plant's broker
             return
         if not isinstance(fields, dict):
+            return
+        if quietly:
+            self._latest[message.topic] = fields
             return
         is_event = message.topic.endswith("/events")
         if is_event or fields.get("state") != self._latest.get(message.topic, {}).get("state"):
@@ -164,13 +175,48 @@ class SensorDemo:
             flow_style = json.dumps(value).replace('"', "")
             self._out.note(f"  {key}: {flow_style}")
 
-    def _record_and_train(self) -> None:
-        with self.fleet.client_without_timeout(self._out.note) as client:
-            self.fleet.wait_for_nodes(client, len(PUMP_BY_NODE) + 1, math.inf, self._out.note)
-        self._heading(f"2. Record normal running. A real pump needs a day, but for these {RECORD_S} s are enough.")
-        self._type(f"fogctl data record pump --as {MODEL} --for {RECORD_S}s --wait")
-        self._heading("3. Train on the recordings, which stay on their nodes.")
-        self._type(f"fogctl train {MODEL}")
+    def _learn(self, client: Client) -> None:
+        self.fleet.wait_for_nodes(client, len(PUMP_BY_NODE) + 1, math.inf, self._out.note)
+        self._heading(f"2. Watch them. Real pumps are learned for a week, but for these {LEARN_S} s are enough.")
+        self._type(f"fogctl watch pump --name {MODEL} --events plant --learn {LEARN_S}s")
+
+        def has_learned() -> bool:
+            events = [fields for topic, fields in self._latest.items() if topic.endswith("/events")]
+            are_normal = [each.get("anomaly") for each in events] == [False] * len(PUMP_BY_NODE)
+            return client.ask(ListWatches(MODEL)).watches[0].state == "watching" and are_normal
+
+        self._wait_until(has_learned, "the pumps were not learned", quietly=True)
+        self._out.note("Both pumps are learned. A change that lasts for 2 s is an event on the plant's broker:")
+        self._out.note(f"$ mosquitto_sub -p {self.plant_broker.port} -v -t '{ALARM_TOPIC}/#'")
+
+    def _correct_an_alarm(self, client: Client, node: str, pump: str) -> float:
+        """Return the seconds from the verdict to the end of the alarm."""
+        self._heading(f"3. {pump} runs faster than ever before. That alarms, until you say that it is normal.")
+        self._set_mode(pump, "fast")
+        self.wait_for(node, "events", f"no alarm came for the new speed of {pump}", anomaly=True)
+        self._let_run()
+
+        def numbers() -> list[int]:
+            return [each.number for each in client.ask(ListAlarms(machine=node)).alarms if not each.provisional]
+
+        self._wait_until(lambda: bool(numbers()), f"the alarm of {pump} was not listed")
+        self._type("fogctl alarms list")
+        closed_at = time.monotonic()
+        self._type(f"fogctl alarms close {numbers()[0]} --normal")
+        self.wait_for(node, "events", f"the verdict did not end the alarm of {pump}", anomaly=False)
+        return time.monotonic() - closed_at
+
+    def _let_run(self) -> None:
+        until = time.monotonic() + STATE_S
+        while time.monotonic() < until:
+            self.show_next_message()
+
+    def _wait_until(self, is_done: Callable[[], bool], failure: str, quietly: bool = False) -> None:
+        deadline = time.monotonic() + PATIENCE_S
+        while not (is_done() and self._plant.alarm_messages.empty()):
+            if time.monotonic() > deadline:
+                raise JobFailed(f"{failure} within {PATIENCE_S:.0f} s")
+            self.show_next_message(quietly)
 
     def _heading(self, text: str) -> None:
         self._out.note("")

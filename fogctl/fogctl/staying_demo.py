@@ -1,7 +1,7 @@
 """A demo that stays up for the user's own commands: what its nodes offer, how to reach it, and the events it prints.
 
 All nodes capture what they serve, and let the demo's operator label it. The first also has a folder that stands in for
-a camera, and a topic that stands in for a sensor.
+a camera, and topics that stand in for sensors.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.settings import Settings
 
 SENSOR_TOPIC: Final = "hall/sensor"
+MACHINES_TOPIC: Final = "hall/{machine}/data"
 CAPTURED_PER_MINUTE: Final = 6000
 """So many that a folder of photos, copied at once, is kept whole."""
 MAX_EVENT_CHARACTERS: Final = 1000
@@ -64,6 +65,7 @@ def start_agents(fleet: LocalFleet, datasets: Mapping[str, Mapping[str, str]]) -
             options["sources"] = {
                 "camera": {"folder": str(_camera_folder(fleet))},
                 "sensor": {"mqtt": {"broker": "plant", "topic": f"{SENSOR_TOPIC}/#"}},
+                "pumps": {"mqtt": {"broker": "plant", "topic": MACHINES_TOPIC}},
             }
             options["policy"]["record"] = {"sources": list(options["sources"])}
         fleet.start_agent(node, **options)
@@ -86,9 +88,10 @@ def welcome_lines(fleet: LocalFleet, next_commands: Sequence[str], keeps_state: 
         "the fleet runs until Ctrl-C; in another terminal:",
         f"  export FOGLEARN_BROKER={fleet.broker_config.address_text}",
         *(f"  {command}" for command in next_commands),
-        f"{fleet.agents[0]} has two sources, and their events for `--events plant` appear here:",
+        f"{fleet.agents[0]} has three sources, and their events for `--events plant` appear here:",
         f"  camera: photos that you copy to {_camera_folder(fleet)}",
         f"  sensor: JSON readings that you publish on {SENSOR_TOPIC} of that broker",
+        f"  pumps: the same for several machines of any one kind, on {MACHINES_TOPIC.format(machine='NAME')}",
     ]
     if last_node in fleet.processes:
         lines.append(f"to see {last_node} fail: kill {fleet.processes[last_node].pid}")

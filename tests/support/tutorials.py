@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import queue
 import re
@@ -68,6 +69,26 @@ class TutorialReader:
             assert time.monotonic() < deadline, f"{command}\n{result.stdout}{result.stderr}"
         return result.stdout
 
+    def lasting_alarm(self) -> dict:
+        """Wait for an open anomaly in which a made-up pump has shown all of its state."""
+
+        def lasting(data):
+            alarms = (each for each in data["alarms"] if each["kind"] == "anomaly" and not each["provisional"])
+            return [each for each in alarms if each["ended_at"] is None and data["now"] > each["started_at"] + 7]
+
+        return self._poll("fogctl alarms", lasting)[0]
+
+    def skip_demo_output(self) -> None:
+        while not self._demo_lines.empty():
+            self._next_demo_line()
+
+    def _poll(self, command: str, find):
+        deadline = time.monotonic() + DEMO_SILENCE_S
+        while not (found := find(data := json.loads(self.run(f"{command} --json"))["data"])):
+            assert time.monotonic() < deadline, data
+            time.sleep(0.5)
+        return found
+
     def _next_demo_line(self) -> str:
         line = self._demo_lines.get(timeout=DEMO_SILENCE_S)
         assert line, "the demo has ended"
@@ -126,6 +147,10 @@ class TutorialReader:
             self._start_agent(line)
         elif line.startswith("fogctl label"):
             self._start_page(line)
+        elif line == "fogctl watch":
+            self._poll(line, lambda data: all(each["state"] in ("watching", "stopped") for each in data["watches"]))
+        elif line.startswith("fogctl alarms close 7"):
+            self.printed[line] = self.run(line.replace("7", str(self.lasting_alarm()["number"])))
         elif name := re.match(r"export (\w+)=", line):
             self.commands.environment[name[1]] = self._exports[name[1]]
         elif not line.startswith((". .venv/bin/activate", "pip install")):
@@ -149,7 +174,13 @@ def follow_to_a_sensors_alarm(reader: TutorialReader) -> list[Block]:
     page = blocks(DOCS / "tutorials/alarms.md")
     fault = next(block for block in page if "'fault'" in block.text)
     camera_start = page.index(fault) + 1
-    reader.follow(*page[:camera_start])
+    *learning, speed_up, verdict = page[: page.index(fault)]
+    reader.follow(*learning, speed_up)
+    reader.lasting_alarm()
+    reader.skip_demo_output()
+    reader.follow(verdict)
+    reader.wait_for_demo('pi-1/my-pump/pump/events .*"anomaly": false')
+    reader.follow(fault)
     assert "pressure" in reader.output("fog-agent check")
     reader.wait_for_demo('pi-1/my-pump/pump/events .*"anomaly": true')
     reader.run(fault.text.replace("'fault'", "'normal'"))

@@ -1,7 +1,7 @@
 """A made-up plant for `fogctl demo --sensor`: pumps that publish their readings on an MQTT broker.
 
 A pump follows a demand that swings, so its quantities move together. With a fault they no longer fit each other. Anyone
-can put a pump into a mode by publishing `normal`, `fault` or `silent` on `hall/PUMP/set`.
+can put a pump into a mode by publishing `normal`, `fast`, `fault` or `silent` on `hall/PUMP/set`. A fast pump is healthy.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from fog_common.bus.base import BrokerConfig, BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
 
 READINGS_PER_S: Final = 50
-MODES: Final = ("normal", "fault", "silent")
+MODES: Final = ("normal", "fast", "fault", "silent")
 ALARM_TOPIC: Final = "hall/alarms"
 MAX_CATCH_UP_S: Final = 10.0
 """After a longer stall, such as a laptop's sleep, the missed readings are skipped."""
@@ -42,6 +42,7 @@ class Pump:
         """Return the quantities at the given number of readings after the start."""
         angle = math.tau * step / READINGS_PER_S + self._phase
         load = 0.75 + 0.15 * math.sin(angle / 2.3) + 0.05 * math.sin(angle / 0.9)
+        load += 0.5 if self.mode == "fast" else 0.0
         clogging = 0.25 if self.mode == "fault" else 0.0
         return {
             "rpm": round(self._rng.gauss(2900 * load, 20)),

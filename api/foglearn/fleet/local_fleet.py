@@ -328,6 +328,8 @@ class LocalFleet:
 
     def _write_config(self, name: str, config: dict[str, Any]) -> Path:
         path = self.folder / f"{name}.yaml"
+        path.touch()
+        path.chmod(0o600)  # an address under `notify` may hold a token
         path.write_text(json.dumps(msgspec.to_builtins(config), indent=1) + "\n")  # JSON is YAML
         return path
 

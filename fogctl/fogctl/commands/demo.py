@@ -98,8 +98,8 @@ def demo(
         bool,
         typer.Option(
             "--sensor",
-            help="Show the way from a sensor to an alarm, without torch: record made-up pumps, train, serve, and clog "
-            "one. With --state, only start a fleet for a sensor of your own.",
+            help="Show the way from a sensor to an alarm, without torch: watch made-up pumps, correct an alarm, "
+            "and clog one. With --state, only start a fleet for a sensor of your own.",
         ),
     ] = False,
     unequal: Annotated[
@@ -131,6 +131,14 @@ def demo(
     ] = False,
     write: WriteOption = False,
     allow_model: AllowModelOption = None,
+    notify: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--notify",
+            metavar="URL",
+            help="Send alarms there, such as ntfys://HOST/TOPIC; see `fogctl docs notifications`.",
+        ),
+    ] = None,
 ) -> None:
     """Try foglearn on this machine, with several nodes and a real MQTT broker."""
     from fog_agent.shared.config import require_utf8_path
@@ -154,6 +162,8 @@ def demo(
         require_extra("sensor-demo", "sqlalchemy", "pyarrow", "onnx", "onnxruntime", purpose="the demo")
     if state is not None:
         _refuse_options("--state keeps a fleet with one plain broker", network_options)
+    if notify:
+        require_extra("notify", "apprise", purpose="--notify")
     if ui:
         require_web_packages()
     check_folder((out or Path()).expanduser())
@@ -170,7 +180,9 @@ def demo(
             folder = require_utf8_path(state.expanduser().absolute(), "--state")
             earlier = stack.enter_context(open_state_folder(folder))
         if sensor and state is None:
-            _run_sensor_demo(session, folder, broker, seed or 0, keep=keep, stay=stays, ui=ui, write=write)
+            _run_sensor_demo(
+                session, folder, broker, seed or 0, notify or (), keep=keep, stay=stays, ui=ui, write=write
+            )
             return
 
         spec = None
@@ -185,7 +197,7 @@ def demo(
         wanted_count = nodes or (spec and spec["nodes"]["count"]) or node_count_of(list(own_paths.values()))
         node_count = max(wanted_count or 0, len(earlier.datasets)) or (1 if sensor else DEFAULT_NODE_COUNT)
         fleet = _describe_fleet(
-            session, folder, node_count, broker, sites, unequal, allow_model or (), earlier.port, stays
+            session, folder, node_count, broker, sites, unequal, allow_model or (), earlier.port, stays, notify or ()
         )
         if spec is not None:
             _check_job_fits(spec, fleet)
@@ -204,6 +216,8 @@ def demo(
             data: dict[str, Any] = {"nodes": node_count}
             lines = staying_demo.dataset_lines(datasets)
             next_commands = [f"fogctl train {dataset}" for dataset in own_paths] or ["fogctl status"]
+            if sensor and not earlier.datasets:
+                next_commands = ["fogctl watch pumps --events plant --learn 5m"]
         else:
             data, lines = _train(session.out, fleet, spec, details)
             data["total_s"] = round(time.monotonic() - started_at, 3)
@@ -255,22 +269,32 @@ def _read_job(
 
 
 def _run_sensor_demo(
-    session: Session, folder: Path, broker: str, seed: int, *, keep: bool, stay: bool, ui: bool, write: bool
+    session: Session,
+    folder: Path,
+    broker: str,
+    seed: int,
+    notify: Sequence[str],
+    *,
+    keep: bool,
+    stay: bool,
+    ui: bool,
+    write: bool,
 ) -> None:
     """Tell the story of --sensor and print its summary. With `stay`, go on showing events until a signal arrives."""
     from fogctl.sensor_demo import start_sensor_demo
     from fogctl.staying_demo import outlive_agents
 
     with (
-        start_sensor_demo(folder, broker, seed, session.out) as story,
+        start_sensor_demo(folder, broker, seed, notify, session.out) as story,
         _serve_web_page(session, story.fleet, Settings().user, write) if ui else contextlib.nullcontext() as web_server,
     ):
         data = story.tell_story()
         rows = [
+            ("new speed learned", f"{data['corrected_after_s']} s after the verdict"),
             ("alarm", f"{data['alarm_after_s']} s after the fault"),
             ("normal again", f"{data['normal_after_s']} s after the repair"),
             ("status silent", f"{data['silence_after_s']} s after the last reading"),
-            ("false alarms", str(data["false_alarms"])),
+            ("other alarms", str(data["false_alarms"])),
         ]
         lines = ["", *align_columns(rows), "", "to do this yourself, also with a camera: fogctl docs alarms"]
         if keep:
@@ -289,7 +313,7 @@ def _run_sensor_demo(
             "the fleet and the pumps run until Ctrl-C, and events appear here; in another terminal:",
             f"  export FOGLEARN_BROKER={data['broker_address']}",
             f"  export PLANT_PORT={story.plant_broker.port}",
-            f"  {story.mode_command('pump-1', 'fault')}    # or normal, or silent",
+            f"  {story.mode_command('pump-1', 'fault')}    # or normal, fast or silent",
         ]
         with contextlib.suppress(KeyboardInterrupt):
             session.out.result(data, lines, wrap=False)
@@ -307,6 +331,7 @@ def _describe_fleet(
     allow_models: Sequence[str],
     port: int,
     stays: bool,
+    notify: Sequence[str],
 ) -> LocalFleet:
     """Return the fleet, not yet started. One that `stays` leaves it to the caller to start the agents."""
     from foglearn.demo.unequal_fleet import UnequalFleet
@@ -328,7 +353,7 @@ def _describe_fleet(
         sites=sites,
         start_agents=not stays,
         agent_options=method_options | {"allow_models": list(allow_models)},
-        coordinator_options=method_options,
+        coordinator_options=method_options | {"notify": list(notify)},
     )
 
 

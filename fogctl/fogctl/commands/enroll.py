@@ -115,6 +115,11 @@ def enroll(
         session.out.note(
             "for nodes with a camera or sensor, add --alarms; otherwise `fogctl alarms` cannot show theirs"
         )
+    else:
+        session.out.note(
+            "for `fogctl watch NAME`, a node's agent.yaml also needs that source, "
+            "and `record: {sources: [NAME]}` under `policy`; see `fogctl docs watch`"
+        )
     if reply.tickets:
         clock_offset_s = max(issued.made_at for issued in reply.tickets) - time.time()
         if abs(clock_offset_s) > MAX_CLOCK_SKEW_S:

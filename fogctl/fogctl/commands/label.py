@@ -42,6 +42,7 @@ def label(
     with interrupt_on_signals(), contextlib.closing(ClientPool(session.client)) as pool:
         with pool.client() as client:
             model = validate_id(model, "the model's name") if model else _only_served_model(client)
+            _refuse_anomaly_model(client, model)
             listed = Labeller().examples(client, model, count=1)
         problems = [(node.node, node.problem) for node in listed.nodes if node.problem]
         for line in group_nodes_by_text(problems):
@@ -64,6 +65,20 @@ def _only_served_model(client: Client) -> str:
     if len(models) > 1:
         raise ConfigError(f"say which model to label: {', '.join(models)}")
     return models[0]
+
+
+def _refuse_anomaly_model(client: Client, model: str) -> None:
+    from fog_common.wire.api.requests import ListJobs
+    from fog_learning.serving.inference.checks import labelling_problem
+    from fog_learning.serving.inference.flat_answers import is_anomaly_detector
+
+    for serving in (job.serving for job in client.ask(ListJobs(active=True)).jobs):
+        if serving and serving.model == model and serving.signature and is_anomaly_detector(serving.signature):
+            if serving.signature.baselines:
+                raise ConfigError(f"{model}: {labelling_problem(serving.signature)}")
+            raise ConfigError(
+                f"{model} finds anomalies, and takes no labels; `fogctl watch SOURCE` makes a model that learns from your verdicts"
+            )
 
 
 def _next_step(listed: ExampleList) -> list[str]:

@@ -178,6 +178,10 @@ def serve(
 def _next_step(client: RequestClient, serving: ServingInfo) -> str:
     from fog_learning.serving.inference.checks import labelling_problem
 
+    if serving.signature is not None and serving.signature.baselines and any(each.sources for each in serving.nodes):
+        return (
+            "Next: `fogctl alarms` lists its alarms. Close a wrong one with --normal, and the model learns from that."
+        )
     can_label = serving.signature is not None and labelling_problem(serving.signature) is None
     is_split = bool(serving.exits) or any(server.cut for server in serving.nodes)
     if can_label and not is_split and client.ask(ReadModel(f"{serving.model}:{serving.version}")).version.job:

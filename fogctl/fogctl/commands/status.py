@@ -8,11 +8,12 @@ from typing import Final
 
 import msgspec
 
-from fog_common.errors import FogError
+from fog_common.errors import ConfigError, FogError
+from fog_common.wire.api.alarms import WatchStatus
 from fog_common.wire.api.attention import AttentionItem
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.jobs import JobSummary
-from fog_common.wire.api.requests import ListJobs, ListModels, ListNodes
+from fog_common.wire.api.requests import ListJobs, ListModels, ListNodes, ListWatches
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ONLINE, RUNNING
 from fog_common.wire.text import format_list
@@ -35,15 +36,18 @@ def status(session: Session) -> None:
         nodes = client.ask(ListNodes()).nodes
         jobs = client.ask(ListJobs(active=True)).jobs
         models = [_served_model(client, job, job.serving) for job in jobs if job.serving is not None]
-        next_step = "" if jobs else _first_step(client, nodes)
+        watches = _running_watches(client)
+        next_step = "" if jobs or watches else _first_step(client, nodes)
     other_jobs = [job for job in jobs if job.serving is None]
     if attention is None:
         lines = ["This coordinator is too old to say what needs attention. Upgrade it, or run `fogctl doctor`."]
     else:
         lines = _attention_lines(attention.items, attention.now)
     lines += ["", *_indented(_nodes_text(nodes))]
-    if models:
-        lines += ["Served models:", *(line for model in models for line in _indented(model.text, "  "))]
+    if watches:
+        lines += ["Watches:", *(line for each in watches for line in _indented(f"{each.model}: {each.line}", "  "))]
+    if others := [model for model in models if all(model.model != each.model for each in watches)]:
+        lines += ["Served models:", *(line for model in others for line in _indented(model.text, "  "))]
     if other_jobs:
         texts = [f"{job.job}: {job.line}" for job in other_jobs[:MAX_JOBS_SHOWN]]
         if hidden := len(other_jobs[MAX_JOBS_SHOWN:]):
@@ -83,6 +87,13 @@ class ServedModel(msgspec.Struct, frozen=True, kw_only=True):
             return f"{name} answers on {nodes}; no labels measure its accuracy"
         right = round(self.accuracy * self.labelled)
         return f"{name} answers on {nodes}; right on {right} of {self.labelled} labels ({100 * self.accuracy:.0f} %)"
+
+
+def _running_watches(client: RequestClient) -> list[WatchStatus]:
+    try:
+        return [each for each in client.ask(ListWatches()).watches if each.state != "stopped"]
+    except ConfigError:  # the coordinator is too old to have any
+        return []
 
 
 def _served_model(client: RequestClient, job: JobSummary, serving: ServingInfo) -> ServedModel:
@@ -143,4 +154,4 @@ def _first_step(client: RequestClient, nodes: Sequence[NodeSummary]) -> str:
         return f"No model is served. Next: `{command}`"
     if any(node.datasets for node in nodes):
         return "Next: see the nodes' data with `fogctl data list`, and train on it with `fogctl train NAME`."
-    return "Next: name a folder under `datasets` in a node's agent.yaml, or record data with `fogctl data record`."
+    return "Next: name a folder under `datasets` in a node's agent.yaml, or watch a sensor or a camera with `fogctl watch SOURCE`."

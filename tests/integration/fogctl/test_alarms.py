@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import shlex
+from types import SimpleNamespace
 
 import pytest
 
+from fog_common.identity.keyring import Keyring
+from fog_common.wire.api.requests import CloseAlarms, ReopenAlarms
 from fog_common.wire.data.examples import OrderContent
 from fogctl import app
 from fogctl.session import Session
-from support.terminal import SimClient
+from foglearn.alarms import with_signatures
+from foglearn.fleet.identities import Identities
+from support.terminal import USER, SimClient
 from support.watched_fleet import WatchedWorld
 
 
@@ -45,6 +50,7 @@ def test_an_alarm_is_listed_explained_and_answered(fogctl):
         and "clog" in fogctl("alarms --all")
         and "a rag" in fogctl("alarms show 1")
     )
+    assert "closed" not in fogctl("alarms reopen 1") and fogctl("alarms").startswith("1  home/a")
     assert "home/b is silenced until" in fogctl("alarms silence b --for 2h") and "silenced" in fogctl("alarms")
     assert "Nothing is silenced" in fogctl("alarms silence b --end")
     tuned = fogctl("alarms set b --threshold 2 --hold 9")
@@ -55,6 +61,8 @@ def test_bad_input_says_what_to_do_and_changes_nothing(fogctl):
     for line, remedy in {
         "close 1": "give one verdict",
         "close 1 9 --normal": "there is no alarm 9",
+        "reopen 9": "there is no alarm 9",
+        "relearn a --for 1y": "1s to 90d",
         "silence a": "--for TIME",
         "silence a --for 99d": "1s to 30d",
         "silence --for 1h": "either a machine or a site",
@@ -67,3 +75,16 @@ def test_bad_input_says_what_to_do_and_changes_nothing(fogctl):
         assert remedy in fogctl(f"alarms {line}", 2)
     assert "still watched" in fogctl("alarms forget a", 4)
     assert fogctl("alarms").startswith("1  home/a") and "silenced" not in fogctl("alarms")
+
+
+def test_a_verdict_is_signed_for_its_node_and_the_coordinator_takes_it(monkeypatch, tmp_path):
+    world = WatchedWorld(monkeypatch, tmp_path)
+    world.run_pump("a", 13.0, 20)
+    client, keys = SimClient(world), Keyring.read(Identities(tmp_path / "keys", "main").issue(USER, "operator"))
+    client.signer, client.request_delay_s = SimpleNamespace(keys=keys), 0.1
+    for request, verdict in ((CloseAlarms((1, 1), "normal", force=True), "normal"), (ReopenAlarms((1,)), None)):
+        signed = with_signatures(client, request)
+        (given,) = signed.signed
+        assert (given.verdict, given.force, given.episodes) == (verdict, bool(verdict), world.alarms()[0].episodes)
+        assert keys.is_valid_signature(given.bytes_to_sign("node-1"), given.signature, keys.local_holder)
+        assert client.ask(signed).alarms[0].verdict == verdict
