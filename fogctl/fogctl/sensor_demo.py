@@ -90,9 +90,8 @@ class SensorDemo:
         """Go through all steps, and return the summary for --json."""
         node, pump = next(iter(PUMP_BY_NODE.items()))
         self._show_configuration(node, pump)
-        with self.fleet.client_without_timeout(self._out.note) as client:
-            self._learn(client)
-            corrected_after_s = self._correct_an_alarm(client, node, pump)
+        self._learn()
+        corrected_after_s = self._correct_an_alarm(node, pump)
 
         self._heading(f"4. {pump} slows down, and speeds up again. The model now knows both states.")
         for mode in ("normal", "fast"):
@@ -175,8 +174,13 @@ class SensorDemo:
             flow_style = json.dumps(value).replace('"', "")
             self._out.note(f"  {key}: {flow_style}")
 
-    def _learn(self, client: Client) -> None:
-        self.fleet.wait_for_nodes(client, len(PUMP_BY_NODE) + 1, math.inf, self._out.note)
+    def _client(self) -> Client:
+        """Each wait gets a new one, since the time that a client was idle counts as the coordinator's silence."""
+        return self.fleet.client_without_timeout(self._out.note)
+
+    def _learn(self) -> None:
+        with self._client() as client:
+            self.fleet.wait_for_nodes(client, len(PUMP_BY_NODE) + 1, math.inf, self._out.note)
         self._heading(f"2. Watch them. Real pumps are learned for a week, but for these {LEARN_S} s are enough.")
         self._type(f"fogctl watch pump --name {MODEL} --events plant --learn {LEARN_S}s")
 
@@ -185,11 +189,12 @@ class SensorDemo:
             are_normal = [each.get("anomaly") for each in events] == [False] * len(PUMP_BY_NODE)
             return client.ask(ListWatches(MODEL)).watches[0].state == "watching" and are_normal
 
-        self._wait_until(has_learned, "the pumps were not learned", quietly=True)
+        with self._client() as client:
+            self._wait_until(has_learned, "the pumps were not learned", quietly=True)
         self._out.note("Both pumps are learned. A change that lasts for 2 s is an event on the plant's broker:")
         self._out.note(f"$ mosquitto_sub -p {self.plant_broker.port} -v -t '{ALARM_TOPIC}/#'")
 
-    def _correct_an_alarm(self, client: Client, node: str, pump: str) -> float:
+    def _correct_an_alarm(self, node: str, pump: str) -> float:
         """Return the seconds from the verdict to the end of the alarm."""
         self._heading(f"3. {pump} runs faster than ever before. That alarms, until you say that it is normal.")
         self._set_mode(pump, "fast")
@@ -199,10 +204,12 @@ class SensorDemo:
         def numbers() -> list[int]:
             return [each.number for each in client.ask(ListAlarms(machine=node)).alarms if not each.provisional]
 
-        self._wait_until(lambda: bool(numbers()), f"the alarm of {pump} was not listed")
+        with self._client() as client:
+            self._wait_until(lambda: bool(numbers()), f"the alarm of {pump} was not listed")
+            number = numbers()[0]
         self._type("fogctl alarms list")
         closed_at = time.monotonic()
-        self._type(f"fogctl alarms close {numbers()[0]} --normal")
+        self._type(f"fogctl alarms close {number} --normal")
         self.wait_for(node, "events", f"the verdict did not end the alarm of {pump}", anomaly=False)
         return time.monotonic() - closed_at
 

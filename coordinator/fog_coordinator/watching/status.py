@@ -37,7 +37,9 @@ def watch_status(core: Core, now: float, watch: SourceWatch) -> WatchStatus:
     if (entry := core.job_table.get(watch.job)) is None:
         return status
     job = entry.job
-    conditions = {each.machine: condition for each, condition in current_conditions(core, now).items() if each.job == job.id}
+    conditions = {
+        each.machine: condition for each, condition in current_conditions(core, now).items() if each.job == job.id
+    }
     watched = [machine for machine, condition in conditions.items() if condition.state in WATCHED_STATES]
     known = table.periods.get(watch.model, {})
     if job.state != RUNNING or job.serving is None or not (watched or known):

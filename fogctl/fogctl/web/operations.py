@@ -15,7 +15,7 @@ from typing import Any, Final, get_type_hints
 from msgspec import Struct
 
 from fog_common.wire.api import requests
-from fogctl.web import labelling, training, workflows
+from fogctl.web import labelling, training, watching, workflows
 from fogctl.web.workflows import NoArguments, OperationContext
 
 API_PREFIX: Final = "/api/v1/"
@@ -31,9 +31,10 @@ UNEXPOSED_REQUESTS: Final = (
     requests.ReadContents,
     requests.RelayExamples,
     requests.ReadAgentLog,
+    requests.StartWatch,
 )
 """Requests that the API does not offer, because their replies hold secret keys or belong to one MQTT session.
-`data.list` takes the place of `ReadContents`.
+`data.list` takes the place of `ReadContents`, and `watch` that of `StartWatch`.
 """
 _POST_ONLY_REQUESTS: Final = (requests.PlanJob, requests.ReadPush)
 """Requests that change nothing, but whose arguments do not fit into a query string.
@@ -131,6 +132,9 @@ OPERATIONS: Final = {
     "examples.list": _workflow_operation(labelling.list_examples),
     "examples.label": _workflow_operation(labelling.label_examples, writes=True),
     "events.recent": _workflow_operation(labelling.recent_events, "GET"),
+    "watch": _workflow_operation(watching.watch, writes=True),
+    "alarms.close": _workflow_operation(watching.close_alarms, writes=True),
+    "alarms.reopen": _workflow_operation(watching.reopen_alarms, writes=True),
     "alarms.evidence": _workflow_operation(labelling.alarm_evidence, "GET"),
     "alarms.erase": _workflow_operation(labelling.erase_evidence, writes=True),
     "machines.history": _workflow_operation(labelling.machine_history, "GET"),

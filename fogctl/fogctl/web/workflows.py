@@ -48,7 +48,7 @@ DOCUMENT_NAME: Final = "job file"
 """Takes the place of the file's name in error messages, which begin with NAME:LINE:COLUMN."""
 HUB_MODELS: Final = (PHOTO_BASE, DEFAULT_SOURCE)
 """The pretrained models that a job file from the page may have this machine download: those that foglearn chooses."""
-_PREPARING_BASE: Final = threading.Lock()
+PREPARING_BASE: Final = threading.Lock()
 """Held while a job with a pretrained model is submitted. Torch cannot export in two threads at once."""
 
 
@@ -130,7 +130,7 @@ def submit_job(context: OperationContext, arguments: JobText) -> JobSubmitted:
 
 def submit_spec(context: OperationContext, spec: dict[str, Any], token: str) -> JobSubmitted:
     """Submit a validated job. A request that is repeated while its pretrained model is prepared waits for the first."""
-    with _PREPARING_BASE if _hub_model(spec) else nullcontext(), context.gateway.client() as client:
+    with PREPARING_BASE if _hub_model(spec) else nullcontext(), context.gateway.client() as client:
         return submission.submit(client, spec, token, log=lambda text: None, warn=lambda text: None)
 
 

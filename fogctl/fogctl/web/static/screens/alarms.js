@@ -6,6 +6,7 @@ import { Card, Heading, Table, modelLink, nodeLink, pending, sentence } from "..
 import { AlarmCards, alarmLink, placeLink, verdictText } from "./alarm_cards.js";
 import { AttentionCard, loadAttention } from "./attention.js";
 import { MachineTiles, silencesCard } from "./machine_tiles.js";
+import { Watches } from "./watches.js";
 
 const PAGE_ROWS = 20;
 
@@ -21,6 +22,7 @@ export function History({ machine = "" }) {
     ["Lasted", (alarm) => (alarm.ended_at == null ? "goes on" : duration(alarm.ended_at - alarm.started_at))],
     ["What", (alarm) => sentence(alarm.text), "text"],
     ["Verdict", verdictText, "name"],
+    ["Effect", (alarm) => sentence(alarm.effect_text), "text"],
     ["Note", (alarm) => alarm.note, "text"],
   ];
   const tools = (total > PAGE_ROWS || offset > 0) && html`
@@ -35,7 +37,7 @@ export function History({ machine = "" }) {
 
 function OtherAttention() {
   const items = usePoll(loadAttention).data ?? [];
-  return html`<${AttentionCard} items=${items.filter(({ kind }) => kind !== "alarm" && kind !== "silence")} />`;
+  return html`<${AttentionCard} items=${items.filter(({ kind }) => !["alarm", "silence", "watch"].includes(kind))} />`;
 }
 
 export function Alarms() {
@@ -50,6 +52,7 @@ export function Alarms() {
     <${OtherAttention} />
     ${silencesCard(silences)}
     <${MachineTiles} machines=${machines} />
+    <${Watches} />
     <${History} />`;
 }
 

@@ -8,6 +8,7 @@ import { AlarmCards } from "./alarm_cards.js";
 import { History } from "./alarms.js";
 import { EvidenceView, useEvidence } from "./evidence.js";
 import { multiple, silence, silencesCard } from "./machine_tiles.js";
+import { relearn } from "./watches.js";
 
 const SPANS = Object.entries({ 3600: "last hour", 86400: "last day", 604800: "last week" });
 const watchName = ({ job, node }) => `${job} on ${node}`;
@@ -43,7 +44,7 @@ const forget = ({ machine }) => html`
 
 function regionHelp({ source, node }, photo) {
   const seen = !photo ? "" : photo.box ? "The frame is its region, and the model sees nothing outside it." : "No region is set.";
-  const how = `To set the region, put a line like this under \`sources.${source}\` in the agent.yaml of ${node}, and restart its agent. Then record and train again.`;
+  const how = `To set the region, put a line like this under \`sources.${source}\` in the agent.yaml of ${node}, and restart its agent. Then let the camera learn anew.`;
   return html`
     <div class="body">
       <p>${seen} ${sentence(how)}</p>
@@ -76,9 +77,10 @@ export function Machine({ name }) {
   return html`
     <${Heading} name=${machine} state=${state} about=${["Model ", modelLink(model), ` · source ${watch.source} on `, nodeLink(watch.node), ` · site ${site}`]}>
       ${machines.length > 1 && select("Watched by", watchName(watch), setChosen, machines.map((each) => [watchName(each)]))}
-      ${silence(watch)}${sensitivity(watch)}${["unwatched", "unknown"].includes(state) && forget(watch)}
+      ${silence(watch)}${sensitivity(watch)}${relearn(watch)}${["unwatched", "unknown"].includes(state) && forget(watch)}
     <//>
-    ${notice(watch.reason && `Why it is ${state}: ${watch.reason}.`, tone(state))}
+    ${notice(watch.reason !== watch.learning && watch.reason && `Why it is ${state}: ${watch.reason}.`, tone(state))}
+    ${notice(watch.learning && `It is ${watch.learning}. Until then its alarms are provisional.`, "busy")}
     ${watch.settings_pending && notice(`${watch.node} has yet to confirm the latest change.`, "busy")}
     ${silencesCard(silences.filter((each) => each.machine === machine || each.site === site))}
     ${tiles([

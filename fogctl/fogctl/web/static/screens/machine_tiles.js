@@ -9,11 +9,12 @@ const FIRST_TILES = 48;
 
 export const multiple = (score) => `${score.toFixed(score < 10 ? 1 : 0)} ×`;
 
-const tile = ({ machine, job, node, model, state, reason, score, open_alarms: open, silenced_until: until }) => html`
+const tile = ({ machine, job, node, model, state, reason, score, learning, open_alarms: open, silenced_until: until }) => html`
   <a key="${job} ${node} ${machine}" class=${tone(state)} href=${machinePath(machine)} title=${reason}>
     <b>${machine}</b>
     <span>${badge(state)} ${score != null && `${multiple(score)} the threshold`}</span>
     <span class="muted">${model} on ${node}</span>
+    ${learning && html`<span>${learning}</span>`}
     ${open > 0 && html`<span class="alarm">${count(open, "open alarm")}</span>`}
     ${until && html`<span>silenced until ${when(until)}</span>`}
   </a>`;
@@ -22,7 +23,7 @@ export function MachineTiles({ machines }) {
   const [filter, matches] = useFilter("Name, state, site, node or model");
   const [limit, setLimit] = useState(FIRST_TILES);
   const shown = machines.filter(({ machine, state, site, node, model }) => matches(machine, state, site, node, model));
-  const none = machines.length ? "No machine matches the filter." : "Nothing is watched. Serve a model with a camera or a sensor: `fogctl serve MODEL --source NAME`.";
+  const none = machines.length ? "No machine matches the filter." : "Nothing is watched yet.";
   return html`
     <${Card} name="Machines" tools=${filter}>
       ${shown.length ? html`<div class="machines">${shown.slice(0, limit).map(tile)}</div>` : empty(none)}

@@ -81,16 +81,18 @@ function rollOut(model, jobs, note) {
   const fields = {
     job: { label: "Serving job", options: jobs },
     canary: { label: "Canaries, in % of the nodes", value: "10", ...share },
-    requests: { label: "Requests before the gates decide", value: "200", type: "number", required: true, min: 1 },
-    agreement: { label: "Answers that must agree, in %", value: "98", ...share },
+    requests: { label: "Requests before the gates decide", placeholder: "200", type: "number", min: 1 },
+    agreement: { label: "Answers that must agree, in %", placeholder: "98", ...share, required: false },
   };
   const command = ({ job, canary, requests, agreement }) =>
-    `rollout ${model} --job ${job} --canary ${canary}% --min-requests ${requests} --min-agreement ${agreement}%`.split(" ");
-  const run = ({ job, canary, requests, agreement }) =>
-    post("rollout", { job, model, policy: { canary: canary / 100, min_requests: Number(requests), min_agreement: agreement / 100 } });
+    `rollout ${model} --job ${job} --canary ${canary}%${requests && ` --min-requests ${requests}`}${agreement && ` --min-agreement ${agreement}%`}`.split(" ");
+  const run = ({ job, canary, requests, agreement }) => {
+    const gates = { ...(requests && { min_requests: Number(requests) }), ...(agreement && { min_agreement: agreement / 100 }) };
+    return post("rollout", { job, model, policy: { canary: canary / 100, ...gates } });
+  };
   return html`
     <${Action} name="Roll out" subject=${model} fields=${fields} command=${command} run=${run} wait=${EXPORTING}
-      about="Canary nodes run real requests through both versions. If the gates pass, all nodes switch.">${notice(note)}<//>`;
+      about="Canary nodes run real requests through both versions. If the gates pass, all nodes switch. An anomaly model with alarms is tested on the confirmed faults instead, unless you fill in a gate.">${notice(note)}<//>`;
 }
 
 /** `jobs` are those that serve the model. */
