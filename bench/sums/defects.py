@@ -1,9 +1,9 @@
 """Measures what `fogctl train` makes of real inspection photos, beside `kmeans` and a rule on the pixels.
 
-    python -m bench.sums.defects [sets] [turned] [cases] [unknown] [cost]
+    python -m bench.sums.defects [sets] [turned] [cases] [light] [unknown] [cost]
 
 It reads inspection/SET/{train,test}/CLASS in $FOGLEARN_DATA, and downloads DINOv2. docs/results/anomalies.md has the
-sources of the photos. All parts take about 20 minutes.
+sources of the photos. All parts take about 30 minutes.
 """
 
 from __future__ import annotations
@@ -17,18 +17,30 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable
+from itertools import compress
 from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
+import msgspec
 import numpy as np
 from PIL import Image
 from sklearn.metrics import roc_auc_score
 
 import foglearn
+from fog_common.wire.serving.verdicts import LearningPeriod
+from fog_learning.data.images.pixels import fit_image
+from fog_learning.job.pretrained import frozen_base_of
+from fog_learning.models.photo_baseline_outputs import patches_of
+from fog_learning.models.pretrained.base_file import base_cache
 from fog_learning.serving.results.result_file import read_sums_card
+from fog_learning.sums.photos.fitter import PhotoFitter
+from fog_learning.sums.teaching.samples import AlarmSample, KeptInput, PeriodRecording
+from fog_learning.training.backends.base_features import BaseFeatures, BaseHost
 from fogctl.prediction.local_model import LocalModel, load_numpy_model
+from foglearn.choosing.examples import PHOTO_BASE
 from foglearn.prediction import Prediction, predict
+from foglearn.pretrained import with_pretrained_base
 from foglearn.training import choose_local_job
 
 Array = np.ndarray[Any, Any]
@@ -36,6 +48,12 @@ SETS: Final = ("commutators", "tiles", "juice", "cookies")
 KMEANS: Final = {"model.name": "kmeans"}
 MISFILED: Final = ("005", "012", "018", "028")
 MAX_SHIFT: Final = 0.08
+LIGHTS: Final = {
+    "same": lambda pixels: pixels,
+    "dim": lambda pixels: pixels / 4 + np.random.default_rng(0).normal(0, 3, pixels.shape[1:]),
+    "from one side": lambda pixels: pixels * np.linspace(0.2, 2, pixels.shape[2]),
+    "glaring": lambda pixels: 1.8 * pixels + 60,
+}
 
 
 def train(folder: Path, changes: dict[str, Any] | None = None, nodes: int = 0, show: bool = False) -> LocalModel:
@@ -119,6 +137,43 @@ def cases(data: Path, scratch: Path) -> None:
     _show(f"their scores differ by at most {abs(one - twelve).max():.1e}")
 
 
+def light(data: Path, scratch: Path) -> None:
+    """Change the light, and call an alarm with some of the training photos in it normal. The test photos then follow."""
+    job = {"name": "m", "method": {"name": "fedavg"}, "model": {"name": "baseline", "source": PHOTO_BASE}}
+    base = frozen_base_of(with_pretrained_base(job)["model"])
+    assert base and base.pinned.image
+    features = BaseFeatures(base, {base.source: str(base_cache().path(base.pinned.file.digest))}, 1, None, BaseHost())
+    fitter, totals = PhotoFitter(lambda content: patches_of(features.of_example(photos[content])), lambda: None), {}
+    photos: dict[bytes, Array] = {}
+
+    def sample(files: Iterable[Path], change: str) -> AlarmSample:
+        inputs = []
+        for file in files:
+            pixels = LIGHTS[change](fit_image(Image.open(file).convert("RGB"), base.pinned.image).astype(float))
+            photos[key := f"{file} {change}".encode()] = pixels.clip(0, 255).astype(np.uint8)
+            inputs.append(KeptInput(0, 0, key))
+        return AlarmSample(0, 0, inputs=inputs)
+
+    for folder in (data / name for name in SETS):
+        trained, good = (sorted(folder.glob(f"{part}/good/*")) for part in ("train", "test"))
+        asked = good, sorted({*folder.glob("test/*/*")} - {*good})
+        parts = [msgspec.msgpack.encode(each) for each in sample(trained, "same").inputs]
+        scenes = fitter.learn(PeriodRecording(LearningPeriod("p", 0, 0), True, len(parts), parts.copy), ())
+        assert scenes
+        for change in LIGHTS.keys() - {"same"}:
+            changed = sample(trained[:24], change)
+            alarming = [*compress(changed.inputs, fitter.scores(scenes, (), changed) > 1)]
+            samples = [sample(files, each) for each in (change, "same") for files in asked]
+            for count in (0, 1, 4, 24):
+                taught = fitter.teach(scenes, (), "1", AlarmSample(0, 0, inputs=alarming[:count]))
+                alarms = [((fitter.scores(scenes, taught, each) > 1).sum(), len(each.inputs)) for each in samples]
+                totals[count] = totals.get(count, 0) + np.array(alarms)
+    for count, total in totals.items():
+        _show(
+            f"up to {count} photos taught; good and defective flagged in the new light and in the old: {total.tolist()}"
+        )
+
+
 def unknown(data: Path, scratch: Path) -> None:
     cracks, odd = sorted(data.glob("commutators/test/crack/*")), sorted(data.glob("odd/*"))
     _copy(data.glob("commutators/train/good/*"), scratch / "commutators/good")
@@ -162,7 +217,7 @@ def _show(line: str) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (sets, turned, cases, unknown, cost)}
+    parts = {part.__name__: part for part in (sets, turned, cases, light, unknown, cost)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="PART")
     names = parser.parse_args().parts or parts

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -42,11 +42,63 @@ from fog_learning.validation.job_reader import job_from
 from fogctl.prediction.local_model import LocalModel
 
 
-class Replay:
-    """Trains on `first`, and then stands in for the feed and the coordinator of one node.
+class TableFeed:
+    """Stands in for a worker's feed. A table has the columns `time` and `machine`, and the readings."""
 
-    A table has the columns `time` and `machine`, and the readings. An alarm's number is its place in `alarms`, from 1.
-    """
+    model: LocalModel
+
+    def __init__(self, now: float) -> None:
+        self.now, self.version = now, 0
+        self.sensitivity = Sensitivity()
+        self.on_answers: Any = None
+        self._rows: dict[str, list[Any]] = {}
+        self._long_windows: dict[str, LongWindow] = {}
+
+    def condition(self) -> tuple[SensorHealth, Signature]:
+        return SensorHealth(
+            state="live", machines=dict.fromkeys(self._rows, MachineHealth("live"))
+        ), self.model.signature
+
+    def feed(self, table: pd.DataFrame) -> list[tuple[str, float, bool]]:
+        """Return each answer's machine, time and `anomaly`."""
+        table = table.sort_values("time", kind="stable")
+        times = np.array(table["time"], "datetime64[ms]").astype(float) / 1000
+        rows = table[[*self.model.signature.features]].to_numpy(float)
+        return self.feed_rows(zip(table["machine"], times.tolist(), rows, strict=True))
+
+    def feed_rows(self, readings: Iterable[tuple[str, float, Any]]) -> list[tuple[str, float, bool]]:
+        windowing, answers = self.model.signature.windows, []
+        assert windowing
+        for machine, self.now, row in readings:
+            (rows := self._rows.setdefault(machine, [])).append(row)
+            if len(rows) == windowing.length:
+                answers.append((machine, self.now, self._answer(machine, np.array(rows).T)))
+                del rows[: windowing.step]
+        return answers
+
+    def _answer(self, machine: str, window: Any) -> bool:
+        signature = self.model.signature
+        assert signature.baselines and signature.windows
+        learned = signature.baselines.machine(signature.baselines.number_of(machine))
+        earlier = self._long_windows.get(machine)
+        if earlier is None or earlier.rows != learned.long_rows:
+            self._long_windows[machine] = LongWindow(learned.long_rows, signature.windows, len(window))
+            self._long_windows[machine].take_over(earlier or self._long_windows[machine])
+        history = self._long_windows[machine].add(self.now, window)
+        inputs = (
+            InferTensor(signature.inputs[0].name, "FP64", (1, *window.shape), window.tobytes()),
+            InferTensor(MACHINE_INPUT, "BYTES", (1,), pack_texts([learned.name])),
+            InferTensor(HISTORY_INPUT, "FP64", (1, len(history)), history.tobytes()),
+        )
+        (fields,) = flat_answers(signature, self.model.infer(inputs)[1].outputs, max_values=0)
+        answer = Answer("", self.now, self.now, self.version, fields | {"series": machine})
+        self.sensitivity.apply(answer, signature)
+        self.on_answers([Example(self.now, self.now, inputs, {"series": machine})], [answer], signature)
+        return bool(answer.fields["anomaly"])
+
+
+class Replay(TableFeed):
+    """Trains on `first`, and then stands in for the coordinator of one node. Alarms are numbered from 1."""
 
     def __init__(self, folder: Path, first: pd.DataFrame, length: int = 10, **setup_keys: Any) -> None:
         sources = {"pump": SourceConfig(mqtt=SensorTopics(broker="plant", topic="hall/{machine}"))}
@@ -68,13 +120,10 @@ class Replay:
             **keys | setup_keys,
         )
         self.store = LessonStore(folder)
-        self.now = self._began_at = first["time"].min().timestamp()
-        self.version = 0
-        self.on_answers: Any = None
+        self._began_at = first["time"].min().timestamp()
+        super().__init__(self._began_at)
         self._episodes: dict[str, Episode] = {}
         self._settings: dict[str, MachineSettings] = {}
-        self._rows: dict[str, list[Any]] = {}
-        self._long_windows: dict[str, LongWindow] = {}
         self._file = folder / "m.safetensors"
         first.to_parquet(folder / "first.parquet", index=False)
         self._arguments = ({"t": 0}, 1, {"first": str(folder / "first.parquet")}, self.setup.machine_place("pump"))
@@ -105,25 +154,8 @@ class Replay:
         )
         self.service.step(self.now)
 
-    def condition(self) -> tuple[SensorHealth, Signature]:
-        return SensorHealth(
-            state="live", machines=dict.fromkeys(self._rows, MachineHealth("live"))
-        ), self.model.signature
-
     def feed(self, table: pd.DataFrame) -> list[tuple[str, float, bool]]:
-        """Return each answer's machine, time and `anomaly`."""
-        windowing, answers = self._inputs.windows, []
-        assert windowing
-        table = table.sort_values("time", kind="stable")
-        times = np.array(table["time"], "datetime64[ms]").astype(float) / 1000
-        for machine, time, row in zip(
-            table["machine"], times.tolist(), table[[*self._inputs.features]].to_numpy(float), strict=True
-        ):
-            self.now = time
-            (rows := self._rows.setdefault(machine, [])).append(row)
-            if len(rows) == windowing.length:
-                answers.append((machine, time, self._answer(machine, np.array(rows).T)))
-                del rows[: windowing.step]
+        answers = super().feed(table)
         self.service.step(self.now)
         return answers
 
@@ -168,26 +200,6 @@ class Replay:
         self._file.write_bytes(content)
         self.baselines = read_baselines("m", content, self._inputs)
         self.model, self.version = LocalModel("m", export_source(content)), self.version + 1
-
-    def _answer(self, machine: str, window: Any) -> bool:
-        signature = self.model.signature
-        assert signature.baselines and signature.windows
-        learned = signature.baselines.machine(signature.baselines.number_of(machine))
-        earlier = self._long_windows.get(machine)
-        if earlier is None or earlier.rows != learned.long_rows:
-            self._long_windows[machine] = LongWindow(learned.long_rows, signature.windows, len(window))
-            self._long_windows[machine].take_over(earlier or self._long_windows[machine])
-        history = self._long_windows[machine].add(self.now, window)
-        inputs = (
-            InferTensor(signature.inputs[0].name, "FP64", (1, *window.shape), window.tobytes()),
-            InferTensor(MACHINE_INPUT, "BYTES", (1,), pack_texts([learned.name])),
-            InferTensor(HISTORY_INPUT, "FP64", (1, len(history)), history.tobytes()),
-        )
-        (fields,) = flat_answers(signature, self.model.infer(inputs)[1].outputs, max_values=0)
-        answer = Answer("", self.now, self.now, self.version, fields | {"series": machine})
-        self.sensitivity.apply(answer, signature)
-        self.on_answers([Example(self.now, self.now, inputs, {"series": machine})], [answer], signature)
-        return bool(answer.fields["anomaly"])
 
     def _change(self, machine: str, **fields: Any) -> MachineSettings:
         self._settings[machine] = replace(

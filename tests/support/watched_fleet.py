@@ -69,10 +69,10 @@ class Pumps:
             self.on_answers([Example(now, now, (window,), {"series": name})], [answer], PUMP_MODEL)
 
 
-def open_service(folder: Path, pumps: Pumps, send, now=0.0, node="node-1", site="hall", incarnation=1, **keys):
+def open_service(folder: Path, pumps: Pumps, send, now=0.0, node="node-1", site="hall", incarnation=1, job="s", **keys):
     sources = {"pump": SourceConfig(mqtt=SensorTopics(broker="plant", topic="hall/{machine}"))}
     keys = {"sources": sources, "alarms": AlarmPolicy(), **keys}
-    setup = WorkerSetup(node, site, "edge", "main", BrokerConfig("127.0.0.1"), str(folder), "s", incarnation, **keys)
+    setup = WorkerSetup(node, site, "edge", "main", BrokerConfig("127.0.0.1"), str(folder), job, incarnation, **keys)
     pumps.sensitivity = Sensitivity()
     return AlarmService(setup, "m", Plan(), {"pump": pumps}, send, now)
 
@@ -85,6 +85,7 @@ class WatchingNode:
         self.wall_error_s = self.booted_at = 0.0
         self.service = self.files = self._core = self._worker = None
         self._was_connected = False
+        self.setup_keys = {}
         folder.mkdir()
 
     @property
@@ -95,10 +96,13 @@ class WatchingNode:
     def wall(self):
         return self.node.world.kernel.now + 1.8e9 + self.wall_error_s
 
+    def serving_worker(self):
+        return self.node.workers.get("s")
+
     def tick(self):
         node = self.node
         node.world.kernel.after(TICK_S, self.tick)
-        worker = node.workers.get("s") if node.alive else None
+        worker = self.serving_worker() if node.alive else None
         if worker is not self._worker:
             self._worker, self.service = worker, None
         if not node.alive:
@@ -116,7 +120,9 @@ class WatchingNode:
                 node.name,
                 node.profile.site,
                 worker.incarnation,
+                worker.job,
                 alarm_clock=sender.clock,
+                **self.setup_keys,
             )
             self.pumps.answer(self.now)
             self.service.step(self.now)

@@ -140,6 +140,7 @@ class FleetBaselines(Struct, frozen=True):
                 each.lacks,
                 each.teaching.taught_at,
                 each.teaching.count,
+                each.teaching.finished_period,
             )
             for each in self.machines
         )

@@ -127,6 +127,7 @@ class PhotoBaselines(Struct, frozen=True):
                 bool(each.scenes or each.taught),
                 taught_at=each.teaching.taught_at,
                 learned_count=each.teaching.count,
+                finished_period=each.teaching.finished_period,
             )
             for each in self.cameras
         )

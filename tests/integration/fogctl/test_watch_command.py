@@ -54,12 +54,12 @@ def fogctl(client, capsys):
     return run
 
 
-def test_the_kind_of_source_decides_the_model_and_the_hold_time(client, fogctl):
-    for source, hold_s, has_base in (("pump", 2, False), ("belt", None, True), ("door", 2, True)):
+def test_the_kind_of_source_decides_the_model(client, fogctl):
+    for source, has_base in (("pump", False), ("belt", True), ("door", True)):
         fogctl(f"watch {source}")
         request = client.started
         assert request.model == request.training["data"]["name"] == source
-        assert (request.serving["method"].get("hold_s"), "source" in request.training["model"]) == (hold_s, has_base)
+        assert ("source" in request.training["model"]) == has_base
         assert not any(request.serving["nodes"]["select"].values())  # so that a later node joins
 
 

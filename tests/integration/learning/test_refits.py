@@ -180,6 +180,27 @@ def test_a_period_learns_all_but_what_its_review_rules_out(tmp_path, mode, verdi
     assert plant.baselines == before
 
 
+@pytest.mark.parametrize("speeds", [(1, 1.3), (1, 0, 1), (0, 1), (1, 1.3, 0.7)], ids=str)
+def test_a_period_with_several_levels_learns_each_and_still_catches_a_clog(tmp_path, speeds):
+    plant = Hall(tmp_path, cycles=False, rows=40)
+    plant.learn("a", plant.now + 500 * len(speeds) - 2)
+    for speed in speeds:
+        plant.grow(500, a={"speed": speed})
+    for speed in sorted({*speeds} - {0}):
+        plant.run(20, a={"speed": speed})
+        assert not plant.run(100, a={"speed": speed}) and plant.run(40, a={"speed": speed} | CLOG)
+
+
+def test_an_alarm_of_the_version_that_ends_a_period_is_never_learned_unasked(tmp_path):
+    plant = Hall(tmp_path, cycles=False, rows=200)
+    plant.learn("a", plant.now + 298)
+    plant.run(30, a=FAST)
+    plant.grow(270)
+    plant.run(40, a=CLOG)  # the settings still have the period
+    plant.settle().judge("expected", 1)
+    assert plant.run(40, a=CLOG)
+
+
 def test_a_fault_that_a_period_has_learned_already_is_unlearned_as_a_whole(tmp_path):
     plant = Hall(tmp_path, cycles=False, rows=200)
     plant.learn("a", START + 10_000)

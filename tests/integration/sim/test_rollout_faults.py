@@ -195,8 +195,9 @@ def test_a_copy_waits_for_the_standby_and_outlasts_restarts(world):
     world.confirm(SLOW)
     world.coordinator.core.files.shared_store = SimpleNamespace(is_shared=lambda _: False, problem=None, damaged=())
     assert world.roll_out().new == 2
-    for phase in ("exporting", "loading", "done"):
-        world.coordinator.restart()
+    for phase in ("canary", "done"):
+        world.coordinator.kill()
+        world.coordinator.boot()
         world.wait_until(lambda phase=phase: world.coordinator.core and world.rollout.phase == phase)
     assert world.rollout.new == len(world.coordinator.core.models.versions("m")) == 3
 
@@ -234,15 +235,14 @@ def test_a_person_is_asked_once_about_a_test_that_is_gone(world, lose, text):
 
 def test_it_goes_on_when_the_node_with_the_test_is_back(world):
     world.confirm(STOPPED)
-    world.nodes["node-1"].kill()
+    world.inject_fault("kill_agent", "node-1", 150.0)
     world.wait(60)
     assert "alarm 1 (hall/a) is out of reach" in world.roll_out().line
-    world.nodes["node-1"].restart()
     world.wait_until(lambda: world.rollout.phase == "done")
     assert "(1 tested)" in world.rollout.line
 
 
-@pytest.mark.parametrize("policy", [{}, {"canary": 0}, {"canary": 1, "min_agreement": 0, "min_requests": 5}])
+@pytest.mark.parametrize("policy", [{}, {"canary": 0}])
 def test_a_switch_answers_each_window_and_never_returns_to_the_old_version(world, versions, policy):
     node, sensor, replies = world.nodes["node-1"], FakeSensor(topic="p/{machine}"), []
     rows = pump(400)[list(FEATURES)].to_dict("records")

@@ -37,6 +37,7 @@ from fog_common.wire.serving.alarms import (
 )
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS
+from fog_common.wire.serving.verdicts import LearningPeriod
 from fog_common.wire.text import printable
 from fog_learning.sums.teaching.samples import AlarmSample
 
@@ -222,7 +223,7 @@ class WatchedMachine:
 
     def _end_outdated(self, at: float) -> bool:
         """Return whether one of them was going on."""
-        period, was_going_on = self.settings.learning, False
+        period, was_going_on = self._period, False
         for live in self.episodes:
             if live.is_outdated or live.episode.kind != "anomaly":
                 continue
@@ -246,7 +247,7 @@ class WatchedMachine:
                     at=at,
                     first_time=example.time,
                     last_time=example.time,
-                    period=self.settings.learning.key if self.settings.learning else "",
+                    period=self._period.key if self._period else "",
                     learned_count=self._learned.learned_count,
                 )
                 live.sampler = EpisodeSampler(
@@ -277,6 +278,12 @@ class WatchedMachine:
         if not self._is_learned:
             return "unlearned"
         return "watched" if self._signal is None or at > self.answered_at + max(STALE_S, self._span_s) else "normal"
+
+    @property
+    def _period(self) -> LearningPeriod | None:
+        """The settings still have it for a while after the version that ends it."""
+        period = self.settings.learning
+        return period if period and period.key != self._learned.finished_period else None
 
     @property
     def _hold_s(self) -> float:

@@ -46,6 +46,8 @@ class LearnedMachine(Struct, frozen=True, omit_defaults=True):
     """The time of the latest verdict that it has learned from."""
     learned_count: int = 0
     """The rows or photos of its learning period so far."""
+    finished_period: str = ""
+    """The key of that period, once it has learned all of it."""
 
 
 class Baselines(Struct, frozen=True, omit_defaults=True, dict=True):

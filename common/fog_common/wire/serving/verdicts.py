@@ -104,5 +104,9 @@ class Teaching(Struct, frozen=True, omit_defaults=True):
     """How many of its rows or photos the node had seen."""
 
     @property
+    def finished_period(self) -> str:
+        return self.period if self.is_complete else ""
+
+    @property
     def taught_at(self) -> float:
         return max((each.at for each in self.outcomes if each.effect == "learned"), default=0.0)

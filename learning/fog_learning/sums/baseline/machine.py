@@ -1,6 +1,7 @@
 """Fits one machine's own baseline from the sample of its recording.
 
 A machine that starts and stops has three states: low, high and changing. So a value between off and on is unusual.
+One that stays at different levels for long has a state for each.
 What is far from these is left out if it occurs once, and becomes a further state if it recurs.
 """
 
@@ -33,6 +34,7 @@ from fog_learning.sums.baseline.outliers import (
     stretches_of,
     windows_of,
 )
+from fog_learning.sums.baseline.regimes import regimes_of
 from fog_learning.sums.baseline.sampling import MachineSample, Points
 
 MIN_WINDOWS: Final = 10
@@ -132,6 +134,12 @@ class MachineFit:
         self.short = points.where(is_learned)
         self._unit, self._constant_floor = _scales(points.where(is_common))
         members = [is_member & is_common for is_member in members]
+        common = points.where(is_common)
+        if len(members) == 1 and len(regimes := regimes_of(common, MAX_STATES - len(rare_states))) > 2:
+            *steady, changing = map(common.where, regimes)
+            # The windows of a change differ one after another, which is no drift either.
+            parts = [*((each, blocks_of(each)) for each in steady), (changing, np.arange(len(changing.times)) % BLOCKS)]
+            return [_fit(*part, self._floor(STATE_FLOOR)) for part in parts if len(part[1])] + rare_states
         return [
             _fit(points.where(each), blocks[each], self._floor(shares)) for each in members if each.any()
         ] + rare_states
