@@ -118,7 +118,8 @@ def _machine_items(core: Core, machines: Sequence[Machine]) -> Iterator[Attentio
     for (state, job), group in groups.items():
         severity, finding = _STATES[state]
         first = group[0]
-        reason = f"for {first.machine}, {first.reason}" if len(group) > 1 and first.reason else first.reason
+        are_alike = len(group) == 1 or (state == "learning" and len({each.reason for each in group}) == 1)
+        reason = first.reason if are_alike or not first.reason else f"for {first.machine}, {first.reason}"
         yield AttentionItem(
             kind="machine",
             severity=severity,

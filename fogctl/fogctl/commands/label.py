@@ -71,9 +71,11 @@ def _refuse_anomaly_model(client: Client, model: str) -> None:
     from fog_common.wire.api.requests import ListJobs
     from fog_learning.serving.inference.checks import labelling_problem
     from fog_learning.serving.inference.flat_answers import is_anomaly_detector
+    from foglearn.job_polling import brief_status
 
-    for serving in (job.serving for job in client.ask(ListJobs(active=True)).jobs):
-        if serving and serving.model == model and serving.signature and is_anomaly_detector(serving.signature):
+    jobs = (job.job for job in client.ask(ListJobs(active=True)).jobs if job.serving and job.serving.model == model)
+    for serving in (brief_status(client, job).serving for job in jobs):
+        if serving and serving.signature and is_anomaly_detector(serving.signature):
             if serving.signature.baselines:
                 raise ConfigError(f"{model}: {labelling_problem(serving.signature)}")
             raise ConfigError(

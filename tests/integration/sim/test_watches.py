@@ -84,7 +84,8 @@ def test_verdicts_share_a_refit_change_only_their_machines_and_can_be_taken_back
 def test_verdicts_that_conflict_name_each_other_and_a_missing_test_waits_for_a_person(world):
     world.learned().run_pumps(30, a=CLOG)
     world.run_pumps(30)
-    assert world.judge(fault := newest(world, "a"), "fault", fault="clog").effect == "test"
+    fault = newest(world, "a")
+    assert world.judge(fault, "fault", fault="clog").effect == "test"
     world.run_pumps(30, a=CLOG, b=FAST)
     wrong, right = newest(world, "a"), newest(world, "b")
     world.coordinator.ask(CloseAlarms((wrong, right), "normal"))
@@ -98,7 +99,8 @@ def test_verdicts_that_conflict_name_each_other_and_a_missing_test_waits_for_a_p
     world.run_pumps(30)
     world.watching["node-1"].service._keeper.erase(world.alarm(fault).episodes)
     world.run_pumps(30, a=FAST)
-    assert world.judge(fast := newest(world, "a"), "normal").effect == "untested"
+    fast = newest(world, "a")
+    assert world.judge(fast, "normal").effect == "untested"
     assert world.judge(fast, "normal", force=True).effect == "learned"
     assert "no test any more" in world.alarm(fault).effect_text
 
@@ -192,7 +194,8 @@ def test_what_keeps_a_watch_from_its_first_model_is_named_and_can_be_mended(worl
 
 def test_a_verdict_that_cannot_count_says_why(world):
     world.learned().run_pumps(30, a=FAST, c=FAST)
-    world.watching["node-1"].service._keeper.erase(world.alarm(erased := newest(world, "a")).episodes)
+    erased = newest(world, "a")
+    world.watching["node-1"].service._keeper.erase(world.alarm(erased).episodes)
     assert "it has no evidence of this alarm" in world.judge(erased, "normal").effect_text
     alarm = world.alarm(newest(world, "c"))
     keys = {"alarm": alarm.number, "model": "m", "episodes": alarm.episodes, "since": 0.0, "at": alarm.started_at}

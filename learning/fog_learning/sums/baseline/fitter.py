@@ -54,11 +54,11 @@ class ReadingsFitter:
         return self.fit.baseline if self.fit else None
 
     def teach(
-        self, base: Baseline, taught: Sequence[TaughtState], key: str, sample: AlarmSample
+        self, base: Baseline, taught: Sequence[TaughtState], key: str, sample: AlarmSample, is_asked: bool = True
     ) -> Sequence[TaughtState]:
         rows = [np.frombuffer(each.content) for each in sorted(sample.windows, key=lambda each: each.at)]
         short, long = self._in_order(rows, sample) if rows else self._of_inputs(sample)
-        return taught_states(base, taught, key, short, long, min(1.0, sample.threshold), self.is_safe)
+        return taught_states(base, taught, key, short, long, min(1.0, sample.threshold), self.is_safe, is_asked)
 
     def scores(self, base: Baseline, taught: Sequence[TaughtState], sample: AlarmSample) -> Array:
         pairs = zip(all_states(base, taught), self._of_inputs(sample), strict=True)

@@ -36,7 +36,7 @@ def regimes_of(points: Points, max_count: int) -> list[Array]:
         rows = regimes.pop(found[0])
         low, high, between = (rows[mask] for mask in found[1])
         regimes, changing = [*regimes, low, high], np.union1d(changing, between)
-    return sorted(regimes, key=lambda rows: -points.weights[rows].sum()) + [changing]
+    return [*sorted(regimes, key=lambda rows: -points.weights[rows].sum()), changing]
 
 
 def _split(points: Points, least_weight: float) -> tuple[Array, ...]:

@@ -30,6 +30,8 @@ from fog_learning.sums.baseline.gaussians import MARGIN, QUANTILE, SHRINKAGE, re
 
 MAX_MODES: Final = 2
 MIN_MODE_SHARE: Final = 0.25
+MIN_UNASKED_WINDOWS: Final = 10
+"""Without a verdict only what has lasted is learned. One state for a few erratic windows would hide most faults."""
 SHIFT_SLACK: Final = 0.1
 """A new state may return so much nearer to the known one, or further from it."""
 NOISE_SLACK: Final = (3.0, 0.4)
@@ -49,10 +51,11 @@ def taught_states(
     long: Array,
     threshold: float,
     is_safe: IsSafe,
+    is_asked: bool,
 ) -> Sequence[TaughtState]:
     """Take the features of an alarm's windows in their order, and return `taught` with the states that they need."""
     states, long_states = all_states(base, taught)
-    cover = _Cover(base, states, short, threshold, lambda guess: is_safe([*taught, TaughtState((), guess)]))
+    cover = _Cover(base, states, short, threshold, lambda guess: is_safe([*taught, TaughtState((), guess)]), is_asked)
     result = [*taught, *(TaughtState((key,), each) for each in cover.new)]
     ends = [*long[~np.isnan(long).all(1)], *cover.long_windows]
     if base.long and ends and scores_of(long_states, np.array(ends)).max() > threshold / (MARGIN if cover.new else 1):
@@ -76,6 +79,7 @@ class _Cover:
         windows: Array,
         threshold: float,
         may_guess: Callable[[Gaussian], bool],
+        is_asked: bool,
     ) -> None:
         self.new: list[Gaussian] = []
         self.long_windows: list[Array] = []
@@ -84,10 +88,11 @@ class _Cover:
         if not (count := len(self._uncovered())):
             return
         self._add_cycle()
+        least = max(MIN_MODE_SHARE * count, 0 if is_asked else MIN_UNASKED_WINDOWS)
         for _ in range(MAX_MODES - bool(self.new)):
-            if len(rest := self._uncovered()) and len(mode := _mode(base, rest)) >= MIN_MODE_SHARE * count:
+            if len(rest := self._uncovered()) and len(mode := _mode(base, rest)) >= least:
                 self._add(base.states[0], covering(base.states, mode, threshold))
-        if len(rest := self._uncovered()):
+        if is_asked and len(rest := self._uncovered()):
             self.new.append(covering(base.states, rest, threshold))
 
     def _ratios(self, features: Array) -> Array:

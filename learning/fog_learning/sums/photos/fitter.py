@@ -43,7 +43,7 @@ class PhotoFitter:
         return self.fit.scenes if self.fit else None
 
     def teach(
-        self, base: Scenes, taught: Sequence[TaughtScene], key: str, sample: AlarmSample
+        self, base: Scenes, taught: Sequence[TaughtScene], key: str, sample: AlarmSample, is_asked: bool = True
     ) -> Sequence[TaughtScene]:
         threshold = min(1.0, sample.threshold)
         if not sample.inputs or self.scores(base, taught, sample).max() <= threshold:

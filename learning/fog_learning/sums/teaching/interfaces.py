@@ -28,8 +28,13 @@ class Fitter(Protocol[BaseT, TaughtT]):
         """Fit a baseline without these alarms, and without what resembles the faults among them. None means too few."""
         ...
 
-    def teach(self, base: BaseT, taught: Sequence[TaughtT], key: str, sample: AlarmSample) -> Sequence[TaughtT]:
-        """Return all that is taught once this alarm is normal too. That is `taught` if it is normal already."""
+    def teach(
+        self, base: BaseT, taught: Sequence[TaughtT], key: str, sample: AlarmSample, is_asked: bool = True
+    ) -> Sequence[TaughtT]:
+        """Return all that is taught once this alarm is normal too. That is `taught` if it is normal already.
+
+        What nobody has asked for may be learned in part, where the rest would blind the model.
+        """
         ...
 
     def scores(self, base: BaseT, taught: Sequence[TaughtT], sample: AlarmSample) -> Array:

@@ -162,8 +162,8 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             else:
                 self._drop({*each.keys})
 
-    def _teach(self, key: str, sample: AlarmSample) -> tuple[Effect, list[str]]:
-        taught = self._fitter.teach(self.base, self.taught, key, sample)
+    def _teach(self, key: str, sample: AlarmSample, is_asked: bool = True) -> tuple[Effect, list[str]]:
+        taught = self._fitter.teach(self.base, self.taught, key, sample, is_asked)
         if list(taught) == list(self.taught):
             return "learned", []
         if lost := self._missed(self.base, taught) - self._missed(self.base, self.taught):
@@ -199,7 +199,7 @@ class MachineRefit(Generic[BaseT, TaughtT]):
                 self.tests[given.key] = sample
         for score, lesson in ranked[:MAX_UNASKED_LESSONS]:
             if score > 1 and (lesson.is_over or recording.is_complete) and (sample := lesson.read()):
-                self._teach(lesson.key, sample)
+                self._teach(lesson.key, sample, is_asked=False)
         if recording.is_complete and chooses_review:
             review = [
                 lesson.key
