@@ -12,6 +12,7 @@ import os
 import random
 import tempfile
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -77,9 +78,12 @@ def replay_case(folder: Path, case: pd.DataFrame, rule: str, rng: random.Random)
     return is_alarm, Counter(outcome.effect for outcome in replay.outcomes.values())
 
 
-def measure(name: str, rule: str, seed: int = 0) -> tuple[tuple[float, ...], list[int], Counter[str]]:
+def measure(
+    name: str, rule: str, seed: int = 0, cases: Sequence[str] = ()
+) -> tuple[tuple[float, ...], list[int], Counter[str]]:
     """Return the figures of `bench.sums.machines`, the false alarms of the first weeks, and the verdicts' effects."""
     table = pd.read_parquet(Path(os.environ["FOGLEARN_DATA"], "faults", f"{name}.parquet"))
+    table = table[table["case"].isin(cases)] if cases else table
     figures, by_week, effects, rng = [], [], Counter[str](), random.Random(seed)
     for _, case in table.rename(columns={"case": "machine"}).groupby("machine"):
         with tempfile.TemporaryDirectory() as folder:

@@ -152,6 +152,27 @@ def test_alarms_that_arrive_or_go_take_no_key_and_no_note_from_another(visitor, 
     assert {alarm["number"]: alarm["verdict"] for alarm in past} == {2: "normal", 10: "expected"}
 
 
+def test_a_watch_starts_and_stops_and_a_conflict_leads_to_the_other_verdict(visitor, api):
+    with api.pool.client():
+        equip(api.world, "node-3", pump="mqtt")
+    visitor.button("Watch a source…").click()
+    assert confirm(visitor, Sensor="pump", Days="2") == "fogctl watch pump --learn 2d"
+    expect(visitor.row("Watches", "pump")).to_contain_text("recording")
+    assert api.world.alarms.watches.by_model["pump"].learning_s == 2 * 86_400
+    visitor.button("Stop…").click()
+    assert confirm(visitor) == "fogctl watch pump --stop"
+    expect(visitor.button("Go on…")).to_be_visible()
+
+    api.data("alarms.close", {"alarms": [2], "verdict": "normal"})
+    with api.pool.client():
+        api.world.alarms.verdicts.set_stage(api.world.alarms.records.by_number[2], "conflict", 2, (1,))
+    expect(card(visitor, 2)).to_contain_text("would hide the fault of alarm 1")
+    check_screen(visitor, "alarms-conflict")
+    visitor.button("Take back…").click()
+    assert confirm(visitor) == "fogctl alarms reopen 2"
+    expect(card(visitor, 2)).to_contain_text("going on")
+
+
 def test_a_reader_cannot_answer_and_only_cards_in_view_ask_their_node(browser, api):
     api.world.coordinator.core.operators = Operators({USER: "read"})
     api.world.raise_alarm(PUMP, "flow")

@@ -67,8 +67,11 @@ class NodeSettings:
             is_closed: dict[str, bool] = {}
             for record in self._records.latest(name, watch.model):
                 if record.may_recur(time):
+                    is_over = record.verdict is not None and not (
+                        record.effect == "pending" and record.awaits_refit(time)
+                    )
                     keys = (part.key for part in record.parts if part.node == node)
-                    is_closed = dict.fromkeys(keys, record.verdict is not None) | is_closed
+                    is_closed = dict.fromkeys(keys, is_over) | is_closed
             learning = self._watches.open_period(watch.model, name)
             machines[machine_id] = MachineSettings(
                 machine_id,

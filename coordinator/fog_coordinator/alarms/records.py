@@ -26,6 +26,7 @@ JOINABLE_RECORDS: Final = 16
 """A recurrence is compared with this many of its machine's latest alarms."""
 MUCH_HIGHER: Final = 3.0
 MIN_RISE_S: Final = 60.0
+REFIT_GRACE_S: Final = 120.0
 _PROVISIONAL_TEXT: Final = "it counts as normal, unless you close it with --fault or --expected"
 _REVIEW_TEXT: Final = f"it is among the most unusual that its machine has learned; {_PROVISIONAL_TEXT}"
 
@@ -95,6 +96,12 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     @property
     def episodes(self) -> tuple[str, ...]:
         return tuple(part.key for part in self.parts if part.key and part.node == self.node)
+
+    def awaits_refit(self, time: float) -> bool:
+        """Whether a recurrence is no news, because the model is only just learning that this is normal."""
+        state = self.verdict_state
+        is_taught = state and self.verdict == "normal" and state.effect in ("pending", "learned")
+        return bool(state and is_taught and time <= state.given.at + REFIT_GRACE_S)
 
     def may_recur(self, time: float) -> bool:
         return self.ended_at is None or time <= self.ended_at + join_s(self.span_s)
@@ -289,6 +296,7 @@ def _news_since_closing(record: AlarmRecord, part: Part, episode: Episode) -> fl
     """Return when something began that the verdict cannot have meant, or None."""
     if record.closed_at is None:
         return None
-    if episode.count > part.count and (part.ended_at is not None or episode.recurred_at > record.closed_at):
+    has_recurred = episode.count > part.count and (part.ended_at is not None or episode.recurred_at > record.closed_at)
+    if has_recurred and not record.awaits_refit(episode.recurred_at):
         return episode.recurred_at
     return episode.peak_at if _is_much_worse(record, episode) else None

@@ -1,7 +1,10 @@
 """The default for readings on real machines, as the README and the results page describe it."""
 
+import pandas as pd
 import pytest
+from bench.sums import verdicts
 from bench.sums.machines import RULES, measure
+from bench.sums.replay import Replay
 
 from support.real_data import real_data
 
@@ -14,3 +17,29 @@ def test_most_faults_are_caught_and_most_healthy_time_is_quiet(name, min_caught,
     monkeypatch.setenv("FOGLEARN_DATA", str(real_data("faults").parent))
     caught, _, healthy_share, faulty_share = measure(name, RULES["baseline"])
     assert caught >= min_caught and healthy_share <= max_healthy_share and faulty_share >= 0.55
+
+
+def test_verdicts_quieten_a_server_that_was_mostly_in_alarm(monkeypatch):
+    monkeypatch.setenv("FOGLEARN_DATA", str(real_data("faults").parent))
+    (caught, _, healthy_share, _), _, _ = verdicts.measure("servers", "true", cases=["machine-3-4"])
+    assert caught >= 1 and healthy_share <= 0.05  # without verdicts, 1 and 0.88
+
+
+@pytest.mark.parametrize(("name", "faults"), [("engines", 12), ("healthy-wells", 0)])
+def test_a_learning_period_ends_as_well_as_a_training(name, faults, monkeypatch):
+    monkeypatch.setenv("FOGLEARN_DATA", str(real_data("faults").parent))
+    (caught, false_alarms, healthy_share, _), _, _ = verdicts.measure(name, "watch")
+    assert caught == faults and false_alarms <= 1 and healthy_share <= 0.002
+
+
+def test_a_real_compressors_stop_alarms_again_after_one_was_expected(tmp_path):
+    table = pd.read_parquet(real_data("faults") / "compressors.parquet").query("case == 'Refrigerator' and trains")
+    normal = table[["time", "watts"]].assign(machine="fridge")
+    replay, day = Replay(tmp_path, normal), normal[:2880]
+    for number in range(2):
+        later = day.assign(time=day["time"] + pd.Timedelta(days=4 + number))
+        before = len(replay.alarms)
+        replay.feed(later.assign(watts=later["watts"].where(later["time"].dt.hour < 18, 0.0)))
+        assert len(replay.alarms) > before and replay.alarms[-1].ended_at is None
+        assert replay.close(len(replay.alarms), "expected") == ""
+        replay.refit()

@@ -105,6 +105,16 @@ def test_verdicts_that_conflict_name_each_other_and_a_missing_test_waits_for_a_p
     assert "no test any more" in world.alarm(fault).effect_text
 
 
+def test_what_recurs_while_the_model_is_refitted_needs_no_second_verdict(world):
+    world.learned().run_pumps(30, a=FAST)
+    world.run_pumps(16)
+    world.watching["node-1"].modes["a"] = FAST
+    world.coordinator.ask(CloseAlarms((number := newest(world, "a"),), "normal"))
+    assert not world.run_pumps(60, a=FAST)
+    assert (newest(world, "a"), world.alarm(number).count) == (number, 2)
+    assert world.run_pumps(20, a=CLOG) and newest(world, "a") > number
+
+
 def test_a_verdict_waits_for_its_node_and_holds_up_no_other(world):
     world.learned().run_pumps(30, a=FAST, c=FAST)
     world.inject_fault("kill_agent", "node-2", 120.0)

@@ -21,9 +21,7 @@ export function History({ machine = "" }) {
     ["Began", (alarm) => when(alarm.started_at)],
     ["Lasted", (alarm) => (alarm.ended_at == null ? "goes on" : duration(alarm.ended_at - alarm.started_at))],
     ["What", (alarm) => sentence(alarm.text), "text"],
-    ["Verdict", verdictText, "name"],
-    ["Effect", (alarm) => sentence(alarm.effect_text), "text"],
-    ["Note", (alarm) => alarm.note, "text"],
+    ["Verdict", (alarm) => [verdictText(alarm), ...[alarm.note, alarm.effect_text].map((text) => text && html`<p class="muted">${text}</p>`)], "text"],
   ];
   const tools = (total > PAGE_ROWS || offset > 0) && html`
     <span class="muted">${alarms && `${offset + 1} to ${offset + alarms.length} of ${total}`}</span>

@@ -1,0 +1,91 @@
+"""A sealed fleet watches a camera whose light changes. The base is tiny, and the plates are made up."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from itertools import count
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from foglearn import connection
+from foglearn.fleet.local_fleet import LocalFleet
+from support.pretrained import checkpoint
+
+DAY, EVENING, STAIN = (200, 60, 60), (60, 40, 140), (60, 200, 60)
+
+
+class Camera(threading.Thread):
+    def __init__(self, folder):
+        super().__init__()
+        self.folder, self.light, self.is_stained, self.stopped = folder, DAY, False, threading.Event()
+        folder.mkdir()
+
+    def run(self):
+        rng = np.random.default_rng(0)
+        for number in count():
+            pixels = (self.light + rng.integers(-15, 15, (32, 32, 3))).astype(np.uint8)
+            pixels[: 8 * self.is_stained, 24:] = STAIN
+            Image.fromarray(pixels).save(self.folder / f"{number}.png")
+            if self.stopped.wait(0.2):
+                return
+
+    def close(self):
+        self.stopped.set()
+        self.join()
+
+
+def eventually(find):
+    deadline = time.monotonic() + 180
+    while not (found := find()):
+        assert time.monotonic() < deadline
+        time.sleep(0.3)
+    return found
+
+
+@pytest.mark.slow
+def test_one_signed_verdict_teaches_a_new_light_through_a_kill_and_a_stain_still_alarms(tmp_path):
+    camera = Camera(tmp_path / "gate")
+    checkpoint(tmp_path / "vit", "vit")
+    policy = {"record": {"sources": ["gate"]}, "alarms": {}, "capture": {"labellers": ["operator"]}}
+    camera.start()
+    with (
+        contextlib.closing(camera),
+        LocalFleet(tmp_path / "fleet", 1, broker="mosquitto", sealed=True, start_agents=False) as fleet,
+        fleet.client(120.0) as client,
+    ):
+        fleet.start_agent("agent-1", sources={"gate": {"folder": str(camera.folder)}}, policy=policy)
+        fleet.wait_for_nodes(client, 1)
+        api = connection.Fleet(client, contextlib.ExitStack())
+        api.watch("gate", learn=8, hold=1, changes={"model.source": str(tmp_path / "vit")}, timeout=300)
+        eventually(lambda: api.watches()["gate"].state == "watching")
+
+        def lasting_alarms(seconds=0.0):
+            ongoing = (each for each in api.alarms.list() if each.ended_at is None and not each.provisional)
+            return [each for each in ongoing if each.kind == "anomaly" and time.time() > each.started_at + seconds]
+
+        def has_taken(photos):
+            total = len([*camera.folder.iterdir()]) + photos
+            return eventually(lambda: len([*camera.folder.iterdir()]) > total)
+
+        camera.light = EVENING
+        (alarm,) = eventually(lambda: lasting_alarms(3))
+        assert api.alarms.close(alarm.number, "normal").effect == "pending"
+        fleet.kill("coordinator")
+        fleet.start_coordinator()
+        eventually(lambda: api.alarms.show(alarm.number).effect != "pending")
+        assert api.alarms.show(alarm.number).effect == "learned", api.alarms.show(alarm.number).effect_text
+        for camera.light in (DAY, EVENING):
+            has_taken(15)
+        assert (
+            api.alarms.show(alarm.number).ended_at
+            and max(each.number for each in api.alarms.list(state="all")) == alarm.number
+        )
+
+        camera.is_stained = True
+        (stain,) = eventually(lambda: lasting_alarms(2))
+        assert api.alarms.close(stain.number, "fault", wait=120).effect == "test"
+        assert api.stop_watch("gate").state == "stopped"
