@@ -30,6 +30,10 @@ _DATA_KEY: Final = re.compile(r"(node|pi|cloud|site|agent|hall)-\d+|\d+|[abc]|.*
 """Matches keys that depend on the run: names of nodes, sites and classes, and counters that may be missing."""
 _FLATTENED_FIELDS: Final = ("history[].numbers", "jobs[].recent")
 """Fields whose entries are printed beside their siblings (`fog_common.wire.api.json_form`)."""
+_INTERNAL_FIELDS: Final = (
+    "datasets[].outline",
+    *(f"baselines.machines[].{name}" for name in ("taught_at", "learned_count", "finished_period")),
+)
 _JOB: Final = "model: {name: mlp}\ndata: {name: digits}\ntrain: {rounds: 2}\n"
 FILES: Final = {
     "digits.yaml": "name: digits\nmethod: {name: fedavg}\nbudgets: {time_s: 600}\n" + _JOB,
@@ -81,7 +85,7 @@ def type_keys(kind: kinds.Type, path: str = "", enclosing: tuple[type, ...] = ()
         case kinds.StructType(array_like=False) if kind.cls not in enclosing:
             for field in kind.fields:
                 child_path = f"{path}.{field.encode_name}".removeprefix(".")
-                if not child_path.endswith(_FLATTENED_FIELDS):
+                if not child_path.endswith(_FLATTENED_FIELDS + _INTERNAL_FIELDS):
                     yield child_path
                     yield from type_keys(field.type, child_path, (*enclosing, kind.cls))
         case kinds.DictType():
@@ -273,8 +277,17 @@ def run_alarm_commands(collector: KeyCollector) -> None:
     collector.patch.setattr("foglearn.alarms.Alarms.test", lambda _: ())
     collector.run_commands("alarms list", "alarms show 1", "alarms machines", "alarms erase 1", "alarms forget c")
     collector.run_commands("alarms test", struct_type=Deliveries)
-    changes = ("ack 1", "close 1 --normal", "silence a --for 1h", "set a --hold 3")
+    changes = ("ack 1", "close 1 --normal", "silence a --for 1h", "set a --hold 3", "reopen 1")
     collector.run_commands(*(f"alarms {change}" for change in changes), deep=False)
+
+
+def run_watch_commands(collector: KeyCollector) -> None:
+    from support.learning_fleet import LearningWorld
+
+    world = LearningWorld(collector.patch, Path.cwd())
+    collector.connect(world)
+    collector.run_commands("watch pump --name m", "watch")
+    collector.run_commands("alarms relearn a", deep=False)
 
 
 def run_certificate_commands(collector: KeyCollector) -> None:
@@ -434,6 +447,7 @@ def json_keys() -> Iterator[str]:
         run_training_commands,
         run_serving_commands,
         run_alarm_commands,
+        run_watch_commands,
         run_drift_commands,
         run_loop_commands,
         run_certificate_commands,

@@ -66,13 +66,15 @@ def _watch_items(core: Core) -> Iterator[AttentionItem]:
         entry.job.serving.model for entry in core.job_table.placed if entry.job.serving and entry.job.source_names
     )
     for model in sorted({*watches, *served}):
-        for text in watch_problems(core, watches[model]) if model in watches else refit_problems(core, model):
+        watch = watches.get(model)
+        is_stopped = watch is not None and watch.stopped_at is not None
+        for text in watch_problems(core, watch) if watch else refit_problems(core, model):
             yield AttentionItem(
                 kind="watch",
                 severity="warning",
                 text=sentence(f"For {model}, {text}"),
-                next_step="It goes on once that is mended.",
-                command="fogctl watch" if model in watches else "",
+                next_step="Mend that, and start the watch again." if is_stopped else "It goes on once that is mended.",
+                command="fogctl watch" if watch else "",
                 model=model,
             )
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from fog_common.errors import FogError
+from fog_common.errors import FogError, Refused
 from fog_common.wire.api.requests import SubmitJob
-from fog_common.wire.api.states import ENDED_STATES, RUNNING
+from fog_common.wire.api.states import ENDED_STATES, FAILED, RUNNING
 from fog_coordinator.alarms.watch_table import SourceWatch
 from fog_coordinator.api import job_commands
 from fog_coordinator.core import Core
@@ -37,6 +37,9 @@ def step_watch(core: Core, now: float, watch: SourceWatch) -> None:
     first_model = FirstModel(core, now, watch)
     try:
         first_model.delete_recordings()
+        will_submit = watch.stopped_at is None and not watch.job
+        if will_submit and (reason := core.operators.refusal(watch.user, SubmitJob.command, "submit")):
+            raise Refused(reason)
         if watch.stopped_at is None and watch.phase != "serving":
             core.alarms.watches.progress(watch.model).line = first_model.step()
         if watch.stopped_at is None and watch.phase == "serving":
@@ -65,4 +68,5 @@ def _follow_serving(core: Core, now: float, watch: SourceWatch) -> None:
         core.alarms.watches.save(watch)
     elif (entry := core.job_table.get(watch.job)) is None or entry.job.state in ENDED_STATES:
         reason = f": {entry.job.reason}" if entry and entry.job.reason else ""
-        stop(core, now, watch, f"its job {watch.job} has ended{reason}")
+        has_failed = entry is not None and entry.job.state == FAILED  # otherwise a person has ended it
+        stop(core, now, watch, f"its job {watch.job} has failed{reason}" if has_failed else "")

@@ -44,6 +44,7 @@ from support.paths import ROOT, TESTS
 from support.rollouts import RolloutWorld
 from support.serving import ServingWorld
 from support.terminal import SimClient, Terminal
+from support.learning_fleet import FAST, LearningWorld
 from support.watched_fleet import WatchedWorld
 
 GOLDEN = TESTS / "golden" / "screens"
@@ -358,6 +359,18 @@ def alarms(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal.run_commands("alarms test", code=2)
 
 
+def watches(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Three pumps are learned, and one then runs faster."""
+    world = LearningWorld(monkeypatch, Path.cwd())
+    terminal.client = SimClient(world)
+    terminal.run_commands("watch pump --name m --learn 5m", "alarms machines", request_delay_s=1.0)
+    world.run_until(lambda: world.watch_status.state == "watching")
+    world.run_pumps(20, a=FAST)
+    terminal.run_commands("alarms list", "alarms close 3 --normal")
+    world.run_until(lambda: world.alarm(3).effect == "learned")
+    terminal.run_commands("alarms reopen 3", "alarms relearn a", "watch", "watch pump --stop")
+
+
 def modules(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     """A module is signed and pushed; no node trusts its key."""
     monkeypatch.setattr(Ed25519PrivateKey, "generate", lambda: Ed25519PrivateKey.from_private_bytes(bytes(32)))
@@ -464,6 +477,7 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
         loops,
         drift,
         alarms,
+        watches,
         catalogue,
         local,
     ],

@@ -184,6 +184,7 @@ def test_a_watch_stops_goes_on_and_learns_a_machine_anew(world):
 
     world.request("job.stop", job=world.coordinator.ask(ReadRollout()).job)
     world.run_until(lambda: world.watch_status.state == "stopped")
+    assert not world.watch_status.problems
 
 
 def test_what_keeps_a_watch_from_its_first_model_is_named_and_can_be_mended(world):

@@ -158,8 +158,8 @@ def test_the_requests_of_these_tests_cover_every_command() -> None:
         "broker.crl",
         "ca.status",
     }  # tests/unit/coordinator/fleet/test_enrolment.py asks them over the wire
-    # tests/integration/fogctl/test_alarms.py asks these of a fleet with machines
-    of_alarms = {command for command in API_REQUESTS if command.startswith(("alarms.", "machines."))}
+    # tests/integration/fogctl/test_screens.py asks these of a fleet with machines
+    of_alarms = {command for command in API_REQUESTS if command.startswith(("alarms.", "machines.", "watch."))}
     assert {request.command for request in (*REQUESTS, *ROLLOUTS, *LOOPS)} == set(API_REQUESTS) - with_a_ca - of_alarms
 
 
