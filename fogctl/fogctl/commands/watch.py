@@ -59,7 +59,7 @@ def watch(
     sets: Annotated[
         list[str] | None,
         typer.Option(
-            "--set", metavar="KEY=VALUE", help="A key of the training job, as in data.features=[flow]. Repeatable."
+            "--set", metavar="KEY=VALUE", help="A key of the training job, as in data.windows.length=20. Repeatable."
         ),
     ] = None,
     stop: Annotated[bool, typer.Option("--stop", help="Stop watching. The model and the alarms stay.")] = False,

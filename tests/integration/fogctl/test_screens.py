@@ -39,12 +39,12 @@ from support.announcing_fleet import AnnouncingFleet
 from support.data_stats import DirectStatsClient, write_skewed_tables
 from support.drift import DriftWorld, alarm
 from support.few import tiered_cases
+from support.learning_fleet import FAST, LearningWorld
 from support.loops import LOOP, LoopWorld
 from support.paths import ROOT, TESTS
 from support.rollouts import RolloutWorld
 from support.serving import ServingWorld
 from support.terminal import SimClient, Terminal
-from support.learning_fleet import FAST, LearningWorld
 from support.watched_fleet import WatchedWorld
 
 GOLDEN = TESTS / "golden" / "screens"

@@ -9,6 +9,7 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 
 from fog_common.wire.text import printable
+from fog_common.wire.types import NonNegativeFloat, NonNegativeInt, ShortStr
 
 MACHINE_INPUT: Final = "machine"
 """Optional. A request gives each row's machine by name, and the graph takes its number."""
@@ -42,11 +43,11 @@ class LearnedMachine(Struct, frozen=True, omit_defaults=True):
     """Whether it is judged by its own baseline, and not by the fleet's."""
     long_rows: LongRows = 0
     lacks: Columns = ()
-    taught_at: float = 0.0
+    taught_at: NonNegativeFloat = 0.0
     """The time of the latest verdict that it has learned from."""
-    learned_count: int = 0
+    learned_count: NonNegativeInt = 0
     """The rows or photos of its learning period so far."""
-    finished_period: str = ""
+    finished_period: ShortStr = ""
     """The key of that period, once it has learned all of it."""
 
 

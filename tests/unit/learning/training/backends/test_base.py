@@ -10,7 +10,7 @@ from fog_learning.job.sections import JobFile
 JOB = JobFile("j", {"name": "fedavg"}, {"name": "mlp"})
 OTHERS = ("onnx", "standin_sessions", "exports", "learner", "sums", "baseline", "photo_baseline", "detector")
 """These take a model of the registry, a Learner or a model that numpy trains, and have tests of their own."""
-TRAINING = [name for name in BACKENDS if name not in OTHERS]
+TRAINING = [name for name in BACKENDS if name.removesuffix("_refit") not in OTHERS]
 
 
 @pytest.mark.parametrize("name", TRAINING)
