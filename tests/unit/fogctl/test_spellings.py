@@ -34,7 +34,7 @@ def test_the_help_begins_with_the_first_steps(capsys: Capture) -> None:
     _, printed, _ = run(capsys, "--help")
     first_steps = re.findall(r"^  (\w+)", printed.split("\n\n")[2], re.MULTILINE)
     assert {"demo", "watch", "train", "serve", "status", "alarms", "ui", "label", "docs"} == set(first_steps)
-    assert first_steps[:2] == ["demo", "train"] and "  models " not in printed
+    assert first_steps[:3] == ["demo", "watch", "train"] and "  models " not in printed
     assert run(capsys, "help")[1] == run(capsys)[1] == printed
 
 
