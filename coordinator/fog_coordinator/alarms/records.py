@@ -296,7 +296,8 @@ def _news_since_closing(record: AlarmRecord, part: Part, episode: Episode) -> fl
     """Return when something began that the verdict cannot have meant, or None."""
     if record.closed_at is None:
         return None
-    has_recurred = episode.count > part.count and (part.ended_at is not None or episode.recurred_at > record.closed_at)
-    if has_recurred and not record.awaits_refit(episode.recurred_at):
+    is_later = episode.recurred_at > record.closed_at
+    has_recurred = episode.count > part.count and (part.ended_at is not None or is_later)
+    if has_recurred and not (is_later and record.awaits_refit(episode.recurred_at)):
         return episode.recurred_at
     return episode.peak_at if _is_much_worse(record, episode) else None
