@@ -27,6 +27,8 @@ JOINABLE_RECORDS: Final = 16
 MUCH_HIGHER: Final = 3.0
 MIN_RISE_S: Final = 60.0
 REFIT_GRACE_S: Final = 120.0
+REPORT_DELAY_S: Final = 3.0
+"""A usual hold time, and the way of a report."""
 _PROVISIONAL_TEXT: Final = "it counts as normal, unless you close it with --fault or --expected"
 _REVIEW_TEXT: Final = f"it is among the most unusual that its machine has learned; {_PROVISIONAL_TEXT}"
 
@@ -100,8 +102,10 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     def awaits_refit(self, time: float) -> bool:
         """Whether a recurrence is no news, because the model is only just learning that this is normal."""
         state = self.verdict_state
-        is_taught = state and self.verdict == "normal" and state.effect in ("pending", "learned")
-        return bool(state and is_taught and time <= state.given.at + REFIT_GRACE_S)
+        if state is None or self.verdict != "normal" or state.effect not in ("pending", "learned"):
+            return False
+        was_unseen = state.stage == "sent" and time < state.given.at - REPORT_DELAY_S  # its node was cut off
+        return not was_unseen and time <= state.given.at + REFIT_GRACE_S
 
     def may_recur(self, time: float) -> bool:
         return self.ended_at is None or time <= self.ended_at + join_s(self.span_s)
@@ -296,8 +300,7 @@ def _news_since_closing(record: AlarmRecord, part: Part, episode: Episode) -> fl
     """Return when something began that the verdict cannot have meant, or None."""
     if record.closed_at is None:
         return None
-    is_later = episode.recurred_at > record.closed_at
-    has_recurred = episode.count > part.count and (part.ended_at is not None or is_later)
-    if has_recurred and not (is_later and record.awaits_refit(episode.recurred_at)):
+    has_recurred = episode.count > part.count and (part.ended_at is not None or episode.recurred_at > record.closed_at)
+    if has_recurred and not record.awaits_refit(episode.recurred_at):
         return episode.recurred_at
     return episode.peak_at if _is_much_worse(record, episode) else None
