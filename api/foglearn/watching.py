@@ -19,10 +19,11 @@ from fog_learning.validation.job_reader import job_from_document
 from foglearn.choosing.examples import PHOTO_BASE
 from foglearn.client import Client
 from foglearn.job_completion import is_selected
-from foglearn.job_polling import POLL_S, ask_with_retry
+from foglearn.job_polling import ask_with_retry
 from foglearn.pretrained import with_pretrained_base
 from foglearn.submission import serving_job
 
+POLL_S: Final = 0.5
 PROBLEM_PATIENCE_S: Final = 30.0
 """How long a watch that has a problem is followed without a change of its state."""
 

@@ -368,6 +368,7 @@ def watches(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     world.run_pumps(20, a=FAST)
     terminal.run_commands("alarms list", "alarms close 3 --normal")
     world.run_until(lambda: world.alarm(3).effect == "learned")
+    world.run_pumps(20)
     terminal.run_commands("alarms reopen 3", "alarms relearn a", "watch", "watch pump --stop")
 
 
