@@ -28,7 +28,7 @@ MUCH_HIGHER: Final = 3.0
 MIN_RISE_S: Final = 60.0
 REFIT_GRACE_S: Final = 120.0
 REPORT_DELAY_S: Final = 3.0
-"""A usual hold time, and the way of a report."""
+"""How long a recurrence usually takes to reach the coordinator, including its hold time."""
 _PROVISIONAL_TEXT: Final = "it counts as normal, unless you close it with --fault or --expected"
 _REVIEW_TEXT: Final = f"it is among the most unusual that its machine has learned; {_PROVISIONAL_TEXT}"
 

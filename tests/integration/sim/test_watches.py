@@ -115,6 +115,15 @@ def test_what_recurs_while_the_model_is_refitted_needs_no_second_verdict(world):
     assert world.run_pumps(20, a=CLOG) and newest(world, "a") > number
 
 
+def test_another_fault_that_begins_during_the_refit_gets_an_alarm_of_its_own(world):
+    world.learned().run_pumps(30, a=FAST)
+    world.run_pumps(16)
+    world.coordinator.ask(CloseAlarms((number := newest(world, "a"),), "normal"))
+    assert world.run_pumps(60, a={"speed": 1.45}) == {"a"}
+    assert world.alarm(number).effect == "learned"
+    assert newest(world, "a") > number and world.alarm(newest(world, "a")).open
+
+
 def test_a_verdict_waits_for_its_node_and_holds_up_no_other(world):
     world.learned().run_pumps(30, a=FAST, c=FAST)
     world.inject_fault("kill_agent", "node-2", 120.0)
