@@ -91,6 +91,8 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     }
     if job.models and setup.backend == "torch":
         options["groups"] = model_groups_on(desired.placement.tasks, setup.node)
+    if method_of(job).segments is not None and setup.backend == "torch":
+        options["runs_root"] = method_of(job).root in roles_on(desired, setup.node)
     if is_pretrained(job.model) and setup.backend == "torch":
         options["feature_cache"] = Path(setup.state_dir) / "features.sqlite"
     # A retraining job starts from a served model, its parent, and trains on requests that the node has captured.

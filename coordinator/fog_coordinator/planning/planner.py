@@ -235,6 +235,7 @@ def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
             block.flops,
             prod(block.output_shape) * value_bytes,
             block.frozen_parameters or 0,
+            block.kept_values or 0,
         )
         for block in block_reports
     )

@@ -200,10 +200,10 @@ def _custom_model_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[s
     _add_working_directory_to_path()
     try:
         from fog_learning.models.build import build_module
-        from fog_learning.models.module_cuts import measure_blocks
+        from fog_learning.models.module_cuts import survey_cuts
     except ImportError as error:
         raise ConfigError(f"{spec.factory}: showing a custom model needs torch here: {error}") from None
-    return measure_blocks(build_module(spec), spec.input_shape)
+    return survey_cuts(build_module(spec), spec.input_shape)
 
 
 def _parse_shape(text: str) -> tuple[int, ...]:

@@ -215,6 +215,8 @@ class Segments(Struct, frozen=True):
         spec.parameter_shapes()
     )
     """Returns the parameter shapes of all segments together, or none if only placement or the nodes know them."""
+    partial_batches: Callable[[AnyPlan, tuple[str, ...]], Sequence[int]] = lambda plan, blocks: ()
+    """Given the plan and the names of the blocks, returns those that are trained on one node's part of each batch."""
 
     def is_cut_automatic(self, job: JobFile) -> bool:
         """Whether the job leaves the cut to placement."""

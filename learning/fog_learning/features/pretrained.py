@@ -30,13 +30,18 @@ def check_other_models(job: JobFile) -> None:
 
 
 def _check_method(job: JobFile) -> None:
-    """Refuse a method that splits the model between nodes, into segments or branches, or that reads no data set."""
+    """Refuse a method that joins several sources or reads no data set, and a cut that leaves nothing to train."""
     method = method_of(job)
-    if method.segments is not None or method.branches or not method.reads_data:
+    if method.branches or not method.reads_data or (method.segments is not None and job.trains_with_numpy):
         reason = "cuts its model" if method.reads_data else "reads no data set"
         raise ConfigError(
             f"model.name: method {method.name} {reason}, so it cannot train a pretrained one; "
             "choose a method such as fedavg"
+        )
+    if method.segments is not None and job.model.get("train", "head") == "head":
+        raise ConfigError(
+            f"model.train: method {method.name} cuts the model, and a new last layer alone cannot be cut; "
+            "set it to lora or all, or choose a method such as fedavg"
         )
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +18,7 @@ from torch import Tensor, nn
 from fog_common.compat.backports import assert_never
 from fog_common.errors import ConfigError
 from fog_learning.models.custom_checks import prepare_custom_module
+from fog_learning.models.deferred_init import DeferredInit
 from fog_learning.models.initial_weights import fill_initial_weights
 from fog_learning.models.layers import (
     BoxHead,
@@ -31,6 +33,8 @@ from fog_learning.models.layers import (
     Shape,
     Spectral,
 )
+from fog_learning.models.module_outline import ModuleOutline
+from fog_learning.models.module_segment import Segment
 from fog_learning.models.pretrained.specs import is_full_pretrained_network
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.spectral import spectral_features
@@ -88,11 +92,11 @@ def build_module(
     last: int | None = None,
     seed: int = 0,
     dtype: torch.dtype = torch.float32,
-    training: bool = True,
 ) -> nn.Module:
     """Build a range of a model's blocks on the CPU, with their initial weights.
 
     Parameters are named `{block}.{layer}.weight` for any range. torch's global random generator is left untouched.
+    A range of a custom module is built by `build_segment`.
 
     Args:
         spec: The model.
@@ -100,20 +104,13 @@ def build_module(
         last: The index after the last block, or None to build to the end.
         seed: The seed of the initial weights.
         dtype: The dtype of the parameters.
-        training: Whether a custom module is split in training or in eval mode. Its parts stay in that mode.
 
     Raises:
-        ConfigError: The range is invalid, or a custom module cannot be imported, built or split.
+        ConfigError: The range is invalid, or a custom module cannot be imported or built.
         Refused: The module's code was sent by the coordinator, and this process does not trust it.
     """
-    if spec.factory:
-        build = _build_pretrained if is_full_pretrained_network(spec) else _build_custom
-        module = build(spec, seed).to(dtype)
-        if first == 0 and last is None:
-            return module
-        from fog_learning.models.module_cuts import extract_segment
-
-        return extract_segment(module, spec.input_shape, first, last, training)
+    if spec.factory and (first, last) == (0, None):
+        return _build_whole(spec, seed, dtype, nullcontext())
     if dtype == torch.bfloat16:  # the initial weights are written through numpy, which lacks bfloat16
         return build_module(spec, first, last, seed, torch.float64).to(dtype)
     shape = spec.shape_before(first)
@@ -136,6 +133,36 @@ def build_module(
     # Each numpy array shares its parameter's memory, so the initial weights are written in place.
     fill_initial_weights(spec, lambda name, _: module.get_parameter(name).detach().numpy(), first, last, seed)
     return module
+
+
+def build_deferred(spec: ModelSpec, seed: int, dtype: torch.dtype) -> tuple[nn.Module, DeferredInit]:
+    """Build a custom module whose large weights read as zeros and take no memory, until they are materialised."""
+    deferred = DeferredInit()
+    return _build_whole(spec, seed, dtype, deferred), deferred
+
+
+def build_segment(
+    spec: ModelSpec, outline: ModuleOutline, first: int, last: int | None, seed: int, dtype: torch.dtype
+) -> nn.Module:
+    """Build the blocks `first` to `last - 1` of a custom module, with the initial weights that they have in the whole."""
+    count = len(outline.blocks)
+    end = count if last is None else last
+    if not 0 <= first < end <= count:
+        raise ConfigError(f"the module has blocks 0..{count - 1} ({', '.join(outline.blocks)}), not {first}..{end - 1}")
+    module, deferred = build_deferred(spec, seed, dtype)
+    segment = Segment(module, outline, first, end)
+    for parameter in set(module.parameters()) - set(segment.parameters()):
+        parameter.data = parameter.new_zeros(()).expand(parameter.shape)  # `forward` may still ask for its shape
+    deferred.materialise()
+    return segment
+
+
+def _build_whole(spec: ModelSpec, seed: int, dtype: torch.dtype, mode: AbstractContextManager[object]) -> nn.Module:
+    if is_full_pretrained_network(spec):  # its weights lie in a mapped file
+        return _build_pretrained(spec, seed).to(dtype)
+    module = _build_custom(spec, seed, mode)
+    with mode:
+        return module.to(dtype)
 
 
 def _build_layer(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
@@ -172,13 +199,14 @@ def _build_pretrained(spec: ModelSpec, seed: int) -> nn.Module:
         return PretrainedNetwork(**spec.arguments, classes=spec.classes)
 
 
-def _build_custom(spec: ModelSpec, seed: int) -> nn.Module:
+def _build_custom(spec: ModelSpec, seed: int, mode: AbstractContextManager[object]) -> nn.Module:
     """Build a custom module by calling `Factory(input_shape=…, classes=…, **arguments)`."""
     factory = import_factory(spec)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         try:
-            module = factory(input_shape=spec.input_shape, classes=spec.classes, **spec.arguments)
+            with mode:
+                module = factory(input_shape=spec.input_shape, classes=spec.classes, **spec.arguments)
         except TypeError as error:
             raise ConfigError(
                 f"model {spec.factory} must take input_shape=, classes= and model.arguments: {error}"

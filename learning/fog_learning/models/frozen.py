@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from fog_learning.models.layers import Shape
-from fog_learning.models.module_cuts import probe_examples
+from fog_learning.models.module_blocks import probe_examples
 
 
 def frozen_names(module: nn.Module, input_shape: Shape, initial_weights: Mapping[str, Tensor]) -> frozenset[str]:

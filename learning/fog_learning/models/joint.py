@@ -11,7 +11,7 @@ works out the shapes without torch.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from math import prod, sqrt
 
 import torch
@@ -21,9 +21,10 @@ from torch.nn.functional import linear
 
 from fog_common.errors import ConfigError
 from fog_learning.data.random_streams import stream
-from fog_learning.models.build import build_module
+from fog_learning.models.build import build_deferred, build_module, build_segment
 from fog_learning.models.layers import Shape
-from fog_learning.models.module_cuts import outline_blocks
+from fog_learning.models.module_costs import outlined_blocks
+from fog_learning.models.module_outline import ModuleOutline, outline_module
 from fog_learning.models.sources import JointSpec
 from fog_learning.models.spec import ModelSpec
 
@@ -81,30 +82,26 @@ class Concatenation(nn.Module):
         return torch.cat(parts, 1)
 
 
-def with_block_outline(spec: ModelSpec, module: nn.Module) -> ModelSpec:
-    """Return a custom module's spec with the names and shapes of its blocks, which the field `told` holds.
-
-    Raise `ConfigError` if `forward` fails or uses a block twice.
-    """
-    return replace(spec, told=outline_blocks(module, spec.input_shape))
+def with_block_outline(spec: ModelSpec, blocks: Collection[str]) -> ModelSpec:
+    """Return a custom module's spec with the names and shapes of those of `blocks` that it uses, in the field `told`."""
+    return replace(spec, told=outlined_blocks(_outline(spec, blocks, torch.float32)))
 
 
-def build_branch_module(
-    spec: ModelSpec, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True
-) -> nn.Module:
-    """Build one of `JointSpec.branches`.
+def build_branch_module(spec: JointSpec, slot: int, seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
+    branch = spec.branches[slot]
+    return _build_blocks(branch, spec.full_model.block_names, 0, len(branch.block_names), seed, dtype)
 
-    A part that is cut out of a custom module is traced, so it stays in training or evaluation mode, as given here.
-    """
-    return build_module(spec, 0, len(spec.block_names), seed, dtype, training)
+
+def build_later_segment(spec: JointSpec, first: int, last: int | None, seed: int, dtype: torch.dtype) -> nn.Module:
+    return _build_blocks(spec.full_model, spec.full_model.block_names, first, last, seed, dtype)
 
 
 def build_shared_module(
-    spec: JointSpec, count: int | None = None, seed: int = 0, dtype: torch.dtype = torch.float32, training: bool = True
+    spec: JointSpec, count: int | None = None, seed: int = 0, dtype: torch.dtype = torch.float32
 ) -> nn.Module:
     """Build the layer that joins the features, followed by the first `count` shared blocks (all if None).
 
-    The weights of a junction layer start at 0. `training` is as in `build_branch_module`.
+    The weights of a junction layer start at 0.
     """
     shared = spec.shared
     join: nn.Module
@@ -116,7 +113,7 @@ def build_shared_module(
         blocks = build_module(shared, 0, count, seed, dtype).named_children()
         return nn.Sequential(OrderedDict([("junction", join), *blocks]))
     last = None if count is None else spec.first_shared_block + count
-    module = build_module(spec.full_model, spec.first_shared_block, last, seed, dtype, training)
+    module = build_later_segment(spec, spec.first_shared_block, last, seed, dtype)
     if shared.input_shape != spec.full_model.shape_before(spec.first_shared_block):
         _widen_first_layer(module, spec, seed, dtype)
     return _prepend_module(module, "junction", join)
@@ -125,18 +122,26 @@ def build_shared_module(
 def build_joint_network(spec: JointSpec, dtype: torch.dtype = torch.float32) -> nn.Module:
     """Build the full model, which maps each slot's batch to one output of shape (B, outputs).
 
-    Its tensors are named as in the job's result. A custom module is split in evaluation mode, and stays in it.
+    Its tensors are named as in the job's result. A custom module comes in evaluation mode.
     """
-    branches = Branches(
-        {
-            str(slot): build_branch_module(branch, dtype=dtype, training=False)
-            for slot, branch in enumerate(spec.branches)
-        }
-    )
-    shared = build_shared_module(spec, dtype=dtype, training=False)
+    branches = Branches({str(slot): build_branch_module(spec, slot, dtype=dtype) for slot in range(len(spec.branches))})
+    shared = build_shared_module(spec, dtype=dtype)
     if spec.full_model.factory:
-        return _prepend_module(shared, "branches", branches)
+        return _prepend_module(shared, "branches", branches).eval()
     return nn.Sequential(OrderedDict([("branches", branches), *shared.named_children()]))
+
+
+def _build_blocks(
+    spec: ModelSpec, blocks: Collection[str], first: int, last: int | None, seed: int, dtype: torch.dtype
+) -> nn.Module:
+    if not spec.factory:
+        return build_module(spec, first, last, seed, dtype)
+    return build_segment(spec, _outline(spec, blocks, dtype), first, last, seed, dtype)
+
+
+def _outline(spec: ModelSpec, blocks: Collection[str], dtype: torch.dtype) -> ModuleOutline:
+    module, _ = build_deferred(spec, 0, dtype)
+    return outline_module(module, spec.input_shape, blocks)
 
 
 def _prepend_module(module: nn.Module, name: str, prefix_module: nn.Module) -> nn.Module:
@@ -170,7 +175,7 @@ def _widen_first_layer(module: nn.Module, spec: JointSpec, seed: int, dtype: tor
         weight.data = torch.from_numpy(stream("weights", seed, name).uniform(-bound, bound, shape)).to(dtype)
         # Check that the module accepts the wider input, without advancing torch's random generator.
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
-            module(torch.zeros(2, *widened_shape, dtype=dtype))
+            module.eval()(torch.zeros(2, *widened_shape, dtype=dtype))
     except Exception as error:  # a user's module may raise any exception
         raise ConfigError(
             f"block {block} of model {spec.full_model.name} cannot be widened from {original_shape} to the "

@@ -38,6 +38,8 @@ class BlockFacts(Struct, frozen=True):
     """Bytes of the output for one example, which cross the wire if the model is cut behind this block."""
     frozen: int = 0
     """How many of the parameters of a custom module are frozen, and so are not sent between nodes."""
+    kept_values: int = 0
+    """How many values a custom module's block keeps for the backward pass, if that was measured."""
 
 
 class SideHead(Struct, frozen=True):

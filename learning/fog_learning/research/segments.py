@@ -8,6 +8,9 @@ The backward pass first computes the gradient of the input, for which the previo
 weights is computed while the first is being sent, without repeating any work. A custom module (a user's own code, which
 has a `spec.factory`) is not taken apart into layers, so both of its gradients are computed at once.
 
+A custom module's statistics, such as the running means of BatchNorm, travel with its weights. A forward pass changes
+copies of them, and the new values take the place of their gradients, so a step that is abandoned leaves no trace.
+
 In shapes, B is the batch size and Z the shape of an example at the cut. In gradients, l is the loss, w the weights and
 z the segment's input.
 """
@@ -21,6 +24,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
+from msgspec import UNSET
 from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn.functional import conv2d, linear
@@ -29,9 +33,12 @@ from fog_common.errors import OpError
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows, normalise_rows
 from fog_learning.core.costs.cut_codecs import CutCodec, coded_row_bytes, cut_codec_name
 from fog_learning.core.torch_weights import Weights
-from fog_learning.models.build import build_module
 from fog_learning.training.backends.tensors import TensorBackend
+from fog_learning.training.batch_size import MAX_BATCH_ROWS
 from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step, prepare_optimizer_state
+
+EVALUATION_ACTIVATION_BYTES: Final = 2 << 20
+"""The size of a block's output up to which a node evaluates more rows at once than it trains on."""
 
 
 @dataclass(slots=True)
@@ -111,10 +118,16 @@ def backward(
             ]
         )
     else:
-        gradients = _compute_gradients(output, [*inputs, *graph.parameters.values()], gradient)
-        weight_gradients = WeightGradients(_name_gradients(graph.parameters, gradients[input_count:]))
+        trained = {name: tensor for name, tensor in graph.parameters.items() if tensor.requires_grad}
+        gradients = _compute_gradients(output, [*inputs, *trained.values()], gradient)
+        weight_gradients = WeightGradients(_name_gradients(trained, gradients[input_count:]))
+        weight_gradients.computed.update(new_statistics(graph))
     graph.layers = []  # free the layers now, because the process may hold a used graph until the next step
     return dict(zip(graph.inputs_by_slot, gradients[:input_count], strict=True)), weight_gradients
+
+
+def new_statistics(graph: ForwardGraph) -> Weights:
+    return Weights({name: tensor.cpu() for name, tensor in graph.parameters.items() if not tensor.requires_grad})
 
 
 _layer_cache: WeakKeyDictionary[nn.Module, list[tuple[nn.Module, dict[str, str]]]] = WeakKeyDictionary()
@@ -275,37 +288,29 @@ def leaf_parameters(
             raise OpError(
                 f"weights {name!r}: {actual_shape} was received, but the model needs {tuple(parameter.shape)}"
             )
-        parameters[name] = _ensure_aligned(weights[name].to(backend.device)).detach().requires_grad_(grad)
+        if isinstance(parameter, nn.Parameter):
+            parameters[name] = _ensure_aligned(weights[name].to(backend.device)).detach().requires_grad_(grad)
+        else:
+            parameters[name] = weights[name].to(backend.device, parameter.dtype, copy=True)
     return parameters
 
 
 def trained_parameters(backend: TensorBackend, module: nn.Module) -> dict[str, Tensor]:
-    """Return the module's parameters without the frozen ones, which `models.untrained` names."""
-    return {name: parameter for name, parameter in module.named_parameters() if name not in backend.models.untrained}
+    """Return the module's tensors that training changes: its parameters without the frozen ones, and its statistics."""
+    tensors = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+    if statistics := backend.models.statistics:
+        tensors |= {name: buffer for name, buffer in module.named_buffers() if name in statistics}
+    return tensors
 
 
-def load_untrained_tensors(backend: TensorBackend, module: nn.Module | None) -> None:
-    """Copy the model's initial values, which may be pretrained, into the module's buffers and frozen parameters."""
-    untrained_names = backend.models.untrained
-    if module is None or not untrained_names:
-        return
-    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-        # Shapes can differ if a node's blocks were built for inputs of another shape than the job's model.
-        if name in untrained_names and tensor.shape == backend.models.initial_weights()[name].shape:
-            tensor.data.copy_(backend.models.initial_weights()[name])
-
-
-def evaluation_segment(backend: TensorBackend, first: int, last: int | None) -> nn.Module:
-    """Return the blocks from `first` up to but excluding `last`, for `forward_in_eval_mode`.
-
-    The segment of a custom module is built anew, because it keeps the mode (train or eval) in which it was built.
-    """
-    if not backend.models.spec.factory:
-        return backend.models.module(first, last)
-    module = build_module(backend.models.spec, first, last, backend.job.seed, backend.dtype, training=False)
-    module = module.to(backend.device)
-    load_untrained_tensors(backend, module)
-    return module
+def segment_batch_size(backend: TensorBackend, last: int) -> int:
+    """Return how many rows a node evaluates at once in the blocks before `last`, which may be a small board."""
+    job, models = backend.job, backend.models
+    if job.evaluation.batch_size is not UNSET:
+        return job.evaluation.batch_size
+    shape_before = models.cut_module.outline.shape_before if models.spec.factory else models.spec.shape_before
+    row_bytes = max(prod(shape_before(index)) for index in range(last + 1)) * backend.dtype.itemsize
+    return max(job.train.batch_size, min(MAX_BATCH_ROWS, EVALUATION_ACTIVATION_BYTES // row_bytes))
 
 
 def forward_in_eval_mode(module: nn.Module, weights: Mapping[str, Tensor], value: Any) -> Tensor:
@@ -328,7 +333,11 @@ def apply_optimiser_step(
     opt = prepare_optimizer_state(opt)
     train = backend.job.train
     step_number = int(opt[STEP_COUNT_KEY]) + 1
-    optimizer_step(weights.items(), [gradients.get(name) for name in weights], opt, train, train.lr, step_number)
+    statistics = backend.models.statistics
+    trained_gradients = [None if name in statistics else gradients.get(name) for name in weights]
+    optimizer_step(weights.items(), trained_gradients, opt, train, train.lr, step_number)
+    for name in statistics & weights.keys() & gradients.keys():
+        weights[name].copy_(gradients[name])
     opt[STEP_COUNT_KEY] += 1 if count_step else 0
     return weights, opt
 

@@ -44,3 +44,5 @@ class BlockReport(Struct, frozen=True):
     """The floating-point operations of a forward pass."""
     frozen_parameters: NonNegativeInt | UnsetType = field(default=UNSET, name="frozen")
     """How many of the parameters are frozen, and so need not be sent."""
+    kept_values: NonNegativeInt | UnsetType = field(default=UNSET, name="kept")
+    """How many values the block keeps for its backward pass. Only a model that is cut has this measured."""

@@ -29,6 +29,8 @@ The trunk divides a step into micro-batches so that the first gradients can trav
 this size, the overhead of one more computation outweighs that gain.
 """
 MAX_MICRO_BATCHES: Final = 4
+WHOLE_BATCH: Final = "whole_batch"
+"""The metric by which `split_init` rules out micro-batches."""
 
 
 class Plan(Struct, frozen=True, forbid_unknown_fields=True):

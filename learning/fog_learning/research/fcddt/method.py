@@ -53,7 +53,7 @@ labels, and `cut` is dl/dz. `features` is the trunk's output, and `heads` the gr
 
 | op | runs on | inputs | params in  | outputs | metrics out |
 |---|---|---|---|---|---|
-| split_init | trunk | | | local, trunk | |
+| split_init | trunk | | | local, trunk | whole_batch? |
 | front_forward | front | local | slot, step | rows, graph unless frozen | examples |
 | trunk_step | trunk | trunk, rows{slot} ... | step, own, total?, share? | cut{slot} ... unless frozen, grads | loss |
 | trunk_forward | trunk | trunk, rows{slot} ... | step | features{slot} ..., graph | |
@@ -167,6 +167,11 @@ def cut_points(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, ...]:
     return trunk_block_range(plan, blocks)
 
 
+def blocks_trained_on_nodes(plan: Plan, blocks: tuple[str, ...]) -> list[int]:
+    trunk_start, trunk_end = trunk_block_range(plan, blocks)
+    return [] if plan.is_front_frozen else [*range(trunk_start), *range(trunk_end, len(blocks))]
+
+
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
     """Check the cut against the model as a node has built it, before the job starts. Raise ConfigError if it fails."""
     trunk_block_range(plan, model.blocks)
@@ -212,7 +217,7 @@ METHOD = Method(
     preflight=preflight,
     demands=requirements,
     traffic=traffic,
-    segments=Segments("cut", cut_points),  # "cut" is the key of the `method` section that says where to cut
+    segments=Segments("cut", cut_points, partial_batches=blocks_trained_on_nodes),
     # Each unsupported feature has a reason, which completes a sentence that begins with "method fcddt".
     refuses={
         **SPLIT_MODEL_REFUSALS,

@@ -16,7 +16,7 @@ front, N that of all fronts together, Z the shape of an example at the cut, and 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -29,26 +29,25 @@ from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
-from fog_learning.research.fcddt.messages import Plan, trunk_block_range
+from fog_learning.job.pretrained import is_pretrained
+from fog_learning.research.fcddt.messages import WHOLE_BATCH, Plan, trunk_block_range
 from fog_learning.research.segments import (
     ForwardGraph,
     WeightGradients,
     apply_optimiser_step,
     backward,
-    evaluation_segment,
     forward,
     forward_in_eval_mode,
     leaf_parameters,
-    load_untrained_tensors,
     numbers_after_prefix,
     pack_activations,
     require_finite_loss,
+    segment_batch_size,
     trained_parameters,
     unpack_activations,
 )
 from fog_learning.training.backends.row_sources import to_wire_targets
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.batch_size import evaluation_batch_size
 from fog_learning.training.local_loop import compute_metrics
 from fog_learning.validation.job_reader import resolve_method
 
@@ -64,15 +63,12 @@ class SplitModel:
     wire: CutCodec
     is_front_frozen: bool
     u_shaped: bool
-    front: nn.Module
-    trunk: nn.Module
-    tail: nn.Module | None
+    block_ranges: dict[str, tuple[int, int]]
+    """The first block of `front`, `trunk` and `tail`, and the first block after each. A node builds only its own."""
     front_parameter_names: set[str]
-    """The names of the trained parameters on the nodes. Untrained tensors keep their initial values on every node."""
-    block_ranges: dict[str, tuple[int, int | None]]
-    """The first block of each part, and the first block after it (None at the end of the model)."""
-    evaluation_modules: dict[str, nn.Module] = field(default_factory=dict)
-    """The parts that have been built for evaluation so far."""
+    """The names of the tensors that the trunk sends to the nodes. All others keep their initial values there."""
+    is_front_evaluating: bool
+    """Whether a frozen front stays in evaluation mode, as a pretrained one does, or one with BatchNorm."""
 
 
 _split_models: WeakKeyDictionary[TensorBackend, SplitModel] = WeakKeyDictionary()
@@ -84,31 +80,36 @@ def split_model_of(backend: TensorBackend) -> SplitModel:
     if split is None:
         plan = resolve_method(backend.job)[1]
         assert isinstance(plan, Plan)
-        trunk_start, trunk_end = trunk_block_range(plan, backend.models.block_names)
-        tail = backend.models.module(trunk_end, None) if plan.u_shaped else None
-        trunk = backend.models.module(trunk_start, trunk_end if plan.u_shaped else None)
-        front = backend.models.module(0, trunk_start)
-        front_parameter_names = {
-            name for part in (front, tail) if part is not None for name in trained_parameters(backend, part)
-        }
-        for part in (front, trunk, tail):
-            load_untrained_tensors(backend, part)
+        models = backend.models
+        trunk_start, trunk_end = trunk_block_range(plan, models.block_names)
         ranges = {
             "front": (0, trunk_start),
-            "trunk": (trunk_start, trunk_end if plan.u_shaped else None),
-            "tail": (trunk_end, None),
+            "trunk": (trunk_start, trunk_end),
+            "tail": (trunk_end, len(models.block_names)),
         }
+        names = models.changing_names(*ranges["front"]) | models.changing_names(*ranges["tail"])
+        is_front_given = plan.is_front_frozen and is_pretrained(backend.job.model)
         split = _split_models[backend] = SplitModel(
             plan.wire,
             plan.is_front_frozen,
             plan.u_shaped,
-            front.train(),
-            trunk.train(),
-            tail,
-            front_parameter_names,
             ranges,
+            set() if is_front_given else names,
+            is_front_given or (plan.is_front_frozen and bool(names & models.statistics)),
         )
     return split
+
+
+def part_of(backend: TensorBackend, part: str) -> nn.Module:
+    """Return the module of `front`, `trunk` or `tail`, in training mode."""
+    module = backend.models.module(*split_model_of(backend).block_ranges[part])
+    return module if module.training else module.train()
+
+
+def _parameters_of(backend: TensorBackend, part: str, weights: Weights, grad: bool = True) -> dict[str, Tensor]:
+    if part == "front" and not split_model_of(backend).front_parameter_names:
+        return {}
+    return leaf_parameters(backend, part_of(backend, part), weights, grad)
 
 
 # -- the fronts ------------------------------------------------------------------------------
@@ -125,9 +126,12 @@ def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
     x, y = backend.batches.batch_at(slot, step - 1)
     backend.models.seed_module_rng("front", slot, step)
     # The weights become the leaves of a new autograd graph, which no other forward pass shares.
-    parameters = leaf_parameters(backend, split.front, inputs["local"], grad=not split.is_front_frozen)
+    parameters = _parameters_of(backend, "front", inputs["local"], grad=not split.is_front_frozen)
     with torch.set_grad_enabled(not split.is_front_frozen):
-        graph = forward(backend, split.front, parameters, x)
+        if split.is_front_evaluating:
+            graph = ForwardGraph(forward_in_eval_mode(part_of(backend, "front"), parameters, x), parameters)
+        else:
+            graph = forward(backend, part_of(backend, "front"), parameters, x)
     rows = Weights(pack_activations("z", graph.output, split.wire))
     if not split.u_shaped:
         rows["labels"] = to_wire_targets(y, backend.models.spec.classes)
@@ -140,7 +144,7 @@ def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
 def try_front(backend: TensorBackend, slot: int) -> None:
     """Dry-run the front's forward and backward pass, with a gradient of zeros from the trunk."""
     split = split_model_of(backend)
-    parts = [part for part in (split.front, split.tail) if part is not None]
+    parts = [part_of(backend, "front"), *([part_of(backend, "tail")] if split.u_shaped else [])]
     front_weights = Weights(
         {
             name: tensor.detach().to("cpu", copy=True)
@@ -148,7 +152,7 @@ def try_front(backend: TensorBackend, slot: int) -> None:
             for name, tensor in trained_parameters(backend, part).items()
         }
     )
-    if not split.is_front_frozen and not trained_parameters(backend, split.front):
+    if not split.is_front_frozen and not any(parameter.requires_grad for parameter in parts[0].parameters()):
         raise OpError(
             "the blocks on the nodes have no parameter that is trained; set method.backward: "
             "frozen_front, or cut the model later"
@@ -167,7 +171,6 @@ def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     is this front's part: the sum over its B rows, divided by `total`.
     """
     split = split_model_of(backend)
-    assert split.tail is not None
     slot = backend.slot_of(task, params)
     step = int(params["step"])
     _, y = backend.batches.batch_at(slot, step - 1)
@@ -175,7 +178,7 @@ def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     features = unpack_activations("z", inputs["features"], backend, split.wire).requires_grad_()
     if len(features) != len(y):
         raise OpError(f"features of {len(features)} rows came back for a batch of {len(y)}")
-    graph = forward(backend, split.tail, leaf_parameters(backend, split.tail, inputs["local"]), features)
+    graph = forward(backend, part_of(backend, "tail"), _parameters_of(backend, "tail", inputs["local"]), features)
     graph.inputs_by_slot = {slot: features}
     total_rows = float(params["total"])
     loss = backend.loss.total(graph.output, y) / total_rows
@@ -183,7 +186,7 @@ def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     local_scale = total_rows / len(y) if int(params["own"]) else 1.0
     tail_weight_gradients = Weights(
         {
-            name: gradient * local_scale if local_scale != 1.0 else gradient
+            name: gradient if local_scale == 1.0 or name in backend.models.statistics else gradient * local_scale
             for name, gradient in gradients.compute().items()
         }
     )
@@ -222,13 +225,17 @@ def _front_gradient(backend: TensorBackend, inputs: dict[str, Any]) -> Weights:
 
 
 def split_init(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Return the initial weights, which depend on the seed, divided into `local` and `trunk`."""
+    """Return the initial weights, which depend on the seed, divided into `local` and `trunk`.
+
+    The metric WHOLE_BATCH says that the trunk has layers such as BatchNorm, which must see all of a step's rows at once.
+    """
     split = split_model_of(backend)
-    initial_weights = backend.models.initial_weights()
-    copy = Weights({name: tensor.clone() for name, tensor in initial_weights.items()})
+    copy = Weights({name: tensor.clone() for name, tensor in backend.models.initial_weights().items()})
     front_weights = Weights({name: tensor for name, tensor in copy.items() if name in split.front_parameter_names})
     trunk_weights = Weights({name: tensor for name, tensor in copy.items() if name not in split.front_parameter_names})
-    return {"local": front_weights, "trunk": trunk_weights}, {}
+    backend.models.release_initial_weights()
+    has_statistics = backend.models.statistics & backend.models.changing_names(*split.block_ranges["trunk"])
+    return {"local": front_weights, "trunk": trunk_weights}, {WHOLE_BATCH: 1.0} if has_statistics else {}
 
 
 def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -283,12 +290,18 @@ def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
 
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Sum the fronts' gradients in slot order and step their weights in place. `trunk_update` ends the same step."""
+    """Sum the fronts' gradients in slot order and step their weights in place. `trunk_update` ends the same step.
+
+    Their statistics are averaged.
+    """
     gradient_sum = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
-    for slot in numbers_after_prefix(inputs, "gradient"):  # the inputs are gradient0, gradient1 and so on
+    slots = numbers_after_prefix(inputs, "gradient")  # the inputs are gradient0, gradient1 and so on
+    for slot in slots:
         _check_same_tensors(inputs[f"gradient{slot}"], gradient_sum, slot)
         for name, gradient in inputs[f"gradient{slot}"].items():
             gradient_sum[name].add_(gradient)
+    for name in backend.models.statistics & gradient_sum.keys():
+        gradient_sum[name] = _as_dtype(gradient_sum[name] / len(slots), gradient_sum[name].dtype)
     # The optimiser's step counter is advanced only once, by `trunk_update`.
     front_weights, opt = apply_optimiser_step(
         backend, inputs["local"], gradient_sum, inputs.get("opt"), count_step=False
@@ -322,7 +335,7 @@ def split_mean(backend: TensorBackend, task: str, inputs: dict[str, Any], params
         _check_same_tensors(inputs[f"local{slot}"], template, slot)
         for name, tensor in inputs[f"local{slot}"].items():
             mean[name].add_(tensor, alpha=float(params[f"examples{slot}"]) / total_examples)
-    return {"local": Weights({name: tensor.to(template[name].dtype) for name, tensor in mean.items()})}, {}
+    return {"local": Weights({name: _as_dtype(tensor, template[name].dtype) for name, tensor in mean.items()})}, {}
 
 
 def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -331,7 +344,9 @@ def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     Without `copy` they share memory with the parts, which suits only the op that runs next or the job's result.
     """
     parts = {**inputs["local"], **inputs["trunk"]}
-    full_weights = {name: parts[name] for name in backend.models.initial_weights()}
+    models = backend.models
+    names = models.cut_module.tensor_types if models.spec.factory else models.spec.parameter_shapes()
+    full_weights = {name: parts[name] for name in names}
     if params.get("copy"):
         full_weights = {name: tensor.clone() for name, tensor in full_weights.items()}
     return {"weights": Weights(full_weights)}, {}
@@ -348,7 +363,7 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     form of `evaluation_sums`.
     """
     held_out = backend.rows.held_out(backend.slot_of(task, params))
-    batch_size = evaluation_batch_size(backend)
+    batch_size = segment_batch_size(backend, split_model_of(backend).block_ranges["front"][1])
     batch = int(params["batch"])
     outputs = inputs["outputs"] if batch else Weights()
     if batch:
@@ -380,12 +395,8 @@ def trunk_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
 
 def _evaluate_part(backend: TensorBackend, part: str, weights: Weights, value: Tensor) -> Tensor:
-    split = split_model_of(backend)
-    if part not in split.evaluation_modules:
-        split.evaluation_modules[part] = evaluation_segment(backend, *split.block_ranges[part])
-    module = split.evaluation_modules[part]
     with torch.no_grad():
-        return forward_in_eval_mode(module, leaf_parameters(backend, module, weights, grad=False), value)
+        return forward_in_eval_mode(part_of(backend, part), _parameters_of(backend, part, weights, grad=False), value)
 
 
 # -- utilities -------------------------------------------------------------------------------
@@ -413,8 +424,8 @@ def _forward_union_batch(
     backend.models.seed_module_rng("trunk", int(params["step"]), *micro_batch_key)
     graph = forward(
         backend,
-        split.trunk,
-        leaf_parameters(backend, split.trunk, inputs["trunk"]),
+        part_of(backend, "trunk"),
+        _parameters_of(backend, "trunk", inputs["trunk"]),
         torch.cat(list(activations.values())),
     )
     graph.inputs_by_slot = {} if split.is_front_frozen else activations
@@ -451,6 +462,10 @@ def _pack_cut_gradients(
         )
         for slot, gradient in gradients.items()
     }
+
+
+def _as_dtype(mean: Tensor, dtype: torch.dtype) -> Tensor:
+    return (mean if dtype.is_floating_point else mean.round()).to(dtype)
 
 
 def _check_same_tensors(tensors: Weights, template: Weights, slot: int) -> None:

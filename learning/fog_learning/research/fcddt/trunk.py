@@ -53,6 +53,7 @@ from fog_learning.protocols.rounds.step_sums import StepSums
 from fog_learning.research.fcddt.evaluation import TrunkEvaluation
 from fog_learning.research.fcddt.messages import (
     MAX_MICRO_BATCHES,
+    WHOLE_BATCH,
     ContinueSteps,
     CutGradient,
     FrontActivations,
@@ -153,6 +154,8 @@ class Trunk(Machine):
     """The federated evaluation of the round that has just ended, in the phase `evaluating`."""
     sampler: ClientSampler | UnsetType = UNSET
     """Chooses the fronts of each round, in a job with `participation`."""
+    needs_whole_batch: bool | UnsetType = UNSET
+    """Whether the trunk has layers such as BatchNorm, so that a step must not be divided into micro-batches."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         if self.round_log.over:
@@ -210,7 +213,8 @@ class Trunk(Machine):
             ):
                 self.front_updates[front_update.slot] = front_update
                 return self._apply_if_ready(now)
-            case OpCompleted(("init",), refs):
+            case OpCompleted(("init",), refs, metrics):
+                self.needs_whole_batch = WHOLE_BATCH in metrics or UNSET
                 self.front_weights = refs["local"]
                 self.trunk_weights = refs["trunk"]
                 return self._begin_step(now)
@@ -500,7 +504,9 @@ class Trunk(Machine):
             ]
         activation_bytes = sum(ref.size for ref in activations.values() if isinstance(ref, Blob))
         self.loss = 0.0
-        self.micro_batches = self.plan.micro_batches(len(activations), activation_bytes)
+        self.micro_batches = (
+            1 if self.needs_whole_batch else self.plan.micro_batches(len(activations), activation_bytes)
+        )
         ops: list[Command] = [self._micro_batch_op(activations, index) for index in range(self.micro_batches)]
         if self.plan.is_front_frozen:
             ops.append(self._trunk_update_op(self.opt))

@@ -27,7 +27,8 @@ from fog_common.wire.data.media import PADDING_TOKEN
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.torch_weights import decode
 from fog_learning.job.pretrained import Pretrained
-from fog_learning.models import module_cuts
+from fog_learning.models import module_blocks
+from fog_learning.models.module_costs import measure_as_one_block
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.specs import with_weight_files
 from fog_learning.models.spec import ModelSpec
@@ -101,19 +102,19 @@ def write_module(
     module = build_checked_module(ERROR_SUBJECT, spec, weights, torch.float32, allow_models)
     module.load_state_dict(weights)
     try:  # a module that cannot be cut is a single block, called "all"
-        block_names = module_cuts.block_names(module.eval(), spec.input_shape) or ("all",)
+        block_names = module_blocks.block_names(module.eval(), spec.input_shape) or ("all",)
     except ConfigError:
         block_names = ("all",)
     proto = _export_with_free_batch(
         _BlockInputRecorder(module, spec.classes, block_names[1:]).eval(),
-        module_cuts.probe_examples(module, spec.input_shape, 2),
+        module_blocks.probe_examples(module, spec.input_shape, 2),
         spec.name,
     )
     _check_against_torch(
         lambda rows: module(*rows),
         proto,
         spec,
-        lambda size: [module_cuts.probe_examples(module, spec.input_shape, size)],
+        lambda size: [module_blocks.probe_examples(module, spec.input_shape, size)],
     )
     output, *block_inputs = _insert_graph(writer, proto, [value])
     # `block_inputs` begins with the second block's, so each name is paired with the tensor that follows its block.
@@ -124,7 +125,7 @@ def write_module(
             writer.cut_points[name] = batched_value_info(info.name, tensor.elem_type, shape[1:])
     writer.block_flops = _block_flops(module, block_names, spec)
     output_name = writer.add_cut_point(block_names[-1], output.name, (spec.classes,))
-    return output_name, module_cuts.measure_as_one_block(module, spec.input_shape).flops
+    return output_name, measure_as_one_block(module, spec.input_shape).flops
 
 
 def write_pretrained(
@@ -155,7 +156,7 @@ def write_pretrained(
         writer.proto.metadata_props.add(key="tokenizer", value=tokenizer)
     output = _insert_graph(writer, proto, [value])[0]
     output_name = writer.add_cut_point("all", output.name, (spec.classes,))
-    return output_name, module_cuts.measure_as_one_block(network, spec.input_shape).flops
+    return output_name, measure_as_one_block(network, spec.input_shape).flops
 
 
 def write_multi_source_module(
@@ -212,7 +213,7 @@ def _block_flops(module: nn.Module, names: tuple[str, ...], spec: ModelSpec) -> 
         for name in names[1:]
     ]
     with torch.no_grad(), counter:
-        module(module_cuts.probe_examples(module, spec.input_shape, 2))
+        module(module_blocks.probe_examples(module, spec.input_shape, 2))
     for hook in hooks:
         hook.remove()
     spans = pairwise([*flops_at_block_start, counter.get_total_flops()])

@@ -11,6 +11,7 @@ import os
 import warnings
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
 
@@ -67,6 +68,7 @@ from fog_learning.models.build import build_module
 from fog_learning.models.frozen import frozen_names, trainable_names
 from fog_learning.models.joint import build_joint_network, with_block_outline
 from fog_learning.models.layers import Shape
+from fog_learning.models.module_blocks import nested_blocks
 from fog_learning.models.photo_baseline import PHOTO_BASELINES_TENSOR, SCORED_PATCHES, read_photo_baselines
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.specs import is_full_pretrained_network, with_weight_files
@@ -607,8 +609,8 @@ def build_joint_module(
     """Build and check the module that joins the branches of several sources. `sources` comes from `source_inputs`."""
 
     def add_block_outline(model_spec: ModelSpec) -> ModelSpec:
-        """Build a custom module, to record its blocks (consecutive parts) in its spec."""
-        return with_block_outline(model_spec, _build_if_allowed(path, model_spec, dtype, allow_models))
+        module = _build_if_allowed(path, model_spec, dtype, allow_models)
+        return with_block_outline(model_spec, nested_blocks(module, _blocks_at_junction(weights)))
 
     spec = joint_spec(path, card, sources, weights, add_block_outline)
     module = build_joint_network(spec, dtype)
@@ -617,6 +619,20 @@ def build_joint_module(
             path, spec.full_model, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights
         )
     return module
+
+
+def _blocks_at_junction(tensor_names: Collection[str]) -> set[str]:
+    """Return the largest submodules whose tensors all lie behind the junction, since the job has cut before one."""
+    in_branches = {name.split(".", 2)[2] for name in tensor_names if name.startswith("branches.")}
+    begun_in_branches = {prefix for name in in_branches for prefix in _prefixes(name)}
+    return {
+        next((prefix for prefix in _prefixes(name) if prefix not in begun_in_branches), "") for name in tensor_names
+    }
+
+
+def _prefixes(tensor_name: str) -> list[str]:
+    """Return the names of the submodules that hold a tensor, outermost first."""
+    return list(accumulate(tensor_name.split(".")[:-1], "{}.{}".format))
 
 
 def _build_if_allowed(

@@ -61,13 +61,16 @@ def candidate_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str])
     return [Path(env["FOGLEARN_DATA"]).expanduser() / f"{name}{FILE_SUFFIX}"] if env.get("FOGLEARN_DATA") else []
 
 
-def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) -> StoredWeights:
+def load_weights(
+    name: str, paths: Mapping[str, str], env: Mapping[str, str], only: Collection[str] | None = None
+) -> StoredWeights:
     """Load the weights file of that name.
 
     Args:
         name: The name of the weights.
         paths: The file of each name, from the section `weights:` in the configuration of the node's daemon (agent).
         env: The environment, from which FOGLEARN_DATA is read.
+        only: The names of the tensors to read, for a node that has a part of the model.
 
     Raises:
         ConfigError: The file is missing or malformed, or has an unknown format version.
@@ -88,13 +91,16 @@ def load_weights(name: str, paths: Mapping[str, str], env: Mapping[str, str]) ->
             content = map_file(stream)
             tensors.unpack(content)  # only to validate it
         # The registry's files are named by their digest and never change. Any other could change while it is mapped.
-        if not re.fullmatch("[0-9a-f]{64}", file.name):
+        if only is None and not re.fullmatch("[0-9a-f]{64}", file.name):
             content = memoryview(file.read_bytes())
         hasher = hashlib.sha256()
         for chunk in iter_chunks(content):
             hasher.update(chunk)
         metadata = tensors.metadata(content)
         check_format_version(f"model.weights {name}: {file}", metadata)
+        if only is not None:
+            part = {key: array.copy() for key, array in Arrays.decode(content).items() if key in only}
+            return StoredWeights(Arrays(part), hasher.hexdigest()[:16], None)
         untrained = msgspec.json.decode(metadata.get(UNTRAINED_METADATA_KEY, "null"), type=frozenset[str] | None)
         frozen = msgspec.json.decode(metadata.get(FROZEN_METADATA_KEY, "[]"), type=frozenset[str])
         return StoredWeights(Arrays.decode(content), hasher.hexdigest()[:16], untrained, frozen)

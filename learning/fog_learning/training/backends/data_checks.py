@@ -104,7 +104,9 @@ class PreflightFindings:
     layout: str = ""
     """A digest of the names, dtypes and shapes of the tensors in the job's result."""
     blocks: tuple[BlockReport, ...] = ()
-    """The sizes of a custom module's blocks (top-level layers). Only nodes without data slots measure them."""
+    """The sizes of a custom module's blocks (top-level layers). The nodes that only train do not measure them."""
+    warnings: list[str] = field(default_factory=list)
+    """What the user should know about the model, although the job can run."""
     frozen_base: FrozenBase = NO_FROZEN_BASE
     """The tensors that training does not change. Every node has them, so they need not be sent."""
     notes: dict[int, tuple[str, ...]] = field(default_factory=dict)

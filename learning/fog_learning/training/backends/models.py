@@ -8,29 +8,36 @@ tensors that training does not change, which every node can rebuild and which th
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
 from fog_common.buffers import is_large, record_bytes_read
 from fog_common.errors import OpError
 from fog_common.system.heap import allocate_recycled, return_freed_memory
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
+from fog_learning.core.registry import method_of
 from fog_learning.core.torch_weights import DTYPE_NAMES, Weights, as_arrays, as_weights
 from fog_learning.data.random_streams import stream
 from fog_learning.data.tables.columns import encoding_changes_shape
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.models.build import build_module
+from fog_learning.models.block_choice import outline_for_cuts
+from fog_learning.models.build import build_deferred, build_module, build_segment
+from fog_learning.models.custom_checks import takes_integer_inputs
 from fog_learning.models.frozen import frozen_names, is_bitwise_equal, trainable_names
 from fog_learning.models.layers import Shape
-from fog_learning.models.module_cuts import block_names
-from fog_learning.models.pretrained.specs import with_weight_files
+from fog_learning.models.module_blocks import nested_blocks
+from fog_learning.models.module_cuts import check_no_tied_weights
+from fog_learning.models.module_outline import ModuleOutline, outline_module
+from fog_learning.models.pretrained.specs import is_full_pretrained_network, with_weight_files
 from fog_learning.models.sources import branch_spec, source_input_shape
 from fog_learning.training.backends.base_weights import load_weights, merge_stored_weights
+from fog_learning.training.backends.cut_checks import cuts_of
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.frozen import NO_FROZEN_BASE, FrozenBase, frozen_base, may_have_frozen_base
@@ -46,6 +53,15 @@ class ModuleTensors(NamedTuple):
     """The parameters that get gradients."""
     dense: DenseNetwork | None = None
     """The autograd-free fast path for cross-entropy gradients, if the module supports it."""
+
+
+class CutModule(NamedTuple):
+    """What a node knows of a custom module that the job cuts, without holding its weights."""
+
+    outline: ModuleOutline
+    tensor_types: dict[str, tuple[torch.dtype, Shape]]
+    """The dtype and shape of each tensor in its `state_dict`."""
+    takes_integers: bool
 
 
 class Models:
@@ -85,6 +101,7 @@ class Models:
         self._modules: dict[tuple[int, int | None], nn.Module] = {}
         self._tensors: dict[nn.Module, ModuleTensors] = {}
         self._initial_weights: Weights | None = None
+        self._cut_module: CutModule | None = None
         self._untrained: frozenset[str] = frozenset()
         self._dtypes: dict[str, torch.dtype] = {}
         self._names_in_file: frozenset[str] = frozenset()
@@ -124,17 +141,52 @@ class Models:
 
     @property
     def block_names(self) -> tuple[str, ...]:
-        """The block names in forward order.
+        """The block names in forward order. It raises ConfigError if a custom module cannot be cut at all."""
+        return self.cut_module.outline.blocks if self.spec.factory else self.spec.block_names
 
-        A custom module is run once to find them, which raises ConfigError if it cannot be split into blocks.
-        """
+    @property
+    def is_cut_module(self) -> bool:
+        """Whether the model is a custom module that the job cuts."""
+        return bool(self.spec.factory) and method_of(self._job).segments is not None
+
+    @property
+    def cut_module(self) -> CutModule:
+        if self._cut_module is None:
+            spec = self.spec
+            module, _ = build_deferred(spec, self._job.seed, self._device.dtype)
+            check_no_tied_weights(module)
+            named = [value for value in tree_leaves(self._job.method) if isinstance(value, str)]
+            if is_full_pretrained_network(spec):
+                outline = outline_module(module, spec.input_shape, nested_blocks(module, named))
+            else:
+                outline = outline_for_cuts(module, spec.input_shape, named, partial(cuts_of, self._job))
+            types = {name: (tensor.dtype, tuple(tensor.shape)) for name, tensor in self._describe(module).items()}
+            self._cut_module = CutModule(outline, types, takes_integer_inputs(module))
+        return self._cut_module
+
+    @property
+    def statistics(self) -> frozenset[str]:
+        """Names of the buffers of a cut module that training changes. They travel with its weights."""
+        return self.cut_module.outline.statistics if self.is_cut_module else frozenset()
+
+    def changing_names(self, first: int, last: int) -> set[str]:
+        """Return the names of the trained parameters and the statistics of the blocks `first` to `last - 1`."""
         if not self.spec.factory:
-            return self.spec.block_names
-        return block_names(self.module(), self.spec.input_shape)
+            blocks = self.spec.block_names[first:last]
+            return {name for name in self.spec.parameter_shapes() if name.partition(".")[0] in blocks}
+        names = self.cut_module.outline.tensor_names(first, last) & self.cut_module.tensor_types.keys()
+        return set(names - (self.untrained - self.statistics))
 
     def build_module(self, first: int = 0, last: int | None = None) -> nn.Module:
         """Build a new module of the blocks `first` to `last - 1` on the CPU, initialised from the job's seed."""
-        return build_module(self.spec, first, last, self._job.seed, self._device.dtype)
+        seed, dtype = self._job.seed, self._device.dtype
+        if not self.spec.factory or (first, last) == (0, None):
+            return build_module(self.spec, first, last, seed, dtype)
+        segment = build_segment(self.spec, self.cut_module.outline, first, last, seed, dtype)
+        state = segment.state_dict()
+        for name, tensor in self._from_weights_file(state).items():
+            state[name].copy_(tensor)
+        return segment
 
     def module(self, first: int = 0, last: int | None = None) -> nn.Module:
         """Return the cached module of the blocks `first` to `last - 1`, on the device. Load weights before using it."""
@@ -145,13 +197,7 @@ class Models:
     def initial_weights(self) -> Weights:
         """Return the full model's initial weights: those in `model.weights`, and the rest from the job's seed."""
         if self._initial_weights is None:
-            module = self.build_module()
-            state = module.state_dict()
-            self._dtypes = {name: tensor.dtype for name, tensor in state.items()}
-            self._untrained = frozenset(state) - trainable_names(module)
-            self._frozen_sizes = {
-                name: parameter.numel() for name, parameter in module.named_parameters() if not parameter.requires_grad
-            }
+            state = self._describe(self.build_module())
             if name := self._job.model.get("weights"):
                 stored = load_weights(name, self._weight_files, self._env)
                 merged = merge_stored_weights(name, stored, as_arrays(state), self.spec.name, self._untrained)
@@ -162,6 +208,44 @@ class Models:
                 # Here `frozen` means read-only, and has nothing to do with frozen parameters.
                 self._initial_weights = Weights({name: tensor.detach() for name, tensor in state.items()}, frozen=True)
         return self._initial_weights
+
+    def initial_tensors(self, names: Collection[str]) -> dict[str, Tensor]:
+        """Return those of the initial weights that have these names, without building the others."""
+        tensors: dict[str, Tensor] = {}
+        if self.spec.factory and names:
+            module, deferred = build_deferred(self.spec, self._job.seed, self._device.dtype)
+            tensors = {name: tensor for name, tensor in module.state_dict().items() if name in names}
+            deferred.materialise(tensors.values())
+        for index, block in enumerate(self.spec.blocks):
+            if any(name.startswith(f"{block.name}.") for name in names):
+                tensors |= self.build_module(index, index + 1).state_dict()
+        tensors = {name: tensor for name, tensor in tensors.items() if name in names}
+        return tensors | self._from_weights_file(tensors)
+
+    def _from_weights_file(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the values that `model.weights` has for these tensors. The rest of the file stays on the disk."""
+        if not (name := self._job.model.get("weights")):
+            return {}
+        stored = load_weights(name, self._weight_files, self._env, only=tensors.keys())
+        self.weights_file_digest = stored.digest
+        if not stored.arrays:
+            return {}
+        state = as_arrays({key: tensors[key] for key in stored.arrays})
+        return as_weights(merge_stored_weights(name, stored, state, self.spec.name, self.untrained))
+
+    def _describe(self, module: nn.Module) -> dict[str, Tensor]:
+        """Record which tensors the whole module has, and return them."""
+        state: dict[str, Tensor] = module.state_dict()
+        self._dtypes = {name: tensor.dtype for name, tensor in state.items()}
+        self._untrained = frozenset(state) - trainable_names(module)
+        self._frozen_sizes = {
+            name: parameter.numel() for name, parameter in module.named_parameters() if not parameter.requires_grad
+        }
+        return state
+
+    def _describe_custom_module(self) -> None:
+        if self.spec.factory and not self._dtypes:
+            _ = self.cut_module if self.is_cut_module else self.initial_weights()
 
     def release_initial_weights(self) -> None:
         """Free the initial weights if they are large. They are rebuilt on demand.
@@ -178,8 +262,7 @@ class Models:
 
     def dtype_of(self, name: str) -> torch.dtype:
         """Return the dtype of one of the model's tensors, or the job's dtype for any other name."""
-        if self.spec.factory and not self._dtypes:
-            self.initial_weights()
+        self._describe_custom_module()
         return self._dtypes.get(name, self._device.dtype)
 
     def load_named_weights(self, name: str) -> Weights:
@@ -196,8 +279,7 @@ class Models:
     @property
     def untrained(self) -> frozenset[str]:
         """Names of the tensors that no optimiser changes: buffers (such as running means) and frozen parameters."""
-        if self.spec.factory and not self._dtypes:
-            self.initial_weights()
+        self._describe_custom_module()
         return self._untrained
 
     def frozen_names(self) -> frozenset[str]:
@@ -244,6 +326,7 @@ class Models:
             self._widened_inputs = inputs
             self._spec = None
             self._initial_weights = None
+            self._cut_module = None
             self._modules = {}
             self._tensors = {}
 

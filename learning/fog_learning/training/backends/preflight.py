@@ -10,8 +10,8 @@ so may leave the node.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from itertools import pairwise
 
 import torch
 from msgspec.structs import replace
@@ -21,19 +21,20 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from fog_common.buffers import is_large
 from fog_common.disclosure import Problem, problem_of, public, wrap_problem
 from fog_common.errors import ConfigError, FogError
-from fog_common.system.heap import release_spare_buffer
+from fog_common.system.heap import release_spare_buffer, return_freed_memory
 from fog_common.wire.control.preflight_findings import BlockReport
 from fog_common.wire.tensors import layout
 from fog_learning.core.model_card import shared_layout
 from fog_learning.core.op import resolve_function
-from fog_learning.core.registry import method_of, plan_of
+from fog_learning.core.registry import method_of
 from fog_learning.core.torch_weights import DTYPE_NAMES
 from fog_learning.data import Dataset, NoData
 from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.models.custom_checks import takes_integer_inputs
 from fog_learning.models.layers import Shape
-from fog_learning.models.module_cuts import measure_as_one_block, measure_blocks
+from fog_learning.models.module_costs import measure_as_one_block
 from fog_learning.models.spec import ModelSpec
+from fog_learning.training.backends.cut_checks import check_job_cuts, cut_warnings, describe_cut_blocks
 from fog_learning.training.backends.data_checks import PreflightFindings, check_dataset, evaluates_centrally_here
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.model_outline import SET_SHAPE_HINT, method_problems
@@ -83,18 +84,19 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
     small_batch_backend = backend.with_batch_size(2)
     spec = backend.models.spec
     x, _ = small_batch_backend.batches.batch_at(slot, 0)
-    custom_module = backend.models.build_module().to(backend.device).eval() if spec.factory else None
+    runs_whole_module = bool(spec.factory) and not backend.models.is_cut_module
+    custom_module = backend.models.build_module().to(backend.device).eval() if runs_whole_module else None
+    if custom_module is None:
+        takes_integers = bool(spec.factory) and backend.models.cut_module.takes_integers
+    else:
+        takes_integers = takes_integer_inputs(custom_module)
     rows = backend.rows.train(slot).x
-    if (
-        custom_module is not None
-        and takes_integer_inputs(custom_module)
-        and any(block.dtype.kind == "f" and (block % 1).any() for block in iter_row_blocks(rows))
-    ):
+    if takes_integers and any(block.dtype.kind == "f" and (block % 1).any() for block in iter_row_blocks(rows)):
         return public(
             f"model {spec.name} takes whole numbers only, such as token ids, but this node's data has other values"
         )
-    has_batch_norm = custom_module is not None and any(
-        isinstance(layer, _BatchNorm) for layer in custom_module.modules()
+    has_batch_norm = bool(backend.models.statistics) or (
+        custom_module is not None and any(isinstance(layer, _BatchNorm) for layer in custom_module.modules())
     )
     if custom_module is not None and is_large(sum(parameter.nbytes for parameter in custom_module.parameters())):
         custom_module = None  # it is built again after the step, which needs the memory
@@ -105,7 +107,7 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
                 resolve_function(op.trial)(small_batch_backend, slot)
         release_spare_buffer()  # frees memory that was kept for reuse
         # Skip the evaluation under DP-SGD, where a module could memorise rows that it sees outside a private step.
-        if spec.factory and not backend.job.privacy.per_row_dp:
+        if runs_whole_module and not backend.job.privacy.per_row_dp:
             if custom_module is None:
                 custom_module = backend.models.build_module().to(backend.device).eval()
             with torch.no_grad():
@@ -132,6 +134,7 @@ def run_preflight(
     slots: Iterable[int],
     evaluates: bool | None,
     group_backends: Sequence[TensorBackend] = (),
+    runs_root: bool = True,
 ) -> PreflightFindings:
     """Check the model and then the data. The first problem ends the checks, since later ones build on earlier ones.
 
@@ -141,9 +144,11 @@ def run_preflight(
         slots: The data slots of the local tasks.
         evaluates: Whether central evaluation runs here. With None, it does if there are no slots.
         group_backends: Copies of the backend for each other model in use here, if groups of nodes have their own.
+        runs_root: Whether the job's root runs here. If the job cuts its model, only that node holds it whole.
     """
     findings = PreflightFindings()
     slots = set(slots)
+    holds_whole_model = runs_root or not _method_cuts_model(backend)
     model_checks: tuple[Callable[[], list[str]], ...] = (
         lambda: [] if device.problem is None else [device.problem],
         lambda: [problem] if (problem := missing_shape_reason(backend.job)) else [],
@@ -152,8 +157,9 @@ def run_preflight(
             findings,
             has_no_data_slots=not slots,
             needs_no_data=not (slots or evaluates_centrally_here(backend.job, slots, evaluates)),
+            holds_whole_model=holds_whole_model,
         ),
-        lambda: _check_weights(backend, findings),
+        lambda: _check_weights(backend, findings, holds_whole_model),
         lambda: _check_model_for_dp(backend) if slots and backend.job.privacy.dp else [],
     )
     data_checks: tuple[Callable[[], list[str]], ...] = (
@@ -170,11 +176,17 @@ def run_preflight(
             findings.problems.append(problem_of(error, reads_rows=reads_rows))
         if findings.problems:
             break
+    if _method_cuts_model(backend):
+        return_freed_memory()
     return findings
 
 
 def _check_model(
-    backend: TensorBackend, findings: PreflightFindings, has_no_data_slots: bool, needs_no_data: bool
+    backend: TensorBackend,
+    findings: PreflightFindings,
+    has_no_data_slots: bool,
+    needs_no_data: bool,
+    holds_whole_model: bool = True,
 ) -> list[str]:
     """Check that the model can be built and suits the method, and record its layout in `findings`."""
     try:
@@ -189,27 +201,36 @@ def _check_model(
             backend, {name: (DTYPE_NAMES[backend.dtype], shape) for name, shape in shapes.items()}
         )
         return _check_method(backend, list(shapes))
+    if backend.models.is_cut_module:
+        return _check_cut_module(backend, findings, holds_whole_model)
     module = backend.models.build_module()
     findings.layout = _result_layout(
         backend, {name: (DTYPE_NAMES[tensor.dtype], tensor.shape) for name, tensor in module.state_dict().items()}
     )
-    try:
-        check_module_on_zeros(module, spec, backend.dtype)
-    except ConfigError as error:
-        return [f"model {spec.name} {error}"]
-    if takes_integer_inputs(module) and method_of(backend.job).reads_data and backend.job.data.scale != "none":
-        return [
-            (
-                f"model {spec.name} takes whole numbers only, such as token ids, and data.scale changes them; "
-                "set `data: {scale: none}`"
-            )
-        ]
-    problems = _check_method(backend, list(module.state_dict()))
-    if not problems:
-        _build_segments(backend)
+    if problems := _module_problems(backend, module) or _scale_problems(backend, takes_integer_inputs(module)):
+        return problems
     if has_no_data_slots:
-        findings.blocks = describe_blocks(module, spec.input_shape, is_cut=_method_cuts_model(backend))
-    return problems
+        findings.blocks = _describe_as_one_block(module, spec.input_shape)
+    return _check_method(backend, list(module.state_dict()))
+
+
+def _module_problems(backend: TensorBackend, module: nn.Module) -> list[str]:
+    try:
+        check_module_on_zeros(module, backend.models.spec, backend.dtype)
+    except ConfigError as error:
+        return [f"model {backend.models.spec.name} {error}"]
+    return []
+
+
+def _scale_problems(backend: TensorBackend, takes_integers: bool) -> list[str]:
+    if not takes_integers or not method_of(backend.job).reads_data or backend.job.data.scale == "none":
+        return []
+    return [
+        (
+            f"model {backend.models.spec.name} takes whole numbers only, such as token ids, and data.scale changes "
+            "them; set `data: {scale: none}`"
+        )
+    ]
 
 
 def _check_group_models(group_backends: Sequence[TensorBackend], slots: set[int]) -> list[str]:
@@ -258,16 +279,28 @@ def _method_cuts_model(backend: TensorBackend) -> bool:
     return method_of(backend.job).segments is not None
 
 
-def _build_segments(backend: TensorBackend) -> None:
-    """Build the segments into which split learning cuts a custom module. Raises ConfigError if it cannot be cut."""
-    method, plan = plan_of(backend.job)
-    if method.segments is None:
-        return
-    names = backend.models.block_names
-    bounds = (0, *method.segments.cut(plan, names), len(names))
-    for first, last in pairwise(bounds):
-        if first < last:
-            backend.models.module(first, None if last == len(names) else last)
+def _check_cut_module(backend: TensorBackend, findings: PreflightFindings, holds_whole_model: bool) -> list[str]:
+    """Check a custom module that the job cuts. Only a node that holds it whole runs it with its weights."""
+    models, job = backend.models, backend.job
+    module = models.build_module() if holds_whole_model else None
+    if module is not None and (problems := _module_problems(backend, module)):
+        return problems
+    cut_module = models.cut_module
+    if problems := _scale_problems(backend, cut_module.takes_integers) or _check_method(
+        backend, list(cut_module.tensor_types)
+    ):
+        return problems
+    if module is not None:
+        with suppress(Exception):  # whatever torch raises when it counts does not stop the job
+            findings.blocks = describe_cut_blocks(module, cut_module.outline)
+    check_job_cuts(job, cut_module.outline, module)
+    if holds_whole_model:
+        findings.warnings = cut_warnings(job, cut_module.outline, backend.roster_size)
+    if holds_whole_model or not method_of(job).branches:  # the layout of a joint model takes all of its parts
+        findings.layout = _result_layout(
+            backend, {name: (DTYPE_NAMES[dtype], shape) for name, (dtype, shape) in cut_module.tensor_types.items()}
+        )
+    return []
 
 
 def _check_method(backend: TensorBackend, tensor_names: list[str]) -> list[str]:
@@ -282,8 +315,10 @@ def _check_method(backend: TensorBackend, tensor_names: list[str]) -> list[str]:
 # -- weights and data --------------------------------------------------------------------------
 
 
-def _check_weights(backend: TensorBackend, findings: PreflightFindings) -> list[str]:
-    if backend.job.model.get("weights"):
+def _check_weights(backend: TensorBackend, findings: PreflightFindings, holds_whole_model: bool) -> list[str]:
+    if not holds_whole_model:
+        backend.models.initial_tensors(())  # this finds the file's digest
+    elif backend.job.model.get("weights"):
         backend.models.initial_weights()
     findings.frozen_base = backend.models.frozen_base
     backend.models.release_initial_weights()
@@ -359,16 +394,10 @@ def _check_training_step(backend: TensorBackend, slots: set[int]) -> list[str]:
     return [problem] if problem else []
 
 
-def describe_blocks(module: nn.Module, input_shape: tuple[int, ...], is_cut: bool) -> tuple[BlockReport, ...]:
-    """Measure a custom module block by block, or as a single block if `is_cut` is False.
-
-    The result is empty if torch cannot measure it, which does not stop the job.
-    """
+def _describe_as_one_block(module: nn.Module, input_shape: Shape) -> tuple[BlockReport, ...]:
+    """Measure a custom module. The result is empty if torch cannot measure it, which does not stop the job."""
     try:
-        blocks = measure_blocks(module, input_shape)[0] if is_cut else (measure_as_one_block(module, input_shape),)
+        block = measure_as_one_block(module, input_shape)
     except Exception:  # whatever torch raises when it counts
         return ()
-    return tuple(
-        BlockReport(block.name, block.input_shape, block.output_shape, block.parameters, block.flops)
-        for block in blocks
-    )
+    return (BlockReport(block.name, block.input_shape, block.output_shape, block.parameters, block.flops),)

@@ -18,6 +18,7 @@ import torch
 from msgspec import UnsetType
 from msgspec.structs import replace
 
+from fog_common.disclosure import public
 from fog_common.errors import OpError
 from fog_common.telemetry.node_speed import NodeSpeed
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
@@ -77,6 +78,7 @@ class TorchBackend:
             models the preflight checks, with '' for the main model. None means all.
         feature_cache: The file in which this node caches the features of pretrained bases.
         inherited: For a job that retrains a served model, the `Inputs` of that model.
+        runs_root: Whether the job's root runs here. If not, the preflight builds no more of a cut model than it needs.
     """
 
     def __init__(
@@ -96,6 +98,7 @@ class TorchBackend:
         groups: Sequence[str] | None = None,
         feature_cache: Path | None = None,
         inherited: Inputs | None = None,
+        runs_root: bool = True,
     ) -> None:
         torch.set_num_threads(threads or job.resources.threads)
         environment = os.environ if env is None else env
@@ -105,6 +108,7 @@ class TorchBackend:
         self.loss = LOSSES[job.loss]
         self.allow_models = allow_models
         self._evaluates = evaluates
+        self._runs_root = runs_root
         self._device = Device(job, device or "")
         pretrained = pretrained_of(job.model)
         read = wrap_reader_for_pretrained(pretrained, weights or {}, read)
@@ -164,6 +168,11 @@ class TorchBackend:
         return self._findings.notes
 
     @property
+    def warnings(self) -> dict[str, set[int]]:
+        """Maps each warning to the slots whose simulated nodes report it."""
+        return {public(text): {0} for text in self._findings.warnings}
+
+    @property
     def examples(self) -> ExampleSummary | None:
         """The shape and statistics of this node's data."""
         return self._findings.examples
@@ -190,9 +199,10 @@ class TorchBackend:
             self.slots.values(),
             self._evaluates,
             [self.for_group(group) for group in other_groups],
+            self._runs_root,
         )
         # A pretrained model's weights hold only what is trained, so the rest of each block (top-level layer) is frozen.
-        if self._findings.blocks and is_pretrained(self.job.model):
+        if self._findings.blocks and is_pretrained(self.job.model) and not self.models.is_cut_module:
             sent_parameters = sum(tensor.numel() for tensor in self.models.initial_weights().values())
             self._findings.blocks = tuple(
                 replace(block, frozen_parameters=max(0, block.parameters - sent_parameters))

@@ -10,13 +10,16 @@ import torch
 from msgspec.structs import replace
 from torch.nn.functional import cross_entropy
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, OpError
 from fog_learning.job.sections import Evaluation, JobFile, Privacy, Train
 from fog_learning.models import resolve_model
-from fog_learning.models.build import build_module
-from fog_learning.models.module_cuts import block_names, extract_segment, measure_blocks, split_module
+from fog_learning.models.build import build_module, build_segment
+from fog_learning.models.module_blocks import block_names, nested_blocks
+from fog_learning.models.module_cuts import survey_cuts
+from fog_learning.models.module_outline import ModuleOutline, outline_module
+from fog_learning.models.module_segment import Segment
 from fog_learning.training.backends.torch import TorchBackend
-from support import modules
+from support import modules, networks
 from support.few import tiered_cases
 from support.inline import InlineRun
 
@@ -38,88 +41,66 @@ def build_seeded(kind: type[torch.nn.Module], **options: Any) -> torch.nn.Module
     return kind(SHAPE, 4, **options)
 
 
+def outline_of(module: torch.nn.Module) -> ModuleOutline:
+    return outline_module(module, SHAPE, nested_blocks(module))
+
+
 def test_blocks_are_named_in_the_order_of_their_use():
     assert block_names(build_seeded(modules.Residual), SHAPE) == ("stem", "deep", "body", "head")
     assert block_names(build_seeded(modules.Wrapped), SHAPE) == ("net.1", "net.3", "net.5")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", [modules.Residual, modules.Wrapped, modules.Dropping])
-def test_the_segments_of_every_cut_compute_the_same_as_the_full_module(kind: type[torch.nn.Module]):
-    full_module = build_seeded(kind)
-    names = block_names(full_module, SHAPE)
-    x = torch.randn(5, *SHAPE)
-    for cut_point in range(1, len(names)):
-        front, trunk = (
-            extract_segment(full_module, SHAPE, 0, cut_point),
-            extract_segment(full_module, SHAPE, cut_point, None),
-        )
-        torch.manual_seed(1)
-        parts = trunk(front(x))
-        torch.manual_seed(1)
-        assert torch.allclose(parts, full_module.train()(x), atol=1e-6)
-        assert {name for part in (front, trunk) for name, _ in part.named_parameters()} == {
-            name for name, _ in full_module.named_parameters()
-        }
-
-
-def test_a_middle_segment_is_cut_on_both_sides():
-    full_module = build_seeded(modules.Residual)
-    parts = [
-        extract_segment(full_module, SHAPE, 0, 1),
-        extract_segment(full_module, SHAPE, 1, 3),
-        extract_segment(full_module, SHAPE, 3, None),
-    ]
-    x = value = torch.randn(4, *SHAPE)
-    for part in parts:
-        value = part(value)
-    assert torch.allclose(value, full_module(x), atol=1e-6)
-    assert {name.split(".")[0] for name, _ in parts[1].named_parameters()} == {"deep", "body"}
+    assert outline_of(build_seeded(networks.Listed)).blocks == ("embed", "blocks.0", "blocks.1", "blocks.2", "head")
 
 
 @pytest.mark.parametrize(
-    ("kind", "before", "reason"),
-    [
-        (modules.Branching, "second", "its control flow depends on data; write forward without Python branches"),
-        (modules.Skipping, "third", "2 tensors cross the cut"),
-        (modules.Tied, "third", "tied weights|used on both sides"),
-        (modules.Normalised, "second", r"training changes its buffer norm\.running_mean.*use GroupNorm"),
-        (modules.Baked, "second", "batch"),
-    ],
+    "kind", [modules.Residual, modules.Wrapped, modules.Dropping, modules.Skipping, modules.Repeating, networks.UNet]
 )
-def test_a_module_that_cannot_be_cut_is_refused_with_the_reason(kind: type[torch.nn.Module], before: str, reason: str):
-    with pytest.raises(ConfigError, match=reason):
-        split_module(build_seeded(kind), SHAPE, [before])
+def test_segments_of_one_block_each_compute_the_same_as_the_full_module(kind: type[torch.nn.Module]):
+    full_module = build_seeded(kind)
+    outline = outline_of(full_module)
+    segments = [Segment(full_module, outline, index, index + 1) for index in range(len(outline.blocks))]
+    for size in (1, 5):
+        x = torch.randn(size, *SHAPE)
+        torch.manual_seed(1)
+        parts = torch.nn.Sequential(*segments)(x)
+        torch.manual_seed(1)
+        assert torch.allclose(parts, full_module(x), atol=1e-6)
+    assert sorted(name for segment in segments for name in segment.state_dict()) == sorted(full_module.state_dict())
 
 
-def test_a_block_that_is_used_twice_is_refused():
+def test_a_segment_refuses_examples_of_another_shape_than_its_cut_has():
+    full_module = build_seeded(modules.Skipping)
+    with pytest.raises(OpError, match=r"shape \(12,\) have crossed the cut, which takes \(24,\)"):
+        Segment(full_module, outline_of(full_module), 2, 3)(torch.zeros(2, 12))
+
+
+def test_a_segment_fails_if_forward_takes_another_path_than_when_it_was_cut():
+    class Moody(modules.Residual):
+        doubles = False
+
+        def forward(self, x):
+            return super().forward(x * 2 if self.doubles else x)
+
+    full_module = build_seeded(Moody)
+    front = Segment(full_module, outline_of(full_module), 0, 1)
+    full_module.doubles = True
+    with pytest.raises(OpError, match="forward makes other calls for this batch"):
+        front(torch.zeros(2, *SHAPE))
+
+
+def test_a_block_that_is_used_twice_is_no_cut_point_for_serving():
     with pytest.raises(ConfigError, match="uses its block second 2 times"):
         block_names(build_seeded(modules.Repeating), SHAPE)
 
 
-def test_a_weight_that_is_never_used_is_refused():
-    full_module = build_seeded(modules.Residual)
-    full_module.extra = torch.nn.Linear(3, 3)
-    with pytest.raises(ConfigError, match=r"forward does not use extra\."):
-        split_module(full_module, SHAPE, ["body"])
-
-
 def test_an_impossible_segment_is_refused_with_the_names():
+    spec = resolve_model({"import": "support.modules:Residual"}, SHAPE, 4)
     with pytest.raises(ConfigError, match=r"blocks 0\.\.3 \(stem, deep, body, head\), not 2\.\.5"):
-        extract_segment(build_seeded(modules.Residual), SHAPE, 2, 6)
-
-
-def test_without_the_splitter_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch):
-    import sys
-
-    monkeypatch.setitem(sys.modules, "torch.distributed.pipelining", None)
-    with pytest.raises(ConfigError, match=r"torch\.distributed\.pipelining.*install torch 2\.5"):
-        split_module(build_seeded(modules.Residual), SHAPE, ["body"])
+        build_segment(spec, outline_of(build_module(spec)), 2, 6, 0, torch.float32)
 
 
 def test_measured_blocks_add_up_to_the_full_module():
     full_module = build_seeded(modules.Residual)
-    blocks, impossible = measure_blocks(full_module, SHAPE)
+    blocks, impossible = survey_cuts(full_module, SHAPE)
     assert not impossible
     assert [block.name for block in blocks] == ["stem", "deep", "body", "head"]
     assert sum(block.parameters for block in blocks) == sum(parameter.numel() for parameter in full_module.parameters())
@@ -127,17 +108,19 @@ def test_measured_blocks_add_up_to_the_full_module():
     assert [block.activation_bytes for block in blocks] == [6 * 64 * 4, 96 * 4, 16 * 4, 4 * 4]
     linear = 2 * 16 * 4
     assert blocks[3].flops == linear and blocks[0].flops == 2 * 9 * 6 * 64
+    assert blocks[0].kept_values == 64 + 6 * 64, "its input, and the output of the ReLU"
 
 
 def test_measuring_blocks_reports_where_no_cut_is_possible():
-    _, impossible = measure_blocks(build_seeded(modules.Skipping), SHAPE)
-    assert list(impossible) == ["second"]
+    blocks, impossible = survey_cuts(build_seeded(networks.LateInput), SHAPE)
+    assert list(impossible) == ["embed"]
+    assert blocks[0].output_shape == ()
 
 
 def test_measured_blocks_agree_with_the_specs_of_built_in_models():
     spec = resolve_model({"name": "cnn", "channels": [4, 6]}, (1, 12, 12), 4)
     ours = {block.name: (block.parameters, block.flops, block.output_shape) for block in spec.facts()}
-    measured, impossible = measure_blocks(build_module(spec), (1, 12, 12))
+    measured, impossible = survey_cuts(build_module(spec), (1, 12, 12))
     assert not impossible
     for block in measured:
         parameters, flops, _ = ours[block.name]
@@ -240,15 +223,6 @@ def test_preflight_names_what_is_wrong_with_the_cut_of_a_module():
     assert backend_for(job, 1).preflight() == [
         "method.cut: the model has no block 'tail'; it has stem, deep, body, head"
     ]
-    other = JobFile(
-        "own",
-        job.method | {"cut": "first"},
-        {"import": "support.modules:Branching"},
-        train=job.train,
-        evaluation=Evaluation("none"),
-    )
-    (problem,) = backend_for(other, 1).preflight()
-    assert "its control flow depends on data" in problem
 
 
 def test_a_worker_without_data_describes_the_blocks_to_the_coordinator():
@@ -262,7 +236,7 @@ def test_a_worker_without_data_describes_the_blocks_to_the_coordinator():
     trunk = TorchBackend(job, {}, 2, device="cpu", threads=1, allow_models=("support.modules",))
     assert trunk.blocks == ()
     assert trunk.preflight() == []
-    expected = measure_blocks(build_module(trunk.models.spec, seed=job.seed).eval(), SHAPE)[0]
+    expected = survey_cuts(build_module(trunk.models.spec, seed=job.seed).eval(), SHAPE)[0]
     assert [(block.name, block.output_shape, block.parameters, block.flops) for block in trunk.blocks] == [
         (block.name, block.output_shape, block.parameters, block.flops) for block in expected
     ]

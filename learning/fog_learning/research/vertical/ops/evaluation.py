@@ -50,7 +50,7 @@ def joint_rate(backend: TensorBackend, task: str, inputs: dict[str, Any], params
     """
     slots = numbers_after_prefix(inputs, "branch")
     segments = [
-        (segment_of(backend, segment_number, training=False), inputs[f"segment{segment_number}"])
+        (segment_of(backend, segment_number), inputs[f"segment{segment_number}"])
         for segment_number in numbers_after_prefix(inputs, "segment")
     ]
     with torch.no_grad():
@@ -94,7 +94,7 @@ class _EvaluationBatches:
 
 def _batches_from_test_set(backend: TensorBackend, inputs: dict[str, Any], slots: list[int]) -> _EvaluationBatches:
     """Compute each source's features for its view of the test set."""
-    branches = {slot: branch_of(backend, slot, training=False) for slot in slots}
+    branches = {slot: branch_of(backend, slot) for slot in slots}
     rows = {slot: backend.rows.held_out(slot) for slot in slots}
     first_slot_rows = rows[slots[0]]
     batch_size = evaluation_batch_size(backend)

@@ -31,11 +31,16 @@ from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.random_streams import stream
-from fog_learning.models.build import build_module
-from fog_learning.models.joint import Junction, build_branch_module, build_shared_module, with_block_outline
+from fog_learning.models.joint import (
+    Junction,
+    build_branch_module,
+    build_later_segment,
+    build_shared_module,
+    with_block_outline,
+)
 from fog_learning.models.layers import Shape
 from fog_learning.models.sources import JointSpec, check_no_side_heads
-from fog_learning.models.spec import Block, ModelSpec
+from fog_learning.models.spec import Block
 from fog_learning.research.segments import (
     ForwardGraph,
     WeightGradients,
@@ -44,17 +49,17 @@ from fog_learning.research.segments import (
     forward,
     forward_in_eval_mode,
     leaf_parameters,
-    load_untrained_tensors,
+    new_statistics,
     numbers_after_prefix,
     pack_activations,
     require_finite_loss,
+    segment_batch_size,
     trained_parameters,
     unpack_activations,
 )
 from fog_learning.research.vertical.settings import JointSettings, cut_points
 from fog_learning.training.backends.row_sources import to_wire_targets
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.batch_size import evaluation_batch_size
 from fog_learning.training.optimizers import prepare_optimizer_state
 from fog_learning.validation.job_reader import resolve_method
 
@@ -76,10 +81,10 @@ class VerticalModel:
     """How the junction layer is initialised: average, random or first. If empty, features are only concatenated."""
     spec: JointSpec
     """Describes the joint model, which consists of all branches and the shared blocks."""
-    branches: dict[tuple[Shape, tuple[Block, ...], bool], nn.Module] = field(default_factory=dict)
-    """Cached modules by (input shape, blocks, built for training), so that slots with equal blocks share one."""
-    segments: dict[tuple[int, bool], nn.Module] = field(default_factory=dict)
-    """Cached modules by (segment number, built for training)."""
+    branches: dict[tuple[Shape, tuple[Block, ...]], nn.Module] = field(default_factory=dict)
+    """Cached modules by (input shape, blocks), so that slots with equal blocks share one."""
+    segments: dict[int, nn.Module] = field(default_factory=dict)
+    """Cached modules by segment number."""
 
 
 _vertical_models: WeakKeyDictionary[TensorBackend, VerticalModel] = WeakKeyDictionary()
@@ -97,20 +102,16 @@ def _build_vertical_model(backend: TensorBackend) -> VerticalModel:
     assert isinstance(settings, JointSettings)
     spec = backend.models.spec
     check_no_side_heads(spec)  # side heads are early exits
-    spec = _outline_custom_module(spec) if spec.factory else spec
+    add_outline = partial(with_block_outline, blocks=backend.models.block_names)
+    spec = add_outline(spec) if spec.factory else spec
     bounds = (*cut_points(settings, spec.block_names), len(spec.block_names))
     # `roster_size` is the number of slots in the job.
     branches = tuple(backend.models.branch_spec(slot, bounds[0]) for slot in range(backend.roster_size))
     joint_spec = JointSpec(branches, spec, bounds[0], junction=bool(settings.junction_init)).with_branch_outlines(
-        _outline_custom_module
+        add_outline
     )
     joint_spec.check(settings.junction_init)
     return VerticalModel(settings.wire, bounds, settings.junction_init, joint_spec)
-
-
-def _outline_custom_module(spec: ModelSpec) -> ModelSpec:
-    """Build a custom module, and return its spec with a description of the blocks that it turns out to have."""
-    return with_block_outline(spec, build_module(spec))
 
 
 def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
@@ -124,52 +125,51 @@ def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
 
 def _custom_tensors(backend: TensorBackend, joint: VerticalModel) -> dict[str, Tensor]:
     """Return all tensors and buffers by their names in the result. Only the untrained ones have their true values."""
-    parts = [
-        (f"branches.{slot}.", _cached_branch(backend, joint, slot, training=False))
-        for slot in range(len(joint.spec.branches))
-    ]
-    parts += [
-        ("", _cached_segment(backend, joint, segment_number, training=False))
-        for segment_number in range(len(joint.bounds) - 1)
-    ]
+    parts = [(f"branches.{slot}.", _cached_branch(backend, joint, slot)) for slot in range(len(joint.spec.branches))]
+    parts += [("", _cached_segment(backend, joint, segment_number)) for segment_number in range(len(joint.bounds) - 1)]
     return {prefix + name: tensor for prefix, module in parts for name, tensor in module.state_dict().items()}
 
 
-def branch_of(backend: TensorBackend, slot: int, training: bool = True) -> nn.Module:
-    """Return the blocks of a source. Pass `training=False` to use them with `forward_in_eval_mode`."""
-    return _cached_branch(backend, vertical_model_of(backend), slot, training)
+def branch_of(backend: TensorBackend, slot: int) -> nn.Module:
+    """Return the blocks of a source."""
+    return _cached_branch(backend, vertical_model_of(backend), slot)
 
 
-def segment_of(backend: TensorBackend, segment_number: int, training: bool = True) -> nn.Module:
+def segment_of(backend: TensorBackend, segment_number: int) -> nn.Module:
     """Return a shared segment, counted from 0. Segment 0 takes the features of all sources and joins them."""
-    return _cached_segment(backend, vertical_model_of(backend), segment_number, training)
+    return _cached_segment(backend, vertical_model_of(backend), segment_number)
 
 
-def _cached_branch(backend: TensorBackend, joint: VerticalModel, slot: int, training: bool) -> nn.Module:
+def _cached_branch(backend: TensorBackend, joint: VerticalModel, slot: int) -> nn.Module:
     spec = joint.spec.branches[slot]
-    # A part of a custom module is traced, which fixes its mode. A built-in one serves both training and evaluation.
-    key = (spec.input_shape, spec.blocks, training or not spec.factory)
+    key = (spec.input_shape, spec.blocks)
     if key not in joint.branches:
-        joint.branches[key] = (
-            build_branch_module(spec, backend.job.seed, backend.dtype, training).to(backend.device).train()
+        joint.branches[key] = _initialised(
+            backend, build_branch_module(joint.spec, slot, backend.job.seed, backend.dtype)
         )
-        load_untrained_tensors(backend, joint.branches[key])
     return joint.branches[key]
 
 
-def _cached_segment(backend: TensorBackend, joint: VerticalModel, segment_number: int, training: bool) -> nn.Module:
-    key = (segment_number, training or not joint.spec.full_model.factory)  # as in `_cached_branch`
-    if key not in joint.segments:
+def _cached_segment(backend: TensorBackend, joint: VerticalModel, segment_number: int) -> nn.Module:
+    if segment_number not in joint.segments:
         first, last = joint.bounds[segment_number : segment_number + 2]
         if segment_number:
-            module = build_module(joint.spec.full_model, first, last, backend.job.seed, backend.dtype, training)
+            module = build_later_segment(joint.spec, first, last, backend.job.seed, backend.dtype)
         else:
-            module = build_shared_module(joint.spec, last - first, backend.job.seed, backend.dtype, training)
+            module = build_shared_module(joint.spec, last - first, backend.job.seed, backend.dtype)
             if joint.init:
                 _init_junction_columns(module.get_submodule("junction"), joint.init, backend.job.seed)
-        joint.segments[key] = module.to(backend.device).train()
-        load_untrained_tensors(backend, module)
-    return joint.segments[key]
+        joint.segments[segment_number] = _initialised(backend, module)
+    return joint.segments[segment_number]
+
+
+def _initialised(backend: TensorBackend, module: nn.Module) -> nn.Module:
+    """Give the module the initial values of the job's model wherever name and shape match, and move it to the device."""
+    state = module.state_dict()
+    for name, tensor in backend.models.initial_tensors(state.keys()).items():
+        if tensor.shape == state[name].shape:
+            state[name].copy_(tensor)
+    return module.to(backend.device).train()
 
 
 def _init_junction_columns(junction: nn.Module, init: str, seed: int) -> None:
@@ -254,11 +254,11 @@ def branch_held(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     rows = backend.rows.train(slot)
     z = torch.zeros(len(ids), *model.spec.feature_shapes[slot], dtype=backend.dtype, device=backend.device)
     positions = torch.from_numpy(is_present).nonzero().flatten()
-    batch_size = evaluation_batch_size(backend)
+    batch_size = segment_batch_size(backend, model.bounds[0])
     with torch.no_grad():
         for batch in (slice(start, start + batch_size) for start in range(0, len(index), batch_size)):
             x, _ = rows.take(torch.from_numpy(index[batch]))
-            z[positions[batch]] = forward_in_eval_mode(branch_of(backend, slot, training=False), inputs["weights"], x)
+            z[positions[batch]] = forward_in_eval_mode(branch_of(backend, slot), inputs["weights"], x)
     return {"features": Weights(pack_activations("z", z, model.wire))}, {}
 
 
@@ -433,7 +433,7 @@ def _backward_and_update(
     if output.requires_grad:
         input_gradients, grads = backward(graph, output, gradient, defer_weight_gradients=defer)
     else:  # a frozen branch
-        input_gradients, grads = {}, WeightGradients()
+        input_gradients, grads = {}, WeightGradients(new_statistics(graph))
     cut_gradients = {
         f"gradient{slot}": Weights(pack_activations("z", input_gradient, codec))
         for slot, input_gradient in input_gradients.items()
@@ -472,7 +472,7 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     model = vertical_model_of(backend)
     if model.spec.full_model.factory:  # untrained tensors are never sent, so they come from this node's modules
         tensors = _custom_tensors(backend, model)
-        untrained = backend.models.untrained
+        untrained = backend.models.untrained - backend.models.statistics
         available_tensors |= {
             name: tensor.cpu() for name, tensor in tensors.items() if re.sub(r"^branches\.\d+\.", "", name) in untrained
         }
@@ -487,17 +487,6 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 
 
 def _initial_parameters(backend: TensorBackend, module: nn.Module) -> Weights:
-    """Return a module's initial trained parameters, taken from the job's model wherever name and shape match."""
-    initial_weights = backend.models.initial_weights()
-    module_parameters = trained_parameters(backend, module)
-    matching_names = {
-        name
-        for name, tensor in module_parameters.items()
-        if name in initial_weights and initial_weights[name].shape == tensor.shape
-    }
     return Weights(
-        {
-            name: (initial_weights[name] if name in matching_names else tensor).detach().to("cpu", copy=True)
-            for name, tensor in module_parameters.items()
-        }
+        {name: tensor.detach().to("cpu", copy=True) for name, tensor in trained_parameters(backend, module).items()}
     )

@@ -1,0 +1,292 @@
+"""Records which tensors flow between the blocks of a custom module, and so what would cross each cut. Imports torch.
+
+Only shapes are recorded, so the module's weights need no values. A *value* is a tensor between blocks that depends on
+the examples or on a parameter. Every node can compute all other tensors by itself, such as positions or a causal mask.
+
+A call between two blocks belongs to the first. One that uses only the examples belongs to the first block of all, so
+that a mask which `forward` derives late is still computed where the examples are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field, replace
+from math import prod
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import TreeSpec, tree_flatten
+
+from fog_common.errors import ConfigError
+from fog_learning.models.call_interception import VALUE_READS, Arguments, CallInterceptor, operands, tensors_in
+from fog_learning.models.layers import Shape
+from fog_learning.models.module_blocks import probe_examples, trial_run
+
+RECORDED_BATCH_SIZE: Final = 2
+INPUT: Final = 0
+"""The number of the value that `forward` is given."""
+
+
+@dataclass(frozen=True, slots=True)
+class Value:
+    shape: Shape
+    """Its shape for a batch of RECORDED_BATCH_SIZE."""
+    dtype: torch.dtype
+    block: int
+    """The index of the block to which the call that makes it belongs."""
+    is_learned: bool
+    """Whether it depends on a parameter."""
+    is_sample: bool
+    """Whether it holds values of the examples that no block has seen. A mask does not count."""
+    growth: Shape = ()
+    """By how much each axis grows with one more example."""
+
+    def shape_for(self, batch_size: int) -> Shape:
+        extra = batch_size - RECORDED_BATCH_SIZE
+        return tuple(size + step * extra if step else size for size, step in zip(self.shape, self.growth, strict=True))
+
+    @property
+    def batch_axis(self) -> int | None:
+        """The one axis that has an entry for each example, if there is such."""
+        axes = [axis for axis, step in enumerate(self.growth) if step]
+        return axes[0] if len(axes) == 1 and (self.growth[axes[0]], self.shape_for(1)[axes[0]]) == (1, 1) else None
+
+    @property
+    def example_shape(self) -> Shape:
+        return tuple(size for size, step in zip(self.shape, self.growth, strict=True) if not step)
+
+    @property
+    def has_gradient(self) -> bool:
+        return self.is_learned and self.dtype.is_floating_point
+
+
+class NewValue(NamedTuple):
+    number: int
+
+
+class Operand(NamedTuple):
+    position: int
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """A call that uses a value or a parameter."""
+
+    name: str
+    block: int
+    inputs: tuple[int, ...]
+    """The numbers of the values that it uses."""
+    tensor_names: frozenset[str]
+    """The module's parameters and buffers that it uses."""
+    results: tuple[Any, ...]
+    """The leaves of what it returns, with a NewValue or an Operand for each tensor."""
+    structure: TreeSpec
+    changed_operands: dict[int, int]
+    """The new value of each operand that it changes in place, by position."""
+
+
+@dataclass(slots=True)
+class Flow:
+    """The calls of `forward` in one mode, training or evaluation."""
+
+    blocks: list[str] = field(default_factory=list)
+    calls: list[Call] = field(default_factory=list)
+    values: list[Value] = field(default_factory=list)
+    outputs: tuple[int, ...] = ()
+    loose_names: set[str] = field(default_factory=set)
+    """The parameters and buffers that are used between blocks."""
+
+    def is_learned(self, call: Call) -> bool:
+        return bool(call.tensor_names) or any(self.values[number].is_learned for number in call.inputs)
+
+    def crossing(self, cut: int) -> dict[int, Value]:
+        """Return, by number, the values that are made before the block `cut` and used from it on, in order of use."""
+        used = [*(number for call in self.calls if call.block >= cut for number in call.inputs), *self.outputs]
+        return {number: self.values[number] for number in used if self.values[number].block < cut}
+
+
+@dataclass(frozen=True, slots=True)
+class ModuleOutline:
+    input_shape: Shape
+    training: Flow
+    evaluation: Flow
+    buffer_names: frozenset[str]
+    statistics: frozenset[str]
+    """The buffers of the `state_dict` that training changes, such as the running means of BatchNorm."""
+
+    @property
+    def blocks(self) -> tuple[str, ...]:
+        return tuple(self.training.blocks)
+
+    def tensor_names(self, first: int, last: int) -> frozenset[str]:
+        """Return the parameters and buffers that the blocks `first` to `last - 1` use."""
+        calls = (*self.training.calls, *self.evaluation.calls)
+        return frozenset(name for call in calls if first <= call.block < last for name in call.tensor_names)
+
+    def shape_before(self, cut: int) -> Shape:
+        """Return the shape in which one example enters the block `cut`, or leaves the module behind the last block.
+
+        Several values travel as one vector.
+        """
+        values = list(self.training.crossing(cut).values()) if cut else [self.training.values[INPUT]]
+        if len(values) == 1:
+            return values[0].example_shape
+        return (sum(prod(value.example_shape) for value in values),)
+
+
+def outline_module(module: nn.Module, input_shape: Shape, blocks: Collection[str]) -> ModuleOutline:
+    """Record the module's flow between those of `blocks` that it calls. The module stays as it was.
+
+    Raises:
+        ConfigError: The module fails, or no cut of it can work.
+    """
+    was_training = module.training
+    buffers = {name: (buffer, buffer.clone()) for name, buffer in module.named_buffers()}
+    try:
+        evaluation, training = (_record_flow(module.train(mode), input_shape, blocks) for mode in (False, True))
+        changed = {name for name, now in module.named_buffers() if name in buffers and _differs(now, *buffers[name])}
+    finally:
+        module.train(was_training)
+        for name, (buffer, content) in buffers.items():
+            owner, _, attribute = name.rpartition(".")
+            setattr(module.get_submodule(owner), attribute, buffer.copy_(content))
+    if training.blocks != evaluation.blocks:
+        name = min(set(training.blocks) ^ set(evaluation.blocks), default=training.blocks[0])
+        raise ConfigError(
+            f"the module cannot be cut: forward uses its blocks differently in training and in evaluation ({name}); "
+            "choose a method that trains it uncut"
+        )
+    # With weights that have no values yet, only BatchNorm's counter may have changed.
+    changed_layers = {name.rpartition(".")[0] for name in changed}
+    statistics = {name for name in buffers.keys() & module.state_dict() if name.rpartition(".")[0] in changed_layers}
+    return ModuleOutline(tuple(input_shape), training, evaluation, frozenset(buffers), frozenset(statistics))
+
+
+def _differs(now: Tensor, buffer: Tensor, content: Tensor) -> bool:
+    return now.shape != buffer.shape or not torch.equal(now.nan_to_num(), content.nan_to_num())
+
+
+def _record_flow(module: nn.Module, input_shape: Shape, blocks: Collection[str]) -> Flow:
+    """Record two batch sizes, to see how each value grows. One example is repeated, as shapes may depend on it."""
+    example = probe_examples(module, input_shape, 1)
+    with trial_run(input_shape):
+        flow, larger = (
+            _Recorder(module, blocks).record(torch.cat([example] * size))
+            for size in (RECORDED_BATCH_SIZE, RECORDED_BATCH_SIZE + 1)
+        )
+    calls, larger_calls = ([call.name for call in each.calls] for each in (flow, larger))
+    ranks, larger_ranks = ([len(value.shape) for value in each.values] for each in (flow, larger))
+    if calls != larger_calls or ranks != larger_ranks:
+        index = next((i for i, pair in enumerate(zip(calls, larger_calls, strict=False)) if len(set(pair)) > 1), -1)
+        raise ConfigError(
+            f"the module cannot be cut: after {flow.blocks[flow.calls[index].block] if flow.blocks else 'its start'}, "
+            "forward does not make the same calls for every batch; let it loop over no examples and skip no layers "
+            "at random, or choose a method that trains it uncut"
+        )
+    flow.values = [
+        replace(value, growth=tuple(more - size for size, more in zip(value.shape, other.shape, strict=True)))
+        for value, other in zip(flow.values, larger.values, strict=True)
+    ]
+    return flow
+
+
+class _Recorder(CallInterceptor):
+    def __init__(self, module: nn.Module, blocks: Collection[str]) -> None:
+        super().__init__()
+        self._module = module
+        self._blocks = {name: module.get_submodule(name) for name in blocks}
+        self._flow = Flow()
+        self._parameter_names = {id(tensor): name for name, tensor in module.named_parameters()}
+        self._buffers_behind = {id(tensor): frozenset([name]) for name, tensor in module.named_buffers()}
+        """The buffers from which each tensor that is no value was computed."""
+        self._numbers: dict[int, int] = {}
+        self._alive: list[Tensor] = []
+        """The tensors in these tables, whose ids must not be used again."""
+        self._next_block_start: int | None = None
+        """The call at which `forward` has entered a submodule with blocks. A cut before its first block lies there."""
+        self._has_read_values = False
+
+    def record(self, x: Tensor) -> Flow:
+        def on_entry(*_: Any) -> None:
+            if self._next_block_start is None and not self._is_inside_block:
+                self._next_block_start = len(self._flow.calls)
+
+        self._add_value(x, 0, is_learned=False, is_sample=True)
+        hooks = [
+            submodule.register_forward_pre_hook(on_entry)
+            for name, submodule in self._module.named_modules()
+            if any(block.startswith(f"{name}.") for block in self._blocks)
+        ]
+        try:
+            output = self.run(self._module, self._blocks, x)
+        finally:
+            for hook in hooks:
+                hook.remove()
+        self._flow.outputs = self._value_numbers(tensors_in(output))
+        return self._flow
+
+    def on_call(self, name: str, is_block: bool, function: Callable[..., Any], arguments: Arguments) -> Any:
+        tensors = operands(name, is_block, arguments)
+        inputs = self._value_numbers(tensors)
+        parameters = {self._parameter_names[id(tensor)] for tensor in tensors if id(tensor) in self._parameter_names}
+        buffers = frozenset().union(*(self._buffers_behind.get(id(tensor), ()) for tensor in tensors))
+        versions = [tensor._version for tensor in tensors]
+        result = function(*arguments[0], **arguments[1])
+        changed = [position for position, tensor in enumerate(tensors) if tensor._version != versions[position]]
+        if not (is_block or changed or tensors_in(result) or name in VALUE_READS):
+            return result  # it asks for a shape or the like
+        self._flow.loose_names |= parameters | buffers
+        if not (is_block or inputs or parameters):
+            self._alive += tensors_in(result)
+            self._buffers_behind.update((id(tensor), buffers) for tensor in tensors_in(result))
+            return result
+        if is_block:
+            self._begin_block(name)
+            block = self._blocks[name]
+            parameters |= {key for key, _ in (*block.named_parameters(name), *block.named_buffers(name))}
+        self._has_read_values |= name in VALUE_READS and not is_block
+        used = [self._flow.values[number] for number in inputs]
+        is_learned = bool(parameters) or any(value.is_learned for value in used)
+        uses_only_samples = not is_learned and any(value.is_sample for value in used)
+        moves_to_front = uses_only_samples and not self._has_read_values and not any(value.block for value in used)
+        index = 0 if moves_to_front else max(0, len(self._flow.blocks) - 1)
+
+        def add(tensor: Tensor) -> int:
+            return self._add_value(tensor, index, is_learned, uses_only_samples and tensor.dtype != torch.bool)
+
+        changed_operands = {position: add(tensors[position]) for position in changed}
+        positions = {id(tensor): position for position, tensor in enumerate(tensors)}
+        leaves, structure = tree_flatten(result)
+        for at, leaf in enumerate(leaves):
+            if isinstance(leaf, Tensor):
+                leaves[at] = Operand(positions[id(leaf)]) if id(leaf) in positions else NewValue(add(leaf))
+        self._flow.calls.append(
+            Call(name, index, inputs, buffers | parameters, tuple(leaves), structure, changed_operands)
+        )
+        return result
+
+    def _begin_block(self, name: str) -> None:
+        flow, start, self._next_block_start = self._flow, self._next_block_start, None
+        if name in flow.blocks:
+            return
+        flow.blocks.append(name)
+        index = len(flow.blocks) - 1
+        for at in range(len(flow.calls) if start is None else start, len(flow.calls)):
+            call = flow.calls[at]
+            made = [leaf.number for leaf in call.results if isinstance(leaf, NewValue)]
+            used = [flow.values[number] for number in call.inputs]
+            if not call.block and any(value.is_sample for value in used) and not flow.is_learned(call):
+                continue
+            flow.calls[at] = replace(call, block=index)
+            for number in (*made, *call.changed_operands.values()):
+                flow.values[number] = replace(flow.values[number], block=index)
+
+    def _value_numbers(self, tensors: list[Tensor]) -> tuple[int, ...]:
+        return tuple(self._numbers[id(tensor)] for tensor in tensors if id(tensor) in self._numbers)
+
+    def _add_value(self, tensor: Tensor, block: int, is_learned: bool, is_sample: bool) -> int:
+        self._alive.append(tensor)
+        self._numbers[id(tensor)] = len(self._flow.values)
+        self._flow.values.append(Value(tuple(tensor.shape), tensor.dtype, block, is_learned, is_sample))
+        return self._numbers[id(tensor)]

@@ -1,0 +1,218 @@
+"""Ordinary networks train with `fcddt` as they do uncut, and a node builds only its own blocks."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+from fog_learning.job.sections import Data, Evaluation, JobFile, Train
+from fog_learning.models import resolve_model
+from fog_learning.models.build import build_deferred, build_module
+from fog_learning.models.deferred_init import DeferredInit
+from fog_learning.research.fcddt import messages
+from fog_learning.training.backends.torch import TorchBackend
+from support.inline import InlineRun
+from support.networks import VOCABULARY
+
+pytestmark = pytest.mark.thorough
+
+STEPS = 4
+TEXT_NETWORKS = ("TextEncoder", "PackedLstm", "Bert")
+
+
+@pytest.fixture(scope="module")
+def paths(tmp_path_factory):
+    """Texts of 1 to 8 tokens. Half have no padding, so that some small batches have none either."""
+    rng = np.random.default_rng(0)
+    lengths = np.minimum(8, rng.integers(1, 16, 60))
+    ids = rng.integers(1, VOCABULARY, (60, 8)) * (np.arange(8) < lengths[:, None])
+    file = tmp_path_factory.mktemp("texts") / "texts.npz"
+    np.savez(file, x=ids.astype(np.float32), y=np.arange(60) % 3)
+    return {"texts": str(file)}
+
+
+def backend_for(network, method, slots=1, paths=None, batch_size=5, evaluation="none", model=None, **options):
+    reference = network if ":" in network else f"support.networks:{network}"
+    job = JobFile(
+        "cut",
+        {"name": "fcddt", "round_steps": STEPS // 2, **method},
+        {"import": reference, **(model or {})},
+        data=Data("texts", scale="none") if network in TEXT_NETWORKS else Data("digits", train_limit=90, test_limit=9),
+        train=Train(rounds=2, batch_size=batch_size, lr=0.05, momentum=0.9, dtype="float64"),
+        evaluation=Evaluation(evaluation),
+        seed=3,
+    )
+    fronts = {f"front-{slot}": slot for slot in range(slots)}
+    allowed = ("support.networks", "support.modules")
+    return TorchBackend(
+        job, fronts, slots, paths, device="cpu", threads=1, evaluates=True, allow_models=allowed, **options
+    )
+
+
+def trained(backend):
+    assert backend.preflight() == []
+    run = InlineRun(backend.job, backend, backend.roster_size)
+    run.run()
+    return run.weights()
+
+
+def trained_uncut(backend):
+    module = build_module(backend.models.spec, seed=3, dtype=torch.float64)
+    optimiser = torch.optim.SGD(module.parameters(), lr=0.05, momentum=0.9)
+    for step in range(STEPS):
+        batches = [backend.batches.batch_at(slot, step) for slot in range(backend.roster_size)]
+        optimiser.zero_grad()
+        cross_entropy(module(torch.cat([x for x, _ in batches])), torch.cat([y for _, y in batches])).backward()
+        optimiser.step()
+    return module.state_dict()
+
+
+def largest_difference(weights, expected):
+    assert list(weights) == list(expected)
+    return max(float((weights[name].double() - expected[name].double()).abs().max()) for name in expected)
+
+
+@pytest.mark.parametrize(
+    ("network", "method", "slots", "batch_size"),
+    [
+        ("UNet", {"cut": "down"}, 2, 5),
+        ("UNet", {"cut": "down", "u_shaped": True, "tail": 2}, 2, 5),
+        ("Listed", {"cut": 3}, 2, 5),
+        ("VisionTransformer", {"cut": "layers.0"}, 2, 5),
+        ("Gru", {"cut": "first"}, 2, 5),
+        ("Normed", {"cut": "features.1"}, 1, 5),
+        ("TextEncoder", {"cut": "encoder.layers.0"}, 1, 1),
+        ("TextEncoder", {"cut": "positions"}, 3, 7),
+        ("PackedLstm", {"cut": "lstm"}, 2, 3),
+        ("Bert", {"cut": 2}, 1, 1),
+        ("Bert", {"cut": 1}, 2, 2),
+    ],
+)
+def test_a_cut_network_gets_the_weights_of_the_uncut_one(network, method, slots, batch_size, paths):
+    backend = backend_for(network, method, slots, paths, batch_size, evaluation="federated")
+    assert largest_difference(trained(backend), trained_uncut(backend)) < 1e-10
+    assert not backend.warnings
+
+
+def test_batch_norm_in_the_trunk_is_exact_even_with_large_activations(monkeypatch):
+    monkeypatch.setattr(messages.Plan, "micro_batches", lambda plan, fronts, size_bytes: fronts)
+    backend = backend_for("Normed", {"cut": "features.1"}, 3, model={"arguments": {"early": False}})
+    weights = trained(backend)
+    assert largest_difference(weights, trained_uncut(backend)) < 1e-10
+    assert weights["features.2.1.num_batches_tracked"] == STEPS
+    assert not backend.warnings
+
+
+@pytest.mark.parametrize("method", [{}, {"sync_every": 2}])
+def test_batch_norm_on_several_fronts_averages_its_statistics_and_says_that_it_is_inexact(method):
+    backend = backend_for("Normed", {"cut": "features.0", **method}, 2)
+    weights, expected = trained(backend), trained_uncut(backend)
+    assert weights["features.0.1.num_batches_tracked"] == STEPS
+    assert torch.allclose(weights["features.0.1.running_mean"], expected["features.0.1.running_mean"], atol=0.01)
+    (warning,) = backend.warnings
+    assert warning.startswith("training is not exact: features.0.1 keeps statistics of its batch")
+
+
+def test_a_frozen_front_keeps_its_statistics():
+    backend = backend_for("Normed", {"cut": "features.0", "backward": "frozen_front"}, 2)
+    weights = trained(backend)
+    assert [int(weights[f"features.{index}.1.num_batches_tracked"]) for index in range(3)] == [0, STEPS, STEPS]
+    assert not backend.warnings
+
+
+@pytest.mark.parametrize(("cut", "front"), [(1, 4), ("embed", 4), (2, 2), ("blocks.1", 3)])
+def test_a_cut_that_counted_top_level_blocks_keeps_its_place(cut, front):
+    backend = backend_for("Listed", {"cut": cut})
+    assert backend.preflight() == []
+    assert len(backend.run("split_init", "trunk", {}, {})[0]["local"]) == 2 * front
+    assert any("blocks.0 runs before the cut too" in warning for warning in backend.warnings) == (front == 4)
+
+
+@pytest.mark.parametrize(
+    ("network", "method", "problem"),
+    [
+        (
+            "PackedLstm",
+            {"cut": "embed"},
+            "a tensor from embed would cross it that has no axis with one entry per example",
+        ),
+        ("PackedLstm", {"cut": "embed"}, "; the nearest cut that works is between lstm and head"),
+        ("LateInput", {"cut": 1, "tail": 1, "u_shaped": True}, "between embed and blocks.0: forward uses the examples"),
+        ("TextEncoder", {"cut": 3, "wire": "int8"}, "a mask crosses it, which the codec in method.wire would change"),
+        ("Checkpointed", {"cut": 2}, "torch.utils.checkpoint"),
+        ("support.modules:Branching", {"cut": 1}, "cannot be cut"),
+        ("support.modules:Tied", {"cut": 1}, "third.weight is another name of a weight"),
+        ("support.modules:Baked", {"cut": 1}, "after second, forward does not make the same calls for every batch"),
+    ],
+)
+def test_a_refusal_names_the_layer_and_what_to_do(network, method, problem, paths):
+    (text,) = backend_for(network, method, paths=paths).preflight()
+    assert problem in text
+    assert len(text) < 330
+
+
+def test_a_front_refuses_a_branch_on_data_without_the_whole_model():
+    (text,) = backend_for("support.modules:Branching", {"cut": 1}, runs_root=False).preflight()
+    assert "its control flow depends on data after first" in text
+
+
+# -- what a node builds --------------------------------------------------------------------
+
+
+def test_a_front_draws_no_large_tensor_of_the_trunk_and_gets_the_weights_of_the_whole(monkeypatch, tmp_path):
+    backend = backend_for("Wide", {"cut": "first"}, runs_root=False)
+    expected = build_module(backend.models.spec, seed=3, dtype=torch.float64).state_dict()
+    materialised = []
+    copy = torch.Tensor.copy_
+    monkeypatch.setattr(torch.Tensor, "copy_", lambda to, source: materialised.append(to.numel()) or copy(to, source))
+    monkeypatch.setattr("fog_learning.training.backends.models.build_module", None)
+    assert backend.preflight() == []
+    assert largest_difference(backend.models.module(0, 1).state_dict(), dict(list(expected.items())[:2])) == 0
+    assert max(materialised, default=0) < 300 * 300
+    assert largest_difference(backend.models.module(1, 3).state_dict(), dict(list(expected.items())[2:])) == 0
+    assert max(materialised) == 300 * 300
+
+
+def test_a_front_takes_only_its_tensors_from_the_weights_file(tmp_path):
+    from safetensors.torch import save_file
+
+    file = tmp_path / "start.safetensors"
+    save_file({"first.weight": torch.ones(12, 64), "third.bias": torch.ones(10)}, file)
+    options = {"model": {"weights": "start"}, "weights": {"start": str(file)}}
+    front, root = (
+        backend_for("support.modules:Pretrained", {"cut": 2}, runs_root=flag, **options) for flag in (False, True)
+    )
+    assert front.preflight() == root.preflight() == []
+    assert front.weights == root.weights != ""
+    assert front.models.module(0, 2).first.weight.eq(1).all()
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: nn.Linear(601, 331),
+        lambda: nn.Embedding(1001, 203, padding_idx=3),
+        lambda: nn.LSTM(128, 128).double(),
+        lambda: nn.TransformerEncoder(nn.TransformerEncoderLayer(128, 2, batch_first=True), 2),
+        lambda: nn.init.orthogonal_(nn.Linear(256, 256).weight) is None or nn.Linear(2, 2),
+        lambda: nn.utils.parametrizations.weight_norm(nn.Linear(256, 256)),
+    ],
+)
+def test_deferred_weights_and_the_random_numbers_after_them_are_the_ordinary_ones(make):
+    torch.manual_seed(0)
+    expected, next_draw = make().state_dict(), torch.randn(3)
+    torch.manual_seed(0)
+    with DeferredInit() as deferred:
+        module = make()
+    assert torch.equal(torch.randn(3), next_draw)
+    deferred.materialise()
+    assert largest_difference(module.state_dict(), expected) == 0
+
+
+def test_a_deferred_weight_reads_as_zeros():
+    module, _ = build_deferred(resolve_model({"import": "support.networks:Wide"}, (4,), 2), 0, torch.float32)
+    assert not module.second[2].weight.any()
+    assert module.first.weight.any()
