@@ -1,4 +1,4 @@
-"""Exports the frozen base of a model from sums or a detector once on this machine, and describes it for the job.
+"""Exports a frozen base or a frozen front once on this machine, and describes it for the job.
 
 The base's file goes into the same cache as other bases. Beside that cache, a small record for each export leads from
 the checkpoint and the settings to that file, so that a later job needs neither torch nor transformers.
@@ -56,13 +56,9 @@ def export_base(model: dict[str, Any], overrides: ImageSection, log: Callable[[s
         _require_packages(parameters.source, "huggingface_hub")
     checkpoint = HubCheckpoint(parameters.source, log)
     provenance = checkpoint.provenance()
-    record = base_cache().folder.with_name("exports") / _export_key(
-        checkpoint, provenance, parameters, overrides, _form(model)
-    )
-    with suppress(OSError, msgspec.MsgspecError):
-        file = msgspec.json.decode(record.read_bytes(), type=StoredFile)
-        if file_matches(base_cache().path(file.digest), file):
-            return file
+    key = _export_key(checkpoint, provenance, parameters, overrides, _form(model))
+    if file := _earlier_export(key):
+        return file
     _require_packages(parameters.source, "torch", "transformers", "onnx", "onnxscript", "onnxruntime")
     log(f"exporting {parameters.source} to ONNX, which later jobs on this machine need not repeat")
     from fog_learning.models.pretrained.network import translate_transformers_errors
@@ -78,10 +74,43 @@ def export_base(model: dict[str, Any], overrides: ImageSection, log: Callable[[s
     export = export_detector_base if is_detector(model) else partial(export_frozen_base, form=_form(model))
     with translate_transformers_errors(parameters.source):
         content = export(replace(description, provenance=provenance), backbone, shape, parameters.precision)
+    return _store_export(key, content)
+
+
+def export_front(spec: dict[str, Any], log: Callable[[str], None]) -> StoredFile:
+    """Return the cached file of a job's frozen front, after exporting it if necessary. The job has its base pinned."""
+    model = spec["model"]
+    settings = (EXPORT_VERSION, model["base"], model.get("max_tokens"), spec["method"].get("cut", 1))
+    key = blake3(msgspec.json.encode(settings, order="sorted")).hexdigest()
+    if file := _earlier_export(key):
+        return file
+    _require_packages(model["source"], "torch", "transformers", "onnx", "onnxscript", "onnxruntime")
+    log(f"exporting the front of {model['source']} to ONNX, so that the nodes with data need no torch")
+    from fog_learning.serving.export.front_graph import export_frozen_front
+    from fog_learning.validation.job_reader import job_from
+
+    return _store_export(key, export_frozen_front(job_from(spec)))
+
+
+def _record_path(key: str) -> Path:
+    return base_cache().folder.with_name("exports") / key
+
+
+def _earlier_export(key: str) -> StoredFile | None:
+    with suppress(OSError, msgspec.MsgspecError):
+        file = msgspec.json.decode(_record_path(key).read_bytes(), type=StoredFile)
+        if file_matches(base_cache().path(file.digest), file):
+            return file
+    return None
+
+
+def _store_export(key: str, content: bytes | bytearray) -> StoredFile:
+    from fog_learning.models.pretrained.network import translate_transformers_errors
+
     with translate_transformers_errors(f"the folder {base_cache().folder}"):
         file = store_base(lambda path: path.write_bytes(content))
-        record.parent.mkdir(exist_ok=True)
-        record.write_bytes(msgspec.json.encode(file))
+        _record_path(key).parent.mkdir(exist_ok=True)
+        _record_path(key).write_bytes(msgspec.json.encode(file))
     return file
 
 

@@ -5,6 +5,7 @@ packed into a base, a single file with the weights, the configuration and the pr
 machine, and put into the registry for the nodes to fetch. The job's `model.base` then pins that file by its hash.
 
 The base of a detector or a model from sums is frozen, and holds an ONNX graph in place of the weights (`frozen_base`).
+A job with a frozen front pins a second file, with the graph of the blocks before its cut.
 """
 
 from __future__ import annotations
@@ -24,11 +25,18 @@ from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import StoredFile
 from fog_learning.job.images import ImageSection
-from fog_learning.job.pretrained import PinnedBase, is_numpy_model, is_pretrained, pretrained_of
+from fog_learning.job.pretrained import (
+    PinnedBase,
+    PinnedFront,
+    is_numpy_model,
+    is_pretrained,
+    may_export_front,
+    pretrained_of,
+)
 from fog_learning.models.pretrained.base_file import base_cache, file_matches, read_description
 from foglearn.client import Client
 from foglearn.files import fetch_into
-from foglearn.frozen_base import default_image_settings, export_base, pin_frozen_base
+from foglearn.frozen_base import default_image_settings, export_base, export_front, pin_frozen_base
 from foglearn.registry import push_weights
 
 
@@ -88,15 +96,29 @@ def with_pretrained_base(
     if is_frozen:
         pinned_keys = pin_frozen_base(model, source, file, description, image)
     else:
-        pinned_keys = {"base": PinnedBase(file, description.width, image)}
+        base = PinnedBase(file, description.width, image)
+        # A simulation has torch anyway, and a job that retrains a model starts from other weights than the base's.
+        if client is not None and may_export_front(spec.get("method", {}), model) and not spec.get("retrain"):
+            front_file = export_front(_with_model_keys(spec, source=source, base=base), log)
+            pushed = _push(client, "front", source, front_file) if push else ""
+            base = replace(base, front=PinnedFront(front_file, spec["method"].get("cut", 1), pushed))
+        pinned_keys = {"base": base}
     if push and client is not None and not section.in_registry:
-        short_name = source.partition("@")[0].rpartition("/")[2].lower()  # the NAME of OWNER/NAME@REVISION
-        name = re.sub(r"[^a-z0-9]+", "-", f"base-{short_name}")[:32].rstrip("-")
-        original_source = source
-        source = push_weights(client, name, base_cache().path(file.digest)).model
+        original_source, source = source, _push(client, "base", source, file)
         licence = "" if description.provenance is UNSET else f" (licence: {description.provenance.licence_text})"
         log(f"{original_source} is in the registry as {source}{licence}")
-    return {**spec, "model": {**model, "source": source, **msgspec.json.decode(msgspec.json.encode(pinned_keys))}}
+    return _with_model_keys(spec, source=source, **pinned_keys)
+
+
+def _with_model_keys(spec: dict[str, Any], **keys: Any) -> dict[str, Any]:
+    return {**spec, "model": {**spec["model"], **msgspec.json.decode(msgspec.json.encode(keys))}}
+
+
+def _push(client: Client, kind: str, source: str, file: StoredFile) -> str:
+    """Put a cached file into the registry, under a name made of `kind` and the source's. Return its NAME:N."""
+    short_name = re.split("[@:]", source)[0].rpartition("/")[2].lower()  # the NAME of OWNER/NAME@REVISION
+    name = re.sub(r"[^a-z0-9]+", "-", f"{kind}-{short_name}")[:32].rstrip("-")
+    return push_weights(client, name, base_cache().path(file.digest)).model
 
 
 def _pack_from_source(source: str, for_registry: bool, log: Callable[[str], None]) -> tuple[str, StoredFile]:

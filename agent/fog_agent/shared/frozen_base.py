@@ -1,4 +1,7 @@
-"""Decides whether a node needs the frozen base of a job with a model from sums. Only nodes that read examples do."""
+"""Decides whether a node needs a job's pretrained base.
+
+With a model from sums, only nodes that read examples do. With a frozen front, only the nodes that run torch do.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,8 @@ def unneeded_base_digest(desired: DesiredJob, node: str) -> str | None:
     base = _section(model, "base")
     if not base:
         return None
+    if _section(base, "front"):
+        return str(_section(base, "file").get("digest")) if desired.torch_free else None
     from fog_learning.job.model_traits import traits_of
 
     traits = traits_of(model.get("name"))

@@ -36,7 +36,7 @@ from fog_learning.core.backend import Backend, open_backend
 from fog_learning.core.registry import method_of
 from fog_learning.features.retraining import captured_rows_conflict
 from fog_learning.job.base_weights import local_name, pinned_base_files
-from fog_learning.job.pretrained import is_pretrained
+from fog_learning.job.pretrained import front_of, is_pretrained
 from fog_learning.job.sections import JobFile, with_legacy_rules
 from fog_learning.models import is_factory_allowed
 from fog_learning.models.user_code import trust_module
@@ -158,6 +158,16 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         if is_pretrained(job.model):
             options |= _frozen_base_options(setup, job, desired)
         return open_backend("sums" if job.fits_from_sums else "detector", job, local_slots, slot_count, **options)
+    if desired.torch_free and setup.backend == "torch" and front_of(job.model) is not None:
+        return open_backend(
+            "onnx_front",
+            job,
+            local_slots,
+            slot_count,
+            paths=options["paths"],
+            weights=options["weights"],
+            on_unfit=_exit_as_unfit,
+        )
     if desired.torch_free and setup.backend == "torch" and find_spec("numpy") is not None:
         from fog_learning.training.backends.numpy import PlainBackend
 

@@ -31,7 +31,7 @@ from fog_learning.core.model_card import card_for_exporter
 from fog_learning.job.base_weights import is_registry_reference, pinned_base_files, with_local_weights
 from fog_learning.job.export_job import CODE_KEYS
 from fog_learning.job.learner import LearnerSection
-from fog_learning.job.pretrained import is_pretrained, pretrained_of
+from fog_learning.job.pretrained import front_of, is_pretrained, may_export_front, pretrained_of
 from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.models import model_name
@@ -59,7 +59,7 @@ def pin_versions(file: JobFile, method: Method, models: ModelRegistry) -> tuple[
         for name, group in file.models.items()
     }
     module_files = dict.fromkeys(shipped.file for shipped in (module, *group_modules.values()) if shipped is not None)
-    model = _pin_base(_with_module(file.model, module), models)
+    model = _pin_base(_with_module(_without_unsuitable_front(file), module), models)
     file = _pin_learner(replace(file, model=model, models=groups), method, models)
     if file.strategy is not UNSET:  # only the root role, which aggregates the updates, needs the strategy's code
         file = replace(file, strategy=replace(file.strategy, roles=(method.root,) if file.strategy.shipped else ()))
@@ -105,9 +105,19 @@ def inherited_base(file: JobFile, models: ModelRegistry) -> str:
     return "" if card is None else card.base_digest or ""
 
 
+def _without_unsuitable_front(file: JobFile) -> dict[str, Any]:
+    """Return the job's `model` section. If that was copied from another job, it may pin a front that is not this one's."""
+    if front_of(file.model) is None:
+        return file.model
+    base = file.model["base"]
+    if may_export_front(file.method, file.model) and base["front"]["cut"] == file.method.get("cut", 1):
+        return file.model
+    return file.model | {"base": {key: value for key, value in base.items() if key != "front"}}
+
+
 def _pin_base(model: dict[str, Any], models: ModelRegistry) -> dict[str, Any]:
     """Return the `model` section with `weights` as an exact version, and that version's file as `weights_file`."""
-    if is_pretrained(model) and (section := pretrained_of(model)) is not None:
+    for section in filter(None, (pretrained_of(model), front_of(model)) if is_pretrained(model) else ()):
         # The model `pretrained` arrives with its base already pinned, in `model.base`, so that is only checked.
         pinned_file = section.pinned.file
         if section.in_registry and _resolve_weights("model.source", section.source, models).source != pinned_file:

@@ -36,6 +36,7 @@ BACKENDS: Final = {
     "photo_baseline_refit": ("fog_learning.training.backends.photo_baseline_refit", "PhotoRefitBackend"),
     "baseline_refit": ("fog_learning.training.backends.baseline_refit", "RefitBackend"),
     "detector": ("fog_learning.training.backends.detector", "DetectorBackend"),
+    "onnx_front": ("fog_learning.research.fcddt.onnx_front", "OnnxFrontBackend"),
     "onnx": ("fog_learning.serving.runtime.onnx_backend", "OnnxBackend"),
     "exports": ("fog_learning.serving.export.backend", "ExportBackend"),
     "standin_sessions": ("fog_sim.standins.sessions", "StandinSessions"),
@@ -45,8 +46,8 @@ BACKENDS: Final = {
 """The module and class of each backend. A module is imported only when its backend is opened.
 
 `plain` needs only numpy, `learner` runs a user's own training code, `sums` fits `ridge` and `kmeans`, and
-`baseline` and `detector` train those models. `onnx` serves models, and `exports` converts them to ONNX. The last three imitate ops for
-tests and simulations.
+`baseline` and `detector` train those models. `onnx_front` runs a frozen front, `onnx` serves models, and `exports`
+converts them to ONNX. The last three imitate ops for tests and simulations.
 """
 
 

@@ -33,6 +33,7 @@ from fog_learning.core.op import Op
 from fog_learning.core.op_table import GRANT_OP
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.ineffective_keys import IneffectiveKeys
+from fog_learning.job.pretrained import front_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, Shape, is_custom_model, needs_torch_to_export
 
@@ -437,6 +438,8 @@ class Method(Struct, frozen=True):
         # A Learner runs in a process of its own, whose preflight names what it lacks.
         if job.learner is not UNSET or job.trains_with_numpy:
             return [role.name for role in self.roles]
+        if front_of(job.model) is not None:
+            return [role.name for role in self.roles if role.bound == "slot"]
         if is_custom_model(job.model) and not job.model.get("weights"):
             return []
         model_card = job.model.get("card") or {}

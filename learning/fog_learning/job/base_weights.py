@@ -15,7 +15,7 @@ import msgspec
 
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import StoredFile
-from fog_learning.job.pretrained import pretrained_of
+from fog_learning.job.pretrained import front_of, pretrained_of
 
 
 def is_registry_reference(reference: str) -> bool:
@@ -29,7 +29,8 @@ def local_name(reference: str) -> str:
 def pinned_base_files(model: Mapping[str, Any]) -> dict[str, StoredFile]:
     """Return the registry files that a submitted `model` section needs, by their reference `NAME:N`.
 
-    These are its initial weights, and its base: the pretrained network that `model.source` names.
+    These are its initial weights, and its base: the pretrained network that `model.source` names, with its
+    frozen front if it has one.
 
     A job that exports a trained model has that model's description in `card`. If the trained file leaves out the frozen
     weights, the export also needs the weights from which the training started. The card has a `seed` only in that case.
@@ -37,10 +38,8 @@ def pinned_base_files(model: Mapping[str, Any]) -> dict[str, StoredFile]:
     Raises:
         ConfigError: The section is malformed.
     """
-    pretrained = pretrained_of(model)
-    files = {}
-    if pretrained and pretrained.base and pretrained.in_registry:
-        files[pretrained.source] = pretrained.base.file
+    sections = (pretrained_of(model), front_of(model))
+    files = {each.source: each.base.file for each in sections if each and each.base and each.in_registry}
     card = model.get("card") or {}
     if "seed" in card:
         model = card["model"]

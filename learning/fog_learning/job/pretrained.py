@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError
@@ -21,6 +22,20 @@ MAX_PATCHES_PER_SIDE: Final = 64
 PatchCount = Annotated[int, Meta(ge=1, le=MAX_PATCHES_PER_SIDE)]
 POOLED_OUTPUT, PATCHES_OUTPUT = "base/pooled", "base/patches"
 """The tensors of a frozen base's graph that hold the features of an example, and those of each of its patches."""
+
+
+FRONT_OUTPUT: Final = "base/cut"
+"""The tensor of a frozen front's graph that crosses the cut."""
+
+
+class PinnedFront(Struct, frozen=True):
+    """The blocks before the cut of a job with a frozen front, as an ONNX graph in a file like that of a frozen base."""
+
+    file: StoredFile
+    cut: int | str
+    """The job's `method.cut`, for which it was exported."""
+    source: str = ""
+    """Its `NAME:N` in the registry. It is empty in a job that is only planned."""
 
 
 class PinnedBase(Struct, frozen=True):
@@ -36,6 +51,8 @@ class PinnedBase(Struct, frozen=True):
     """The rows and columns of patches, if the base computes `width` features for each patch of an image."""
     for_detector: bool | UnsetType = UNSET
     """The features are those that the model `detector` reads, which are whole numbers that fit into a byte."""
+    front: PinnedFront | UnsetType = UNSET
+    """What the nodes with data run instead of the base, if the job has a frozen front."""
 
     @property
     def feature_shape(self) -> tuple[int, ...]:
@@ -110,6 +127,20 @@ def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:
     return config.convert(
         {key: model[key] for key in Pretrained.__struct_fields__ if key in model}, Pretrained, key="model"
     )
+
+
+def may_export_front(method: Mapping[str, Any], model: Mapping[str, Any]) -> bool:
+    """Whether a job with these sections has a front that is only the first blocks of its base, and stays so."""
+    is_frozen = method.get("name") == "fcddt" and method.get("backward") == "frozen_front"
+    return is_frozen and model.get("name") == PRETRAINED and "weights" not in model
+
+
+def front_of(model: Mapping[str, Any]) -> Pretrained | None:
+    """Return the pinned front of a job's model, as if it were the base. Return None if it has none."""
+    section = pretrained_of(model) if model.get("name") == PRETRAINED else None
+    if section is None or section.base is None or not (front := section.base.front):
+        return None
+    return replace(section, source=front.source, base=replace(section.base, file=front.file, front=UNSET))
 
 
 def frozen_base_of(model: Mapping[str, Any]) -> Pretrained | None:

@@ -96,7 +96,7 @@ def build_module(
     """Build a range of a model's blocks on the CPU, with their initial weights.
 
     Parameters are named `{block}.{layer}.weight` for any range. torch's global random generator is left untouched.
-    A range of a custom module is built by `build_segment`.
+    A range of a custom module comes from `keep_segment`.
 
     Args:
         spec: The model.
@@ -141,15 +141,14 @@ def build_deferred(spec: ModelSpec, seed: int, dtype: torch.dtype) -> tuple[nn.M
     return _build_whole(spec, seed, dtype, deferred), deferred
 
 
-def build_segment(
-    spec: ModelSpec, outline: ModuleOutline, first: int, last: int | None, seed: int, dtype: torch.dtype
+def keep_segment(
+    module: nn.Module, deferred: DeferredInit, outline: ModuleOutline, first: int, last: int | None
 ) -> nn.Module:
-    """Build the blocks `first` to `last - 1` of a custom module, with the initial weights that they have in the whole."""
+    """Keep the blocks `first` to `last - 1` of what `build_deferred` gave, and give them their initial weights."""
     count = len(outline.blocks)
     end = count if last is None else last
     if not 0 <= first < end <= count:
         raise ConfigError(f"the module has blocks 0..{count - 1} ({', '.join(outline.blocks)}), not {first}..{end - 1}")
-    module, deferred = build_deferred(spec, seed, dtype)
     segment = Segment(module, outline, first, end)
     for parameter in set(module.parameters()) - set(segment.parameters()):
         parameter.data = parameter.new_zeros(()).expand(parameter.shape)  # `forward` may still ask for its shape

@@ -5,8 +5,9 @@ A call is that of a block, or that of a torch function between blocks. What happ
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -68,17 +69,22 @@ class CallInterceptor(TorchFunctionMode):
 
 @contextmanager
 def as_if_compiling() -> Iterator[None]:
-    """Make `torch.compiler.is_compiling` true, as torch.export does.
+    """Make `torch.compiler.is_compiling` true, and `torch.utils.checkpoint` a plain call, as torch.export does.
 
     Libraries then take no shortcut that depends on the data. transformers would drop a mask when a batch has no
-    padding, and the nodes on the two sides of a cut would disagree on what crosses it.
+    padding, and the nodes on the two sides of a cut would disagree on what crosses it. A checkpoint would repeat its
+    blocks in the backward pass, when they no longer have that step's weights.
+
+    Both settings are private to torch. If a version lacks them, `CutTrial` refuses the modules that need them.
     """
-    before = torch.compiler.is_compiling()
-    torch.compiler._is_compiling_flag = True
-    try:
+    settings: list[tuple[object, str, object]] = [(torch.compiler, "_is_compiling_flag", True)]
+    if checkpoints := sys.modules.get("torch.utils.checkpoint"):
+        settings.append((checkpoints, "_checkpoint_without_reentrant_generator", lambda *_, **__: iter([None])))
+    with ExitStack() as restore:
+        for owner, name, value in settings:
+            restore.callback(setattr, owner, name, getattr(owner, name, None))
+            setattr(owner, name, value)
         yield
-    finally:
-        torch.compiler._is_compiling_flag = before
 
 
 def tensors_in(value: Any) -> list[Tensor]:

@@ -21,10 +21,10 @@ from torch.nn.functional import linear
 
 from fog_common.errors import ConfigError
 from fog_learning.data.random_streams import stream
-from fog_learning.models.build import build_deferred, build_module, build_segment
+from fog_learning.models.build import build_deferred, build_module, keep_segment
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_costs import outlined_blocks
-from fog_learning.models.module_outline import ModuleOutline, outline_module
+from fog_learning.models.module_outline import outline_module
 from fog_learning.models.sources import JointSpec
 from fog_learning.models.spec import ModelSpec
 
@@ -84,7 +84,8 @@ class Concatenation(nn.Module):
 
 def with_block_outline(spec: ModelSpec, blocks: Collection[str]) -> ModelSpec:
     """Return a custom module's spec with the names and shapes of those of `blocks` that it uses, in the field `told`."""
-    return replace(spec, told=outlined_blocks(_outline(spec, blocks, torch.float32)))
+    module, _ = build_deferred(spec, 0, torch.float32)
+    return replace(spec, told=outlined_blocks(outline_module(module, spec.input_shape, blocks)))
 
 
 def build_branch_module(spec: JointSpec, slot: int, seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
@@ -136,12 +137,30 @@ def _build_blocks(
 ) -> nn.Module:
     if not spec.factory:
         return build_module(spec, first, last, seed, dtype)
-    return build_segment(spec, _outline(spec, blocks, dtype), first, last, seed, dtype)
+    module, deferred = build_deferred(spec, seed, dtype)
+    _store_constants(module)
+    return keep_segment(module, deferred, outline_module(module, spec.input_shape, blocks), first, last)
 
 
-def _outline(spec: ModelSpec, blocks: Collection[str], dtype: torch.dtype) -> ModuleOutline:
-    module, _ = build_deferred(spec, 0, dtype)
-    return outline_module(module, spec.input_shape, blocks)
+def _store_constants(module: nn.Module) -> None:
+    """Put tensors that are plain attributes or non-persistent buffers into the `state_dict`, as a joint result has them."""
+    for layer in module.modules():
+        for name, tensor in (*vars(layer).items(), *layer.named_buffers(recurse=False)):
+            if isinstance(tensor, Tensor) and not tensor.requires_grad:
+                delattr(layer, name)
+                layer.register_buffer(name, tensor)
+
+
+def match_stored_constants(module: nn.Module, weights: Mapping[str, Tensor]) -> None:
+    """Let a joint network take a result of version 0.3, which held exactly the constants that `forward` used."""
+    for name, buffer in list(module.named_buffers()):
+        if name not in weights:
+            owner, _, attribute = name.rpartition(".")
+            module.get_submodule(owner).register_buffer(attribute, buffer, persistent=False)
+    for name, tensor in weights.items():
+        owner, _, attribute = name.rpartition(".")
+        if attribute.startswith(("lifted_tensor", "_tensor_constant")):  # one that `forward` itself creates
+            module.get_submodule(owner).register_buffer(attribute, tensor.clone())
 
 
 def _prepend_module(module: nn.Module, name: str, prefix_module: nn.Module) -> nn.Module:

@@ -17,7 +17,6 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.func import functional_call
-from torch.utils.checkpoint import CheckpointError
 
 from fog_common.errors import ConfigError
 from fog_learning.models.call_interception import VALUE_READS, as_if_compiling
@@ -152,14 +151,12 @@ class CutTrial:
                 return "its parts give another result than the whole"
             with _same_random_numbers():
                 gradients = self._gradients(self._run([first, *others], self._union, training=True))
-        except CheckpointError:
-            return "forward uses torch.utils.checkpoint, so call its blocks directly instead"
         except Exception as error:  # a user's module may raise any exception
             return " ".join(str(error).split())[:200] or type(error).__name__
         noise = 1e-5 * max((float(gradient.norm()) for gradient in self._expected_gradients.values()), default=0)
         for name, expected in self._expected_gradients.items():
             if (gradients[name] - expected).norm() > 1e-2 * expected.norm() + noise:
-                return f"{name} would get another gradient than in the whole (does forward use torch.utils.checkpoint?)"
+                return f"{name} would get another gradient than in the whole"
         return ""
 
     def _run(self, segments: Sequence[Segment], x: Tensor, training: bool) -> Tensor:

@@ -7,6 +7,7 @@ shapes. Where the segment's own calls use a placeholder, they get the tensor tha
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from math import prod
 from operator import attrgetter
 from typing import Any
@@ -108,6 +109,9 @@ class _Pass(CallInterceptor):
         self._placeholders: dict[int, Tensor] = {}
         self._tracked = WeakValueDictionary[int, Tensor]()
         """The values and parameters by id. A call that uses none of them was not recorded."""
+        # torch.export cannot follow an exception out of a submodule, so there `forward` runs to its end.
+        self._may_stop_early = not route.ends_model and not torch.compiler.is_compiling()
+        self._calls = route.calls if self._may_stop_early or route.ends_model else route.flow.calls
         self._position = 0
         self._rng_state: Tensor | None = None
 
@@ -123,19 +127,20 @@ class _Pass(CallInterceptor):
         else:
             self._keep(INPUT, x)
         self._track([x])
-        try:
+        output = None
+        with suppress(_SegmentDone):
             output = self.run(route.module, route.blocks, x)
-        except _SegmentDone:
-            return _pack(self._values, route.sent, self._batch_size, route.dtype)
-        if not route.ends_model or self._has_placeholder(tensors_in(output)):
+        if self._position < len(self._calls) or (route.ends_model and self._has_placeholder(tensors_in(output))):
             raise self._other_path_error()
-        return self._replacements.get(id(output), output)
+        if route.ends_model:
+            return self._replacements.get(id(output), output)
+        return _pack(self._values, route.sent, self._batch_size, route.dtype)
 
     def on_call(self, name: str, is_block: bool, function: Callable[..., Any], arguments: Arguments) -> Any:
         route = self._route
         tensors = operands(name, is_block, arguments)
         uses_value = is_block or any(id(tensor) in self._tracked for tensor in tensors)
-        expected = route.calls[self._position] if self._position < len(route.calls) else None
+        expected = self._calls[self._position] if self._position < len(self._calls) else None
         if expected is None or not uses_value or name != expected.name:
             if expected is None:
                 self._restore_rng()
@@ -149,7 +154,7 @@ class _Pass(CallInterceptor):
             result = self._run_own(expected, function, arguments, tensors)
         else:
             result = self._skip(expected, tensors)
-        if self._position == len(route.calls) and not route.ends_model:
+        if self._position == len(self._calls) and self._may_stop_early:
             raise _SegmentDone
         self._track([tensor for tensor in tensors_in(result) if not any(tensor is given for given in tensors)])
         self._track([tensors[position] for position in expected.changed_operands])

@@ -24,21 +24,17 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
-from msgspec import UNSET
 from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn.functional import conv2d, linear
 
 from fog_common.errors import OpError
-from fog_learning.compression.codecs.activations import decode_rows, encode_rows, normalise_rows
+from fog_learning.compression.codecs.activations import decode_rows, pack_for_cut
 from fog_learning.core.costs.cut_codecs import CutCodec, coded_row_bytes, cut_codec_name
+from fog_learning.core.costs.segments import rows_per_evaluation
 from fog_learning.core.torch_weights import Weights
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.batch_size import MAX_BATCH_ROWS
 from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step, prepare_optimizer_state
-
-EVALUATION_ACTIVATION_BYTES: Final = 2 << 20
-"""The size of a block's output up to which a node evaluates more rows at once than it trains on."""
 
 
 @dataclass(slots=True)
@@ -209,24 +205,13 @@ MAX_CODED_VALUES: Final = 1 << 28
 
 
 def pack_activations(name: str, values: Tensor, wire: CutCodec) -> dict[str, Tensor]:
-    """Encode `values` (B, Z) with the codec `wire`, as the tensors to send.
-
-    With float32, they are sent as `name`. With float16 and int8, the receiver multiplies `name` by `name.scale` (B,).
-    With any other codec, the B rows are in `name.coded` (B, bytes of a row), and an empty `name` (0, Z) gives their
-    shape.
-    """
+    """Encode `values` (B, Z) with the codec `wire`, as the tensors to send. `pack_for_cut` describes them."""
     values = values.detach()
     if wire == "float32":
         return {name: values}
-    rows = values.flatten(1).numpy(force=True)
-    if isinstance(wire, str):
-        scaled, scale = map(torch.from_numpy, normalise_rows(rows, as_int8=wire == "int8"))
-        # torch converts to float16 several times faster than numpy.
-        return {name: (scaled if wire == "int8" else scaled.half()).reshape(values.shape), f"{name}.scale": scale}
-    coded = encode_rows(rows, wire.scheme)
-    if coded is None:
-        return {name: values}
-    return {name: torch.empty(0, *values.shape[1:]), f"{name}.coded": torch.from_numpy(coded)}
+    # torch converts to float16 several times faster than numpy.
+    arrays = pack_for_cut(name, values.numpy(force=True), wire, lambda rows: torch.from_numpy(rows).half().numpy())
+    return {key: torch.from_numpy(array) for key, array in arrays.items()}
 
 
 def unpack_activations(
@@ -304,13 +289,10 @@ def trained_parameters(backend: TensorBackend, module: nn.Module) -> dict[str, T
 
 
 def segment_batch_size(backend: TensorBackend, last: int) -> int:
-    """Return how many rows a node evaluates at once in the blocks before `last`, which may be a small board."""
-    job, models = backend.job, backend.models
-    if job.evaluation.batch_size is not UNSET:
-        return job.evaluation.batch_size
+    """Return how many rows a node evaluates at once in the blocks before `last`."""
+    models = backend.models
     shape_before = models.cut_module.outline.shape_before if models.spec.factory else models.spec.shape_before
-    row_bytes = max(prod(shape_before(index)) for index in range(last + 1)) * backend.dtype.itemsize
-    return max(job.train.batch_size, min(MAX_BATCH_ROWS, EVALUATION_ACTIVATION_BYTES // row_bytes))
+    return rows_per_evaluation(backend.job, max(prod(shape_before(index)) for index in range(last + 1)))
 
 
 def forward_in_eval_mode(module: nn.Module, weights: Mapping[str, Tensor], value: Any) -> Tensor:

@@ -212,7 +212,7 @@ def test_a_personalised_model_takes_its_base_from_the_file_that_is_named(home, t
         ("bert", {"model.max_tokens": 500}, "lower model.max_tokens"),
         ("vit", {"model.lora_rank": 4}, "only `train: lora`"),
         ("vit", {"model.train": "top"}, "model.train"),
-        ("vit", {"method": {"name": "fcddt"}}, "cuts its model"),
+        ("vit", {"method": {"name": "fcddt"}}, "set it to lora or all"),
         ("absent", {}, "is not a folder"),
     ],
 )

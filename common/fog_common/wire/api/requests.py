@@ -68,6 +68,7 @@ from fog_common.wire.api.serving import DriftAccepted
 from fog_common.wire.api.serving_history import HistorySpan, ServingHistory
 from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.control.logs import LineCount, LogCursor
+from fog_common.wire.control.preflight_findings import BlockReport
 from fog_common.wire.data.data_stats import StatsRequest
 from fog_common.wire.data.examples import ExampleOrder, RelayedExamples
 from fog_common.wire.data.recordings import RecordingDuration, RecordingOrder
@@ -76,6 +77,7 @@ from fog_common.wire.serving.alarms import HoldTime, ThresholdFactor
 from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_common.wire.serving.verdicts import GivenVerdict
 from fog_common.wire.types import (
+    MAX_FLEET_ITEMS,
     MAX_ITEMS,
     CertificateBytes,
     Hash,
@@ -118,6 +120,8 @@ class PlanJob(ApiRequest[DryRun], frozen=True):
 
     command, reply_type = "job.plan", DryRun
     spec: dict[str, Any]
+    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
+    """The measured blocks of a module that the job cuts, without which its costs are not known. This is internal."""
 
 
 class ListJobs(ApiRequest[JobList], frozen=True):

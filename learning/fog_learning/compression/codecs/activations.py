@@ -10,6 +10,7 @@ values, the largest ones, and `ternary` sends only their signs and their mean ma
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import numpy as np
@@ -26,7 +27,7 @@ from fog_learning.compression.codecs.fields import (
 from fog_learning.compression.codecs.quantize import dequantize_rows, quantize_rows, split_into_two_levels
 from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import kept_value_count, scales_per_bucket
-from fog_learning.core.costs.cut_codecs import SCALE_BYTES, position_encoding
+from fog_learning.core.costs.cut_codecs import SCALE_BYTES, CutCodec, position_encoding
 from fog_learning.job.compression_scheme import Scheme
 
 TINY: Final = np.finfo(np.float32).tiny
@@ -67,6 +68,26 @@ def decode_rows(content: Array, size: int, scheme: Scheme) -> Array:
 
 
 # -- float16 and int8 ----------------------------------------------------------------------
+
+
+def pack_for_cut(
+    name: str, values: Array, wire: CutCodec, as_float16: Callable[[Array], Array] = lambda rows: rows.astype("<f2")
+) -> dict[str, Array]:
+    """Encode `values` (R, ...) with a training job's codec `wire`, as the arrays to send.
+
+    With float32, they are sent as `name`. With float16 and int8, the receiver multiplies `name` by `name.scale` (R,).
+    With any other codec, the rows are in `name.coded` (R, bytes of a row), and an empty `name` (0, ...) gives their
+    shape.
+    """
+    if wire == "float32":
+        return {name: values}
+    rows = values.reshape(len(values), -1)
+    if isinstance(wire, str):
+        scaled, scale = normalise_rows(rows, as_int8=wire == "int8")
+        return {name: (scaled if wire == "int8" else as_float16(scaled)).reshape(values.shape), f"{name}.scale": scale}
+    if (coded := encode_rows(rows, wire.scheme)) is None:
+        return {name: values}
+    return {name: np.empty((0, *values.shape[1:]), np.float32), f"{name}.coded": coded}
 
 
 def normalise_rows(rows: Array, as_int8: bool = False) -> tuple[Array, Array]:

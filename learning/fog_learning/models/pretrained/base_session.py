@@ -14,7 +14,7 @@ import numpy as np
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
-from fog_learning.job.pretrained import Pretrained
+from fog_learning.job.pretrained import FRONT_OUTPUT, Pretrained
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.frozen_graph import GRAPH_INPUT, matching_graph, output_ending, read_complete_graph
 
@@ -33,18 +33,25 @@ class BaseSession:
 
     `files` maps model names to the paths of weight files. The constructor checks the file's digest, and runs one
     example. It raises ConfigError if the base is missing, cannot run here, or gives other features than the job says.
+    With `is_front`, the file is that of a frozen front, whose features are the activations at the cut.
     """
 
     def __init__(
-        self, section: Pretrained, files: Mapping[str, str], threads: int = 1, accelerate: Accelerate | None = None
+        self,
+        section: Pretrained,
+        files: Mapping[str, str],
+        threads: int = 1,
+        accelerate: Accelerate | None = None,
+        is_front: bool = False,
     ) -> None:
         if find_spec("onnxruntime") is None:
             remedy = "pip install 'foglearn[serve]'"
             raise ConfigError(public(f"the pretrained base {section.source} needs onnxruntime here: {remedy}"))
-        self._section = section
         file = find_base(section, files)
-        matching_graph(read_description(file, section.source), section)
-        read_model = partial(read_complete_graph, file, output_ending(section.pinned.output_name))
+        if not is_front:
+            matching_graph(read_description(file, section.source), section)
+        output_name = FRONT_OUTPUT if is_front else section.pinned.output_name
+        read_model = partial(read_complete_graph, file, output_ending(output_name))
         try:
             session = _open_session(read_model, threads)
             # 5 serves as a pixel and as a token id.
@@ -52,7 +59,8 @@ class BaseSession:
         except Exception as error:  # onnxruntime's exceptions have no common base class
             reason = " ".join(str(error).split())[:300]
             raise ConfigError(public(f"the pretrained base {section.source} does not run here: {reason}")) from None
-        if features.shape != (1, *section.pinned.feature_shape) or not np.isfinite(features).all():
+        self.feature_shape: tuple[int, ...] = features.shape[1:] if is_front else section.pinned.feature_shape
+        if features.shape != (1, *self.feature_shape) or not np.isfinite(features).all():
             raise ConfigError(
                 public(f"the pretrained base {section.source} does not give the features that its file describes")
             )
@@ -60,7 +68,7 @@ class BaseSession:
 
     def features(self, examples: Array) -> Array:
         """Return the float32 features of pixels or token ids. Each example runs alone, which takes least memory."""
-        result = np.empty((len(examples), *self._section.pinned.feature_shape), np.float32)
+        result = np.empty((len(examples), *self.feature_shape), np.float32)
         for row, example in zip(result, examples, strict=True):
             row[...] = self._run([], {GRAPH_INPUT: np.asarray(example[None], np.float32)})[0][0]
         return result

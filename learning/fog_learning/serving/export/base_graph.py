@@ -90,7 +90,7 @@ def export_frozen_base(
     takes_images = description.preprocessing is not None
     is_shortened = takes_images and form == "shortened" and drop_last_blocks(backbone)
     network = _Features(backbone, takes_images and form != "lean").eval().requires_grad_(False)
-    examples = random_images(shape) if takes_images else _test_tokens(shape, backbone.model.config.vocab_size)
+    examples = random_images(shape) if takes_images else random_tokens(shape, backbone.model.config.vocab_size)
     try:
         with FlopCounterMode(display=False) as counter:
             expected = [features.numpy() for features in network(examples)]
@@ -122,7 +122,7 @@ def random_images(shape: tuple[int, ...]) -> Tensor:
     return images.clamp(0, 255).round()
 
 
-def _test_tokens(shape: tuple[int, ...], vocabulary_size: int) -> Tensor:
+def random_tokens(shape: tuple[int, ...], vocabulary_size: int) -> Tensor:
     """Return random token ids. All texts but the first are padded."""
     tokens = torch.randint(vocabulary_size, (TEST_EXAMPLES, *shape), generator=torch.Generator().manual_seed(0))
     tokens[1:, max(1, shape[0] // 2) :] = PADDING_TOKEN

@@ -66,7 +66,7 @@ from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.baseline import BASELINES_TENSOR, THRESHOLD_SCORE, read_baselines
 from fog_learning.models.build import build_module
 from fog_learning.models.frozen import frozen_names, trainable_names
-from fog_learning.models.joint import build_joint_network, with_block_outline
+from fog_learning.models.joint import build_joint_network, match_stored_constants, with_block_outline
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import nested_blocks
 from fog_learning.models.photo_baseline import PHOTO_BASELINES_TENSOR, SCORED_PATCHES, read_photo_baselines
@@ -615,6 +615,7 @@ def build_joint_module(
     spec = joint_spec(path, card, sources, weights, add_block_outline)
     module = build_joint_network(spec, dtype)
     if spec.full_model.factory:
+        match_stored_constants(module, weights)
         check_shapes(
             path, spec.full_model, {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}, weights
         )

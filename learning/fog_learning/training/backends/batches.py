@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fog_learning.data.random_streams import stream
 from fog_learning.job.sections import JobFile
+from fog_learning.training.backends.batch_order import BatchOrder
 from fog_learning.training.backends.datasets import NodeRows
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.file_rows import Index
@@ -23,20 +23,13 @@ MAX_VALUES_PER_FETCH: Final = 1 << 16
 
 
 class Batches:
-    """The training batches of a job on one node. B is the number of rows in a batch.
-
-    A batch is a function of the job's seed, the slot and the step, so a resumed job needs no sampler state.
-    """
+    """The training batches of a job on one node. B is the number of rows in a batch."""
 
     def __init__(self, job: JobFile, device: Device, rows: NodeRows) -> None:
         self._job = job
         self._device = device
         self._rows = rows
-        self._augments = bool(job.data.image and job.data.image.augment)
-        self._rng = stream("batches")
-        """Reseeded by `stream` for each use, which is cheaper than creating a generator."""
-        self._permutations: dict[tuple[int, int, str], dict[int, Index]] = {}
-        """The row order by (slot, row count, stream name) and epoch. Only the latest two epochs are kept."""
+        self._order = BatchOrder(job, rows.main)
 
     def batch_at(
         self, slot: int, step: int, source: RowSource | None = None, stream_name: str = ""
@@ -50,14 +43,14 @@ class Batches:
         numbers, and so gives another row order.
         """
         rows = (source or self._rows).train(slot)
-        return self._fetch_batch(rows, self._batch_indices(slot, step, len(rows), stream_name), slot, step, stream_name)
+        return self._fetch_batch(rows, self._order.indices(slot, step, len(rows), stream_name), slot, step, stream_name)
 
     def iter_batches(
         self, slot: int, steps: range, values_per_row: int, source: RowSource | None = None, stream_name: str = ""
     ) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield the batches of `batch_at` for these steps, fetching small ones together."""
         rows = (source or self._rows).train(slot)
-        if self._augments:
+        if self._order.augments:
             yield from (self.batch_at(slot, step, source, stream_name) for step in steps)
             return
         row_count = len(rows)
@@ -68,7 +61,7 @@ class Batches:
             return
         for start in range(0, len(steps), steps_per_fetch):
             index_parts = [
-                self._batch_indices(slot, step, row_count, stream_name)
+                self._order.indices(slot, step, row_count, stream_name)
                 for step in steps[start : start + steps_per_fetch]
             ]
             x, y = rows.take(torch.from_numpy(np.concatenate(index_parts)))
@@ -103,62 +96,16 @@ class Batches:
 
     def clear_permutations(self) -> None:
         """Drop the cached row orders, after the slots' rows have changed."""
-        self._permutations.clear()
+        self._order.clear()
 
     def aligned_positions(self, step: int, row_count: int) -> Index:
         """Return the positions of the shared batch for `step` in the job's list of `row_count` example ids."""
-        return self._batch_indices(ALL_SLOTS, step, row_count)
+        return self._order.indices(ALL_SLOTS, step, row_count)
 
     def _fetch_batch(
         self, rows: BatchSource, index: Index, slot: int, step: int, stream_name: str = ""
     ) -> tuple[Tensor, Tensor]:
-        if not (self._augments and isinstance(rows, Examples)):
+        if not (self._order.augments and isinstance(rows, Examples)):
             return rows.take(torch.from_numpy(index))
-        rng = stream("augment" + stream_name, self._job.seed, slot, step, reuse=self._rng)
-        seeds = rng.randint(2**31, size=len(index))
+        seeds = self._order.augmentation_seeds(slot, step, len(index), stream_name)
         return rows.take(torch.from_numpy(index), seeds)
-
-    def _batch_indices(self, slot: int, step: int, row_count: int, stream_name: str = "") -> Index:
-        """Return the row indices of the batch for `step`.
-
-        A job that retrains a served model also has rows that were captured from requests, stored after the old rows.
-        The fraction `retrain.old_rows` of each batch is then old, and the rest captured.
-        """
-        size = self._job.train.batch_size
-        if row_count <= size:
-            return np.arange(row_count, dtype=np.int64)
-        if not self._job.retrain or (captured := self._rows.main.captured) is None:
-            return self._shuffled_indices(slot, step, row_count, size, stream_name)
-        captured_count = len(captured.train_y)
-        old_count = row_count - captured_count
-        # Take at least one captured row, and enough to fill the batch if old rows are few, but no more than exist.
-        captured_in_batch = min(
-            captured_count, max(1, size - old_count, round(size * (1 - self._job.retrain.old_rows)))
-        )
-        old_indices = self._shuffled_indices(slot, step, old_count, size - captured_in_batch, stream_name)
-        captured_indices = self._shuffled_indices(
-            slot, step, captured_count, captured_in_batch, stream_name + "captured"
-        )
-        return np.concatenate([old_indices, old_count + captured_indices])
-
-    def _shuffled_indices(self, slot: int, step: int, row_count: int, size: int, stream_name: str) -> Index:
-        position = step * size
-        index_parts = [np.empty(0, np.int64)]
-        while size:
-            epoch, offset = divmod(position, row_count)
-            index_parts.append(self._epoch_permutation(slot, epoch, row_count, stream_name)[offset : offset + size])
-            position += len(index_parts[-1])
-            size -= len(index_parts[-1])
-        return np.concatenate(index_parts)
-
-    def _epoch_permutation(self, slot: int, epoch: int, row_count: int, stream_name: str) -> Index:
-        permutations = self._permutations.get((slot, row_count, stream_name), {})
-        if epoch not in permutations:
-            permutations = self._permutations[slot, row_count, stream_name] = {
-                cached_epoch: permutation
-                for cached_epoch, permutation in permutations.items()
-                if cached_epoch == epoch - 1
-            }
-            rng = stream("batches" + stream_name, self._job.seed, slot, epoch, reuse=self._rng)
-            permutations[epoch] = rng.permutation(row_count)
-        return permutations[epoch]

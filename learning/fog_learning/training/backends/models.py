@@ -27,7 +27,7 @@ from fog_learning.data.tables.columns import encoding_changes_shape
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.block_choice import outline_for_cuts
-from fog_learning.models.build import build_deferred, build_module, build_segment
+from fog_learning.models.build import build_deferred, build_module, keep_segment
 from fog_learning.models.custom_checks import takes_integer_inputs
 from fog_learning.models.frozen import frozen_names, is_bitwise_equal, trainable_names
 from fog_learning.models.layers import Shape
@@ -182,7 +182,8 @@ class Models:
         seed, dtype = self._job.seed, self._device.dtype
         if not self.spec.factory or (first, last) == (0, None):
             return build_module(self.spec, first, last, seed, dtype)
-        segment = build_segment(self.spec, self.cut_module.outline, first, last, seed, dtype)
+        outline = self.cut_module.outline
+        segment = keep_segment(*build_deferred(self.spec, seed, dtype), outline, first, last)
         state = segment.state_dict()
         for name, tensor in self._from_weights_file(state).items():
             state[name].copy_(tensor)

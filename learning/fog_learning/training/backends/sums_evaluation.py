@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -44,6 +44,22 @@ def evaluate_rows(
         (outputs_of(weights, features_of(spec, rows.scaled_inputs(index))), rows.scaled_targets(index))
         for index in rows.batch_indices()
     )
+    metrics = evaluate_outputs(job, spec.classes, batches, rows, inputs, with_answers)
+    if with_answers and WHITENING in weights and not (job.finds_anomalies or job.regression):
+        inputs_by_batch = map(rows.scaled_inputs, rows.batch_indices())
+        metrics[REPORT_UNKNOWN] = float(sum((novelties(weights, x) > 1).sum() for x in inputs_by_batch))
+    return metrics
+
+
+def evaluate_outputs(
+    job: JobFile,
+    classes: int,
+    batches: Iterable[tuple[Array, Array]],
+    rows: ArrayExamples,
+    inputs: Inputs | None = None,
+    with_answers: bool = False,
+) -> Metrics:
+    """Do as `evaluate_rows` does, given a model's outputs and the scaled targets for each batch of `rows`."""
     if job.finds_anomalies:
         metrics = scores_partial_result([score for outputs, _ in batches for score in anomaly_scores(outputs).tolist()])
         metrics["loss"] = metrics[MEAN_SCORE]
@@ -64,12 +80,9 @@ def evaluate_rows(
         if job.evaluation.metrics is not UNSET:
             metrics |= to_op_metrics(class_counts(rows.y, predicted), training=False)
         else:
-            metrics |= class_shares(job, rows.y, spec.classes)
+            metrics |= class_shares(job, rows.y, classes)
         if with_answers:
-            metrics |= answer_counts(rows.y, predicted, spec.classes)
-        if with_answers and WHITENING in weights:
-            inputs_by_batch = map(rows.scaled_inputs, rows.batch_indices())
-            metrics[REPORT_UNKNOWN] = float(sum((novelties(weights, x) > 1).sum() for x in inputs_by_batch))
+            metrics |= answer_counts(rows.y, predicted, classes)
     return metrics | {EXAMPLES: float(len(rows))}
 
 

@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 from fog_common.errors import ConfigError, OpError
 from fog_learning.job.sections import Evaluation, JobFile, Privacy, Train
 from fog_learning.models import resolve_model
-from fog_learning.models.build import build_module, build_segment
+from fog_learning.models.build import build_deferred, build_module, keep_segment
 from fog_learning.models.module_blocks import block_names, nested_blocks
 from fog_learning.models.module_cuts import survey_cuts
 from fog_learning.models.module_outline import ModuleOutline, outline_module
@@ -95,7 +95,7 @@ def test_a_block_that_is_used_twice_is_no_cut_point_for_serving():
 def test_an_impossible_segment_is_refused_with_the_names():
     spec = resolve_model({"import": "support.modules:Residual"}, SHAPE, 4)
     with pytest.raises(ConfigError, match=r"blocks 0\.\.3 \(stem, deep, body, head\), not 2\.\.5"):
-        build_segment(spec, outline_of(build_module(spec)), 2, 6, 0, torch.float32)
+        keep_segment(*build_deferred(spec, 0, torch.float32), outline_of(build_module(spec)), 2, 6)
 
 
 def test_measured_blocks_add_up_to_the_full_module():

@@ -15,7 +15,6 @@ custom torch module instead of a built-in model.
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field
 from functools import partial
 from math import sqrt
@@ -120,14 +119,15 @@ def result_shapes(backend: TensorBackend) -> dict[str, Shape]:
     model = _build_vertical_model(backend)
     if not model.spec.full_model.factory:
         return model.spec.parameter_shapes()
-    return {name: tuple(tensor.shape) for name, tensor in _custom_tensors(backend, model).items()}
+    parts = _parts(backend, model)
+    return {prefix + name: tuple(tensor.shape) for prefix, part in parts for name, tensor in part.state_dict().items()}
 
 
-def _custom_tensors(backend: TensorBackend, joint: VerticalModel) -> dict[str, Tensor]:
-    """Return all tensors and buffers by their names in the result. Only the untrained ones have their true values."""
+def _parts(backend: TensorBackend, joint: VerticalModel) -> list[tuple[str, nn.Module]]:
+    """Return all branches and segments, each with the prefix of its tensors' names in the result."""
     parts = [(f"branches.{slot}.", _cached_branch(backend, joint, slot)) for slot in range(len(joint.spec.branches))]
     parts += [("", _cached_segment(backend, joint, segment_number)) for segment_number in range(len(joint.bounds) - 1)]
-    return {prefix + name: tensor for prefix, module in parts for name, tensor in module.state_dict().items()}
+    return parts
 
 
 def branch_of(backend: TensorBackend, slot: int) -> nn.Module:
@@ -471,12 +471,13 @@ def joint_whole(backend: TensorBackend, task: str, inputs: dict[str, Any], param
     zeros = partial(torch.zeros, dtype=backend.dtype)
     model = vertical_model_of(backend)
     if model.spec.full_model.factory:  # untrained tensors are never sent, so they come from this node's modules
-        tensors = _custom_tensors(backend, model)
-        untrained = backend.models.untrained - backend.models.statistics
-        available_tensors |= {
-            name: tensor.cpu() for name, tensor in tensors.items() if re.sub(r"^branches\.\d+\.", "", name) in untrained
-        }
-        shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+        shapes = {}
+        for prefix, part in _parts(backend, model):
+            trained = trained_parameters(backend, part)
+            for name, tensor in part.state_dict().items():
+                shapes[prefix + name] = tuple(tensor.shape)
+                if name not in trained:
+                    available_tensors[prefix + name] = tensor.cpu()
     else:
         shapes = model.spec.parameter_shapes()
     weights = {
