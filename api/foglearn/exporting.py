@@ -7,15 +7,17 @@ job's status, `line` is a one-line summary and `why` is the reason why the job e
 
 from __future__ import annotations
 
+import math
 import secrets
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut
+from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ListNodes, PlanJob, ReadJob, ReadModel, ReadRollout, StartRollout, SubmitJob
@@ -65,6 +67,17 @@ def ensure_export(
                 f"`fogctl model export {version.ref} --precision {precision}` lets you choose the node and the data"
             ) from None
     return version.ref
+
+
+def wait_for_export(client: Client, ref: str, precision: Precision, timeout_s: float | None) -> None:
+    """Have the coordinator export a version, and wait until it has done so, has failed, or `timeout_s` has passed."""
+    deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+    with suppress(FogError):  # the job's plan gives the reason
+        poll(
+            client,
+            ReadModel(ref, precision),
+            lambda details: precision not in details.pending or time.monotonic() >= deadline,
+        )
 
 
 def roll_out(

@@ -121,14 +121,17 @@ def start_serving(
 
     Raises Refused if no node could take the job now, and ConfigError if none has one of its sources.
     """
-    from foglearn.exporting import ensure_export
+    from foglearn.exporting import ensure_export, wait_for_export
 
     model = spec["model"]
     if spec["method"].get("sources"):
         with suppress(Refused):  # a misspelt source is reported before the slow export, which may end other refusals
             plan(client, spec)
     choice = choose_version(client, model["registry"])
-    version_reference = ensure_export(client, choice.ref, model.get("precision", "float32"), log, timeout_s)
+    precision = model.get("precision", "float32")
+    version_reference = ensure_export(client, choice.ref, precision, log, timeout_s)
+    if spec["method"].get("sources"):  # only the export says whether they fit the model
+        wait_for_export(client, version_reference, precision, timeout_s)
     spec = {**spec, "model": {**model, "registry": version_reference}}
     plan(client, spec)  # only for its refusal, since a submitted job would wait for nodes
     return replace(submit(client, spec), note=choice.note or UNSET)

@@ -15,6 +15,7 @@ from fogctl.commands.doctor import MAX_SOURCE_CHECKS, check_sources
 from fogctl.serving_job import serving_spec
 from foglearn.job_polling import STRAGGLER_TIMEOUT_S, wait_until_serving
 from support.fed_fleet import FedWorld, equip, live_source
+from support.serving import standin_version
 from support.terminal import SimClient, Terminal
 from support.web import web_server
 
@@ -62,6 +63,14 @@ def test_serve_says_where_the_events_appear(fogctl):
     assert "events: each change that lasts 2 s (each part, with `parts: true`), on the broker" in out
     assert "on the broker plant, as hall/alarms/+/m/belt/events\n" in out
     assert "  mosquitto_sub -v -t hall/alarms/+/m/belt/+\nNext: " in out
+
+
+def test_serve_refuses_a_source_that_does_not_fit_a_version_that_is_not_exported_yet(world, fogctl):
+    content = b"standin of a table model"
+    world.coordinator.files.put(content)
+    world.coordinator.core.models.add(replace(standin_version(content, "new"), format="safetensors", exports={}))
+    _, err = fogctl("serve new --source belt --at-most 20", code=4)
+    assert "its source belt gives images, but the model takes none" in err and not world.coordinator.core.job_table
 
 
 def test_serve_quotes_the_topic_for_the_shell(world, fogctl):
