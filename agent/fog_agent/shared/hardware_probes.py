@@ -27,6 +27,7 @@ from fog_common.system.memory import machine_memory
 from fog_common.system.sysfs import parse_int, read_int, read_string
 from fog_common.telemetry.node_speed import NodeSpeed, speed_facts
 from fog_common.wire.control.messages import Profile
+from fog_common.wire.serving.sources import can_announce
 from fog_common.wire.versions import MIN_PEER_VERSION
 
 if TYPE_CHECKING:  # a worker starts sooner without it
@@ -54,6 +55,7 @@ def measure_profile(
     total, free = machine_memory(root)
     limit = config.memory_mb * 1_000_000
     power = config.energy.power_model(config.tier)
+    topics = {name: source.mqtt.filters for name, source in config.sources.items() if source.mqtt is not None}
     return Profile(
         tier=config.tier,
         site=config.site,
@@ -78,6 +80,7 @@ def measure_profile(
         energy_source=energy_source,
         labels=config.labels,
         sources={name: source.kind for name, source in config.sources.items()} or msgspec.UNSET,
+        source_topics={name: filters for name, filters in topics.items() if can_announce(filters)} or msgspec.UNSET,
         event_brokers=tuple(name for name, broker in config.brokers.items() if broker.publish_under) or msgspec.UNSET,
         evidence_viewers=msgspec.UNSET if config.policy.alarms is None else config.policy.capture.labellers,
         links=dict(config.links),

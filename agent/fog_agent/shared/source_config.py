@@ -13,13 +13,12 @@ from msgspec import Meta, Struct
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.ids import Id
-from fog_common.wire.serving.sources import MAX_MACHINE_CHARS, SOURCE_KINDS, SourceKind, SourceTraits
+from fog_common.wire.serving.sources import MACHINE_LEVEL, MAX_MACHINE_CHARS, SOURCE_KINDS, SourceKind, SourceTraits
 
 Fraction = Annotated[float, Meta(ge=0, le=1, description="a fraction of the width or height, from 0 to 1")]
 Pixels = Annotated[int, Meta(ge=1, le=16_384)]
 QuantityName = Annotated[str, Meta(min_length=1, max_length=200)]
 DEFAULT_FRAME_RATE: Final = 5.0
-MACHINE_LEVEL: Final = "{machine}"
 _CAMERA_ADDRESS: Final = re.compile(
     r"(?P<scheme>rtsps?|https?)://(?:[^/?#\[\]]*@)?"
     r"(?P<host>(?:[\w.-]+|\[[0-9a-f.]*:[0-9a-f:.]+(?:%[\w.-]+)?\])(?::(?P<port>\d{0,5}))?)(?P<rest>[/?#].*)?",

@@ -19,7 +19,7 @@ from fog_agent.sources.sensor_watch import MachineWatch, few_names, lacks
 from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT, UNLEARNED, LearnedMachine, MachinePlace
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.serving.sources import MAX_MACHINES
-from fog_learning.data.requests.served_columns import column_inputs, convert_cells
+from fog_learning.data.requests.served_columns import convert_cells, sensor_inputs
 from fog_learning.data.series.column_matching import ColumnMatcher
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.serving.inference.checks import DTYPES
@@ -61,9 +61,9 @@ class ExampleMaker:
         self._has_timestamps = bool(topics.time)
         self._first_signature = signature
         self._windowing = signature.windows or None
-        self._features = signature.features
+        self._features = signature.sensor_features
         self._missing_numbers = frozenset(signature.missing_numbers)
-        self._columns = {column.name: column for _, columns in column_inputs(signature) for column in columns}
+        self._columns = {column.name: column for _, columns in sensor_inputs(signature) for column in columns}
         time_columns = [name for name, column in self._columns.items() if column.kind == "time"]
         # A model's only column of times has the time of the reading, unless a quantity has its name.
         self._time_column = time_columns[0] if len(time_columns) == 1 < len(self._columns) else None
@@ -87,7 +87,7 @@ class ExampleMaker:
             has_same_cut = signature.windows == first.windows
         return (
             has_same_cut
-            and set(signature.features) == set(first.features)
+            and set(signature.sensor_features) == set(first.sensor_features)
             and set(signature.columns or ()) == set(first.columns or ())
             and signature.missing_numbers == first.missing_numbers
             and bool(signature.baselines) == bool(first.baselines)
@@ -96,9 +96,9 @@ class ExampleMaker:
     def use(self, signature: Signature) -> None:
         """Make the tensors for this version from now on. It must have passed `can_serve`."""
         self.signature = signature
-        self._inputs = column_inputs(signature)
+        self._inputs = sensor_inputs(signature)
         positions = {name: index for index, name in enumerate(self._features)}
-        self._feature_order = [positions[name] for name in signature.features]
+        self._feature_order = [positions[name] for name in signature.sensor_features]
         self._learned: dict[str, LearnedMachine] = {}
         self._optional = self._names_of(signature.baselines.optional if signature.baselines else ())
         self._splits_by_id |= bool(signature.baselines and self._place.has_learned_ids(signature.baselines))
@@ -182,12 +182,28 @@ class ExampleMaker:
         """Say why the model gets no inputs, given that readings have arrived."""
         matched = {*self._matcher.columns_by_name.values(), self._time_column}
         unmatched = [name for name in self._features if name not in matched]
+        if unmatched and self.signature.input_features:
+            return (
+                f"the model needs {self.describe_needs(unmatched)}, but the readings have {few_names(self._reader.names)}; "
+                "add the missing topics to the source's `topic` in agent.yaml, or map other names with `names`"
+            )
         if not self._optional.issuperset(unmatched) or not self._watches:
             return (
                 f"the model needs {few_names(unmatched)}, but the readings have {few_names(self._reader.names)}; "
                 "if they are the same under other names, map them with `names` in the agent's configuration"
             )
         return max(self._watches.values(), key=lambda watch: watch.readings.last_at).problem(now)
+
+    def describe_needs(self, columns: Collection[str]) -> str:
+        """List these columns of a model with several inputs, as in 'force (input ram)'."""
+        return few_names(
+            [
+                f"{column.name} (input {spec.name})"
+                for spec, input_columns in self._inputs
+                for column in input_columns
+                if column.name in columns
+            ]
+        )
 
     def machines(self, now: float) -> dict[str, MachineHealth]:
         """Return the health of each series that has a name."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from fog_agent.shared.source_config import MACHINE_LEVEL
+from fog_common.wire.serving.sources import MACHINE_LEVEL
 
 MAX_COPY_DELAY_S: Final = 0.1
 

@@ -115,7 +115,7 @@ class MessageReader:
 
     def set_model(self, signature: Signature) -> None:
         """Let a model's columns and classes settle what a message alone leaves open."""
-        self._model_columns = frozenset(signature.features)
+        self._model_columns = frozenset(signature.sensor_features)
         words = [column.name for column in signature.columns or () if column.kind == "word"]
         self._quality.measured_keys |= {name.rpartition(".")[2] for name in words}
         self._quality.classes = signature.classes

@@ -6,8 +6,8 @@ import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from fog_agent.shared.source_config import MACHINE_LEVEL
 from fog_agent.sources.sensor_filters import matches
+from fog_common.wire.serving.sources import MACHINE_LEVEL
 
 _COMMAND_LEVELS: Final = frozenset(["set", "get", "cmd", "cmnd", "command"])
 _CHATTER_ENDINGS: Final = frozenset(["debug", "logging", "config", "info1", "info2", "info3"])

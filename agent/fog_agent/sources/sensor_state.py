@@ -60,7 +60,7 @@ class SensorState:
 
         self._maker = ExampleMaker(signature, self._topics, self._reader, self.faults, self._place)
         self._pending.clear()
-        values = len(signature.features) * (signature.windows.length if signature.windows else 8)
+        values = len(signature.sensor_features) * (signature.windows.length if signature.windows else 8)
         self._max_pending = max(1, min(MAX_PENDING, MAX_PENDING_VALUES // values))
 
     def receive(self, message: Message) -> None:
@@ -120,6 +120,9 @@ class SensorState:
             advice = self.faults.last or "check the topic, the broker's access list, and that the sensor is on"
             if self._reader.ignored_topic:
                 advice += f"; {self._reader.ignored_topic} is ignored unless `topic` spells it out"
+            if self._maker is not None and self._maker.signature.input_features:
+                needs = self._maker.describe_needs(self._maker.signature.sensor_features)
+                advice = f"this one source must bring {needs}; {advice}"
             return f"no reading has come on {format_names(self._topics.filters)}; {advice}"
         if self._maker is not None:
             return self._maker.problem(now)

@@ -43,6 +43,8 @@ MIN_VERSION_FOR_BASELINES: Final = "0.4.0.dev1"
 """The oldest agent that knows the model `baseline`. The last commit of 0.3.0 announces 0.4.0.dev0."""
 MIN_VERSION_FOR_ALARMS: Final = "0.4.0.dev1"
 """The oldest agent that reports alarms."""
+MIN_VERSION_FOR_INPUT_FEATURES: Final = "0.4.0.dev1"
+"""The oldest agent that knows `Signature.input_features`."""
 
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})(?:\.dev([0-9]{1,9}))?")
 
@@ -121,6 +123,16 @@ def alarm_refusal(agent_version: str) -> str | None:
     """Return why an agent of that version cannot report alarms, or None if it can."""
     if is_before(agent_version, MIN_VERSION_FOR_ALARMS):
         return f"{_describe_versions(agent_version)}; alarms need {MIN_VERSION_FOR_ALARMS} or later: upgrade the node"
+    return None
+
+
+def input_features_refusal(agent_version: str) -> str | None:
+    """Return why an agent of that version cannot feed several inputs of a model from a sensor, or None if it can."""
+    if is_before(agent_version, MIN_VERSION_FOR_INPUT_FEATURES):
+        return (
+            f"{_describe_versions(agent_version)}; feeding several inputs from a sensor needs "
+            f"{MIN_VERSION_FOR_INPUT_FEATURES} or later: upgrade the node"
+        )
     return None
 
 

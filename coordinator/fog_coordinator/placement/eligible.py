@@ -26,6 +26,7 @@ from fog_common.wire.versions import (
     MIN_VERSION_FOR_BASELINES,
     baseline_refusal,
     detector_refusal,
+    input_features_refusal,
     is_before,
     sealing_refusal,
     string_serving_refusal,
@@ -303,6 +304,8 @@ def _compatibility_refusal(node: Node, served: ServedVersion) -> Refusal | None:
     if served.export.signature.has_strings and (reason := string_serving_refusal(node.profile.version)):
         return Refusal("onnx", reason)
     if served.export.signature.baselines and (reason := baseline_refusal(node.profile.version)):
+        return Refusal("onnx", reason)
+    if served.export.signature.input_features and (reason := input_features_refusal(node.profile.version)):
         return Refusal("onnx", reason)
     detector = served.export.signature.detector
     if detector and (detector.suppresses or served.export.parts) and (reason := detector_refusal(node.profile.version)):

@@ -22,6 +22,7 @@ from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.preflight.readiness import wait_reason_of
 from fog_coordinator.registry.registry import ModelRegistry
+from fog_coordinator.serving.joint_inputs import check_inputs_meet
 from fog_coordinator.serving.members import assign_first_nodes
 from fog_coordinator.serving.sources import check_counting_fits, check_source_names
 from fog_coordinator.serving.versions import new_split_state, served_version
@@ -49,7 +50,9 @@ def check_serving_job(
     version = models.resolve(file.model["registry"])
     if (other := job_table.serving_entry(version.name)) is not None:
         raise Refused(_already_served_message(other.job, version))
-    check_source_names(file, job_spec(file)["method"].get("sources", ()), node_table)
+    sources = job_spec(file)["method"].get("sources", ())
+    check_source_names(file, sources, node_table)
+    check_inputs_meet(version, file, sources, node_table)
     # The model card says whether each node scaled its training inputs by its own statistics.
     if version.card is not None and version.card.scale == "per_node":
         scaled_nodes = sorted(version.card.scales)
@@ -138,8 +141,11 @@ def _new_serving_state(file: JobFile, models: ModelRegistry, start: bool) -> Ser
     requested = registered_model(file)
     assert requested is not None
     split_state = new_split_state(file)
-    served = served_version(models, models.resolve(requested.registry), requested.precision, split_state, start)
+    version, method = models.resolve(requested.registry), job_spec(file)["method"]
+    served = served_version(
+        models, version, requested.precision, split_state, start, has_sources=bool(method.get("sources"))
+    )
     if served is None:
         return None
-    check_counting_fits(job_spec(file)["method"], f"{requested.name}:{served.version}", served.export.signature)
+    check_counting_fits(method, f"{requested.name}:{served.version}", served.export.signature)
     return ServingJobState(requested.name, served, split_state=split_state)

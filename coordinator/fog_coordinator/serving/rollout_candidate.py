@@ -46,7 +46,10 @@ def validate_candidate(
     active = job.serving.active
     if policy.labels:
         check_label_gate(job.serving)
-    if (served := served_version(models, version, active.export.precision, job.serving.split_state)) is None:
+    served = served_version(
+        models, version, active.export.precision, job.serving.split_state, has_sources=bool(job.source_names)
+    )
+    if served is None:
         return None
     check_sources_fit(job, version.ref, served.export.signature, node_table)
     changes = "" if policy.breaking else "; ".join(_breaking_changes(active.export.signature, served.export.signature))

@@ -11,6 +11,7 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving.deployment import EarlyExit, Export, Precision
 from fog_coordinator.registry.registry import MissingExport, ModelRegistry
+from fog_coordinator.serving.joint_inputs import with_input_features
 from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_coordinator.state.serving.splits import SplitState
 from fog_learning.core.registry import plan_of
@@ -47,6 +48,8 @@ def served_version(
     precision: Precision,
     split_state: SplitState | None,
     start: bool = True,
+    *,
+    has_sources: bool,
 ) -> ServedVersion | None:
     """Return the version as a job serves it, or None while its export is pending.
 
@@ -60,6 +63,8 @@ def served_version(
         if export.pending:
             return None
         raise Refused(export.reason)
+    if has_sources:
+        export = with_input_features(export, version)
     scales = version.card.scales if version.card is not None and export.signature.own_scale else {}
     try:
         exits = () if split_state is None else _choose_exits(export, split_state.plan)

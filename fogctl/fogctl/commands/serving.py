@@ -184,7 +184,10 @@ def _next_step(client: RequestClient, serving: ServingInfo) -> str:
         )
     can_label = serving.signature is not None and labelling_problem(serving.signature) is None
     is_split = bool(serving.exits) or any(server.cut for server in serving.nodes)
-    if can_label and not is_split and client.ask(ReadModel(f"{serving.model}:{serving.version}")).version.job:
+    version = (
+        client.ask(ReadModel(f"{serving.model}:{serving.version}")).version if can_label and not is_split else None
+    )
+    if version is not None and version.job and not (version.card and version.card.sources):  # a loop takes no views
         return (
             f"Next: `fogctl loop start {serving.model}` improves it as you label its answers, "
             "and `fogctl status` shows what needs attention."

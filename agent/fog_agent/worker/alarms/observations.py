@@ -19,7 +19,7 @@ from fog_common.wire.serving.alarms import MAX_CAUSES, MAX_SCORE, EpisodeKind
 from fog_common.wire.serving.deployment import UNKNOWN_CLASS, Signature
 from fog_common.wire.serving.sources import chosen_classes, model_classes
 from fog_common.wire.text import printable
-from fog_learning.data.requests.served_columns import column_inputs
+from fog_learning.data.requests.served_columns import sensor_inputs
 from fog_learning.serving.inference.baseline_answers import cause_text
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector, locates_anomalies
@@ -41,13 +41,13 @@ class Observer:
         self.kind: EpisodeKind = "anomaly" if is_anomaly_detector(signature) else "class"
         self._bad_classes = chosen_classes(model_classes(signature), alarm_classes)
         self._has_causes = bool(signature.baselines and signature.windows)
-        inputs = column_inputs(signature) if signature.features else ()
-        self._columns = {
-            spec.name: [index for index, column in enumerate(columns[:MAX_QUANTITIES]) if column.kind != "time"]
-            for spec, columns in inputs
-            if spec.datatype != "BYTES"
-        }
-        names = (columns[index].name for spec, columns in inputs for index in self._columns.get(spec.name, ()))
+        self._columns: dict[str, list[int]] = {}
+        names: list[str] = []
+        for spec, columns in sensor_inputs(signature):
+            if spec.datatype != "BYTES":
+                shown = columns[: MAX_QUANTITIES - len(names)]
+                self._columns[spec.name] = [index for index, column in enumerate(shown) if column.kind != "time"]
+                names += [columns[index].name for index in self._columns[spec.name]]
         self.names = tuple(printable(name, MAX_NAME_CHARS) for name in names)
 
     def finding(self, answer: Answer) -> Finding | None:

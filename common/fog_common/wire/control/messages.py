@@ -53,7 +53,7 @@ from fog_common.wire.security.signatures import RequestProof, SealedEnvelope
 from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport
 from fog_common.wire.serving.deployment import Deployment, FileState, ServingState, StoredFile
 from fog_common.wire.serving.devices import DeviceTable
-from fog_common.wire.serving.sources import MAX_SOURCES, SourceKind, SourceState
+from fog_common.wire.serving.sources import MAX_SOURCES, AnnouncedFilters, SourceKind, SourceState
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
     MAX_ITEMS,
@@ -141,6 +141,8 @@ class Profile(NodeFacts, frozen=True):
     """Those of `recordings` whose source gave nothing usable for most of the time. It is unset if there are none."""
     evidence_viewers: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
     """The operators who may see the evidence of alarms. It is unset unless the node has `policy.alarms`."""
+    source_topics: Annotated[dict[Id, AnnouncedFilters], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
+    """The topic filters of the node's sensors, by name, except those with very many or long ones."""
 
     @property
     def reports_alarms(self) -> bool:

@@ -187,6 +187,28 @@ class Signature(Struct, frozen=True):
     """Set for the model `baseline`. A request may then name its machines, and any windows may be longer."""
     anomaly_threshold: NonNegativeFloat | UnsetType = UNSET
     """The score above which a photo is an anomaly, by which a client colours the `patch_scores`."""
+    input_features: Annotated[dict[ShortStr, Names], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    """The quantities that a sensor must give for each input of a model of `fpl` or `split`, in the order of its columns.
+    The coordinator sets it only in a job with sources, and leaves out an input that was not trained on a table.
+    """
+
+    @property
+    def sensor_features(self) -> tuple[str, ...]:
+        """The quantities that a sensor must give, for all inputs together."""
+        if not self.input_features:
+            return self.features
+        return tuple(dict.fromkeys(name for names in self.input_features.values() for name in names))
+
+    @property
+    def unnamed_inputs(self) -> list[str]:
+        """The inputs that a sensor cannot fill, because their columns have no names."""
+        if self.input_features:
+            return [
+                spec.name
+                for spec in self.inputs
+                if spec.shape[1:] != (len(self.input_features.get(spec.name, ())),) or spec.datatype == "BYTES"
+            ]
+        return [] if self.columns else [spec.name for spec in self.inputs[bool(self.features) :]]
 
     @property
     def missing_numbers(self) -> tuple[float, ...]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Mapping, Sequence
+from itertools import zip_longest
 from typing import Annotated, Final, Literal, NamedTuple
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -25,6 +26,11 @@ MAX_MACHINE_CHARS: Final = 100
 MAX_PROBLEM_CHARS: Final = 500
 MAX_REPORTED_CLASSES: Final = 8
 MAX_CLASS_NAME_CHARS: Final = 40
+MAX_INPUT_NAME_CHARS: Final = 40
+MAX_ANNOUNCED_FILTERS: Final = 4
+MAX_ANNOUNCED_FILTER_CHARS: Final = 100
+MACHINE_LEVEL: Final = "{machine}"
+"""In a sensor's topic filter, this level matches any name, which is then that of a machine."""
 
 SourceKind = Literal["rtsp", "device", "video", "folder", "mqtt"]
 SourceStatus = Literal["connecting", "live", "silent", "failed"]
@@ -32,6 +38,9 @@ SourceStatus = Literal["connecting", "live", "silent", "failed"]
 the model needs, and `failed` if it cannot be opened. The node keeps trying in every state.
 """
 Problem = Annotated[str, Meta(max_length=MAX_PROBLEM_CHARS)]
+AnnouncedFilters = Annotated[
+    tuple[Annotated[str, Meta(max_length=MAX_ANNOUNCED_FILTER_CHARS)], ...], Meta(max_length=MAX_ANNOUNCED_FILTERS)
+]
 
 
 class SourceTraits(NamedTuple):
@@ -106,6 +115,20 @@ class SourceState(SourceHealth, frozen=True, kw_only=True):
     """The number of machines, if the source tells several apart."""
 
 
+def can_announce(filters: Sequence[str]) -> bool:
+    return len(filters) <= MAX_ANNOUNCED_FILTERS and all(len(text) <= MAX_ANNOUNCED_FILTER_CHARS for text in filters)
+
+
+def filters_overlap(first: str, second: str) -> bool:
+    """Whether some topic matches both filters."""
+    for levels in zip_longest(first.split("/"), second.split("/")):
+        if "#" in levels:
+            return True
+        if None in levels or (levels[0] != levels[1] and {"+", MACHINE_LEVEL}.isdisjoint(levels)):
+            return False
+    return True
+
+
 def reported_counts(counts: Mapping[str, int]) -> dict[str, int]:
     """Return the largest counts that are not 0, under names that are short and printable."""
     found = sorted((item for item in counts.items() if item[1]), key=lambda item: -item[1])
@@ -168,12 +191,21 @@ def _missing_class(classes: Sequence[str], entries: Sequence[str], key: str) -> 
 
 def source_mismatch(kind: SourceKind, signature: Signature) -> str | None:
     """Return why a source of this kind cannot feed the model, worded to follow the source's name, or None if it can."""
+    inputs = [printable(spec.name, MAX_INPUT_NAME_CHARS) for spec in signature.inputs]
+    send_requests = "serve it without --source, and send all inputs in each request"
     if SOURCE_KINDS[kind].gives == "photos":
         if signature.accepted_image:
             return None
+        if signature.input_features and not signature.unnamed_inputs:
+            return "gives images, but the model takes readings; serve it from a sensor"
+        if len(inputs) > 1 and not signature.columns:
+            return f"gives one image at a time, but the model takes {format_list(inputs)} together; {send_requests}"
         return "gives images, but the model takes none; train on photos, or see `fogctl docs photos-and-sound`"
     if signature.takes_media:
         return f"gives readings, but the model takes {signature.media_noun}s"
-    if not signature.features:
+    if not (unnamed := signature.unnamed_inputs):
+        return None
+    if len(inputs) == 1:
         return "gives named readings, but the model's inputs have no names; train it on a table or a recording"
-    return None
+    names = format_list([printable(name, MAX_INPUT_NAME_CHARS) for name in unnamed])
+    return f"gives named readings, but the model names no columns for its input {names}; {send_requests}"

@@ -59,6 +59,13 @@ def column_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedCo
     ]
 
 
+def sensor_inputs(signature: Signature) -> list[tuple[TensorSpec, tuple[ServedColumn, ...]]]:
+    """Pair each input with the columns that a sensor gives it. Several inputs may share a column."""
+    if not (names_by_input := signature.input_features):
+        return column_inputs(signature)
+    return [(spec, tuple(map(ServedColumn, names_by_input.get(spec.name, ())))) for spec in signature.request_inputs]
+
+
 def inputs_are_columns(signature: Signature) -> bool:
     """Whether the model has an input for each column of a table, as one that was converted for a DataFrame has."""
     return (
