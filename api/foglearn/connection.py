@@ -39,7 +39,7 @@ from foglearn.alarms import Alarms
 from foglearn.client import Client
 from foglearn.data_stats import READ_TIMEOUT_S, data_stats
 from foglearn.drift import accept_drift, read_serving
-from foglearn.job_polling import brief_status, source_warnings
+from foglearn.job_polling import brief_status, serving_warnings
 from foglearn.jobfile import JobSource, checked_spec, document_of
 from foglearn.jobs import Job
 from foglearn.registry import Registry
@@ -321,9 +321,8 @@ class Fleet:
         if submitted.note:
             warnings.warn(submitted.note, stacklevel=2)
         serving_job = Job(self._client, submitted.job, serves=True).wait(timeout=timeout)
-        if source_names:
-            for text in source_warnings(brief_status(self._client, submitted.job)):
-                warnings.warn(text, stacklevel=2)
+        for text in serving_warnings(brief_status(self._client, submitted.job)):
+            warnings.warn(text, stacklevel=2)
         return serving_job
 
     def stop_serving(self, model: str) -> Job:

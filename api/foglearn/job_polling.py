@@ -153,7 +153,7 @@ def server_notes(serving: ServingInfo) -> list[str]:
     return group_nodes_by_text((server.node, server.note) for server in serving.nodes if server.note)
 
 
-def source_warnings(status: JobStatus) -> list[str]:
+def serving_warnings(status: JobStatus) -> list[str]:
     """Return the warnings of a serving job, and one for each of its sources that is not live."""
     not_live = [
         f"{server.node}: the source {source.name} is not live: {source.problem or source.state}"

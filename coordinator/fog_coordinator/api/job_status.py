@@ -64,6 +64,7 @@ from fog_coordinator.jobs import budgets
 from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
 from fog_coordinator.registry.model_report import job_report
+from fog_coordinator.registry.training_nodes import unseen_node_warnings
 from fog_coordinator.serving.sources import unread_source_warnings
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.baseline import baseline_of
@@ -198,6 +199,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         warnings=(
             *warning_lines(job),
             *unread_source_warnings(job, core.node_table),
+            *unseen_node_warnings(job, core.job_table, core.models),
             *consent_warnings(job, core.node_table),
             *result_warnings(entry),
         ),

@@ -32,6 +32,7 @@ from fog_coordinator.registry.lineage import with_version_privacy
 from fog_coordinator.registry.model_report import version_report
 from fog_coordinator.registry.registry import MissingExport
 from fog_coordinator.registry.shipped_modules import check_model_name
+from fog_coordinator.registry.training_nodes import training_nodes
 from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.state.effects import CheckModel
 
@@ -71,10 +72,11 @@ def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
         export = core.models.export(version, request.wanted)
         if isinstance(export, MissingExport) and not export.pending:
             raise FogError(export.reason)
+    nodes = training_nodes(version, core.job_table, core.models)
     return ModelDetails(
         now=now,
         # A version of an older release also gets the privacy budget that its ancestors have spent.
-        version=replace(with_version_privacy(version, core.models), report=UNSET),
+        version=replace(with_version_privacy(version, core.models), report=UNSET, nodes=nodes),
         report=version_report(version),
         uses=model_uses(core.job_table, core.node_table, core.models).get(version.ref, ()),
         pending=core.models.pending_exports(version),

@@ -27,6 +27,7 @@ from fog_coordinator.registry.model_card import build_model_card
 from fog_coordinator.registry.model_report import job_report
 from fog_coordinator.registry.registry import ModelRegistry, export_check_for, needs_torch
 from fog_coordinator.registry.result_files import ResultFiles
+from fog_coordinator.registry.training_nodes import job_training_nodes
 from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.security.audit import AuditTrail
 from fog_coordinator.security.operators import Operators
@@ -118,7 +119,8 @@ class Registrar:
         job = entry.job
         if files.model is not None:
             version = _version_from_result(entry, files.model)
-            version = self.add(now, replace(version, provenance=self._base_provenance(entry)))
+            nodes = job_training_nodes(entry, self._models)
+            version = self.add(now, replace(version, provenance=self._base_provenance(entry), nodes=nodes))
             job.registered_as = version.number
             self._effects.write(entry.log.add(now, f"its model is {version.ref} in the registry"))
         job.personalised_models = files.personalised

@@ -118,6 +118,7 @@ def _version_facts(version: ModelVersion, has_report: bool) -> Iterator[tuple[st
     module = version.trained_module
     yield "module", module.title if module is not None else ""
     yield "data", version.data
+    yield "trained on", _format_names(version.nodes or ())
     yield "metrics", ", ".join(format_named_metrics(with_plain_loss_names(version.metrics)))
     yield from error_bar_rows(version.metrics)
     if not has_report:

@@ -141,6 +141,8 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     """
     report: ModelReport | UnsetType = UNSET
     """How good the model is. The coordinator's reply has it in `ModelDetails.report` instead."""
+    nodes: tuple[str, ...] | UnsetType = UNSET
+    """The nodes on whose data it or its `parent` was trained. It is absent if that is unknown, as for a pushed file."""
 
     @property
     def exporting_learner(self) -> dict[str, Any] | UnsetType:

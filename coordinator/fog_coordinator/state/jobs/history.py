@@ -184,6 +184,11 @@ class RoundHistory:
         expected_rounds = self.expected_rounds(missed)
         return {slot: rounds for slot, rounds in missed.items() if 2 * rounds > expected_rounds[slot]}
 
+    def contributing_slots(self, slots: Collection[int]) -> set[int]:
+        """Return those of the slots whose data is in any round's model, or all if the method does not report that."""
+        bitsets = {closed_round.record.slots for closed_round in self.rounds.values()} - {b""}
+        return {slot for slot, count in count_slot_occurrences(bitsets, slots).items() if count or not bitsets}
+
     def expected_rounds(self, slots: Collection[int], after_round: int = 0) -> dict[int, int]:
         """Count, for each slot, the rounds after `after_round` in which client sampling did not leave it out."""
         unsampled_bitsets = (

@@ -1,0 +1,60 @@
+"""Finds the nodes on whose data a version was trained, and warns about serving it on others. Does no I/O."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from msgspec import UNSET, UnsetType
+
+from fog_common.errors import ConfigError
+from fog_common.wire.api.models import ModelVersion
+from fog_common.wire.api.states import PLACED_STATES
+from fog_common.wire.text import format_list
+from fog_coordinator.registry.registry import ModelRegistry
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import JobEntry, JobTable
+
+
+def job_training_nodes(entry: JobEntry, models: ModelRegistry) -> tuple[str, ...] | UnsetType:
+    """Return the nodes whose data is in the model of a job. A retrained model also has those of its parent."""
+    file = entry.file
+    assignments = [each for each in entry.job.assignments if each.slot >= file.held_out and not each.has_no_examples]
+    slots = entry.history.contributing_slots([each.slot for each in assignments])
+    nodes = {each.node for each in assignments if each.slot in slots and each.node}
+    if file.retrain:
+        try:
+            inherited = models.resolve(file.retrain.model).nodes
+        except ConfigError:  # the parent has been removed
+            return UNSET
+        if inherited is UNSET:
+            return UNSET
+        nodes.update(inherited)
+    return tuple(sorted(nodes)) or UNSET
+
+
+def training_nodes(version: ModelVersion, job_table: JobTable, models: ModelRegistry) -> tuple[str, ...] | UnsetType:
+    """Return `version.nodes`. An earlier release did not store them, but the job knows them until it is removed."""
+    entry = job_table.get(version.job) if version.nodes is UNSET else None
+    if entry is not None and (entry.job.name, entry.job.registered_as) == (version.name, version.number):
+        with suppress(ConfigError):  # this release cannot read the job's file
+            return job_training_nodes(entry, models)
+    return version.nodes
+
+
+def unseen_node_warnings(job: Job, job_table: JobTable, models: ModelRegistry) -> list[str]:
+    """Warn if a model that has learned from the nodes' own data is served on a node that took no part."""
+    if job.serving is None or job.state not in PLACED_STATES:
+        return []
+    version = models.get(job.serving.model, job.serving.active.version)
+    # A model with several inputs gets the same sensors' data wherever it runs.
+    if version is None or version.card is None or version.card.sources:
+        return []
+    has_local_data = version.data_keys.get("local") or version.card.learner or version.parent
+    if not has_local_data or not (trained := training_nodes(version, job_table, models)):
+        return []
+    if not (unseen := sorted(set(job.roster).difference(trained))):
+        return []
+    return [
+        f"{version.ref} has never seen data of {format_list(unseen)}, and may answer wrongly there; it was trained on "
+        f"{format_list(trained)}. If the data differ, train again with {format_list(unseen)} online"
+    ]

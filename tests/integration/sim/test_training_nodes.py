@@ -1,0 +1,51 @@
+"""A version names the nodes that trained it, and a job warns if it serves the version on others."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fog_common.runtime.machine import RoundRecord
+from fog_common.wire.api.jobs import ModelCard, SourceInputs
+from fog_common.wire.api.requests import ReadJob, ReadModel
+from fog_coordinator.registry.training_nodes import training_nodes
+from fog_coordinator.state.jobs.history import RoundHistory
+from support.operated import spec
+from support.serving import ServingWorld
+
+CARD = ModelCard(job="m", model={"name": "kmeans"})
+TRAINED = {"card": CARD, "data_keys": {"name": "pumps", "local": True}, "nodes": ("node-1", "node-3")}
+
+
+def test_a_version_names_the_nodes_of_its_job_even_if_an_earlier_release_stored_it():
+    world = ServingWorld()
+    world.start_job(spec(rounds=4, nodes={"select": {"names": ["node-3", "node-1"]}})).run_to_finish()
+    core = world.coordinator.core
+    stored = core.models.get("a", 1)
+    assert stored.nodes == world.coordinator.ask(ReadModel("a")).version.nodes == ("node-1", "node-3")
+    assert training_nodes(replace(stored, nodes=UNSET), core.job_table, core.models) == stored.nodes
+    assert training_nodes(replace(stored, nodes=UNSET, number=2), core.job_table, core.models) is UNSET
+
+
+@pytest.mark.parametrize(("bitsets", "slots"), [((b"\1", b"", b"\4"), {0, 2}), ((b"", b""), {0, 1, 2})])
+def test_a_slot_has_trained_if_any_round_has_its_data(bitsets, slots):
+    history = RoundHistory("a")
+    history.add(0.0, tuple(RoundRecord(number, 0.0, slots=bits) for number, bits in enumerate(bitsets, 1)))
+    assert history.contributing_slots([0, 1, 2]) == slots
+
+
+def test_only_a_model_of_local_data_gets_a_warning_about_nodes_that_it_has_not_seen():
+    versions = {
+        "local": {},
+        "all": {"nodes": ("node-1", "node-2", "node-3")},
+        "unknown": {"nodes": UNSET},
+        "divided": {"data_keys": {"name": "digits"}},
+        "joint": {"card": replace(CARD, sources={"a": SourceInputs(), "b": SourceInputs()})},
+    }
+    world, warnings = ServingWorld(), []
+    for name, fields in versions.items():
+        world.serve(world.add_model(name=name, **TRAINED | fields), name)
+        warnings += world.coordinator.ask(ReadJob(name)).warnings
+    (warning,) = warnings
+    assert warning.startswith("local:1 has never seen data of node-2,") and "trained on node-1, node-3." in warning
