@@ -62,6 +62,10 @@ PARTS: Final = {
     "cut": Part("serving.cut:measure", "serving a model that is cut in two"),
     "marl": Part("teams:measure", "multi-agent learning in one process, beside a plain loop"),
     "learner": Part("learner:measure", "a Learner, beside its plain script"),
+    "segments": Part("cut.resnet:measure", "a cut ResNet-18, beside plain torch and its pipelining", on_request=True),
+    "frozen_front": Part(
+        "cut.dinov2:measure", "DINOv2 with a frozen front (needs CIFAR-10)", on_request=True, needs_data=True
+    ),
     "large": Part("large.figures:measure", "models of 25 M and 100 M parameters", on_request=True),
     "huge": Part("large.figures:measure_huge", "a model of 600 M parameters", on_request=True),
     "privacy": Part(

@@ -92,6 +92,14 @@ BOUNDS: Final[dict[str, Bound]] = {
     "split_ratio": unbounded("steps/s of live fcddt, 4 nodes / one process, union batch"),
     # Activations and gradients pass through TLS, sealing and the broker in each step. The broker alone takes a sixth.
     "split_cpu_ratio": guard_rise(1.40, 0.25, "CPU of such a step, all processes and the broker / that process"),
+    # -- segments and frozen_front
+    "cut_front_ratio": at_most(1.15, "peak memory of a ResNet-18's front / the same blocks in plain torch"),
+    "cut_wide_front_ratio": at_most(1.15, "the same with 67 M more weights in the trunk"),
+    "cut_plan_error": at_most(0.25, "largest error of the plan's memory, over both roles and all jobs"),
+    "cut_cpu_ratio": at_most(1.2, "CPU of a step, all processes and the broker / torch.distributed.pipelining"),
+    "cut_pretrained_front_mb": at_most(250.0, "peak memory of DINOv2's frozen front in ONNX Runtime, MB"),
+    "cut_pretrained_plan_error": at_most(0.25, "largest error of the plan's memory for that job"),
+    "cut_pretrained_accuracy_gap": at_most(1.0, "points of accuracy between that job and the uncut network"),
     "split_one_node": unbounded("steps/s of live fcddt, 1 node / one process"),
     # -- simulation
     "sim_weights": at_most(0, "live runs, of three, whose weights differ from the simulated ones"),

@@ -163,15 +163,24 @@ class Fleet:
         announce(chosen)
         return self.submit(chosen.job).wait(timeout=timeout)
 
-    def plan(self, job: JobSource, *, name: str | None = None, changes: Mapping[str, Any] | None = None) -> DryRun:
+    def plan(
+        self,
+        job: JobSource,
+        *,
+        name: str | None = None,
+        changes: Mapping[str, Any] | None = None,
+        allow_models: Sequence[str] = (),
+    ) -> DryRun:
         """Show where a job would run now and what a training step would cost, without submitting it.
 
-        The arguments are those of `submit`.
+        `allow_models` names the Python modules whose code may run here, to measure a custom module that the job cuts.
+        The other arguments are those of `submit`.
 
         Raises:
             ConfigError: The job is wrong.
         """
-        return submission.plan(self._client, self._checked_spec(job, name, changes), submission.print_note)
+        spec = self._checked_spec(job, name, changes)
+        return submission.plan(self._client, spec, submission.print_note, allow_models)
 
     def sweep(
         self,

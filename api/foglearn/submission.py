@@ -9,6 +9,7 @@ import re
 import secrets
 import sys
 import warnings
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -107,9 +108,20 @@ def _ineffective_key_warnings(client: Client, spec: dict[str, Any], name: str) -
         return []
 
 
-def plan(client: Client, spec: dict[str, Any], log: Log = lambda text: None) -> DryRun:
-    """Ask the coordinator where a validated job would run now, without submitting it."""
-    return client.ask(PlanJob(prepare(client, spec, log)))
+def plan(
+    client: Client, spec: dict[str, Any], log: Log = lambda text: None, allow_models: Sequence[str] = ()
+) -> DryRun:
+    """Ask the coordinator where a validated job would run now, without submitting it.
+
+    A module that the job cuts is measured here first, if it is a pretrained model or `allow_models` lets its code run.
+    """
+    from foglearn.cut_measurement import measure_cut_module, missing_measurement_note
+
+    spec = prepare(client, spec, log)
+    reply = client.ask(PlanJob(spec, measure_cut_module(spec, allow_models) or UNSET))
+    if reply.choice is None and (note := missing_measurement_note(spec)):
+        log(note)
+    return reply
 
 
 def start_serving(

@@ -6,6 +6,7 @@ share these functions and options.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -97,3 +98,9 @@ def read_job_spec(
     document = with_overrides(read_document(path), name, overrides, seed)
     job, _ = validate_job(document, flat_fleet=flat_fleet)
     return stated_spec(document, job)
+
+
+def add_working_directory_to_path() -> None:
+    # In sys.path, "" stands for the working directory.
+    if "" not in sys.path:
+        sys.path.append("")  # last, so that a torch.py there is not taken for torch

@@ -28,6 +28,7 @@ from fog_common.wire.api.plans import (
     StepTimePart,
 )
 from fog_common.wire.api.states import FINISHED
+from fog_common.wire.control.preflight_findings import BlockReport
 from fog_common.wire.facts import NodeLink
 from fog_coordinator.api.row_movement import row_node_profiles
 from fog_coordinator.api.usage import RoundSums
@@ -56,7 +57,7 @@ from fog_learning.core.costs.traffic import TrafficEstimate
 from fog_learning.core.method import Method
 from fog_learning.data.known import known_value_bytes
 from fog_learning.job.node_profile import NodeProfile
-from fog_learning.job.sections import JobFile, PlacementSection
+from fog_learning.job.sections import JobFile, PlacementSection, job_spec
 from fog_learning.protocols.rounds.local_steps import local_steps_of
 from fog_learning.validation.job_reader import resolve_method
 
@@ -92,13 +93,13 @@ MAX_DRY_RUN_ENTRIES: Final = 100
 """The most entry nodes of a serving job for which a dry run chooses helpers."""
 
 
-def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
+def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[BlockReport, ...] = ()) -> DryRun:
     """Return what the coordinator would do with this job now, without submitting it.
 
     In the reply, `heads_with_data` warns if cluster heads (intermediate aggregators) would also train. `rows_stay` says
     why rows of training data may not move between some nodes, and `rows` has each node's costs for such rows.
     `waiting_bytes` is the disk space for the updates of a round that wait to be aggregated. `automatic` means that the
-    job leaves the planner something to choose.
+    job leaves the planner something to choose. `blocks` is what the client has measured of a module that the job cuts.
 
     Raises:
         ConfigError: The job file is invalid.
@@ -108,7 +109,9 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
     planner.check_plannable(file, method)
     file, _ = pin_versions(file, method, core.models)  # resolves references to the model registry
     serving = check_serving_job(file, core.job_table, core.models, core.node_table) if method.serves else None
-    job = admission.dry_run(file, method, core.node_table, serving=serving)
+    is_cut_module = method.segments is not None and planner.needs_measurement(file)
+    blocks = (blocks or _blocks_of_earlier_job(core, file)) if is_cut_module else ()
+    job = admission.dry_run(file, method, core.node_table, serving=serving, blocks=blocks)
     if job.reason:
         raise Refused(f"it could not run now: {job.reason}")
     faster_plan = _faster_plan_by_placement(core, job) if job.plan is not None and file.placement is None else None
@@ -150,6 +153,17 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         waiting_bytes=disk_requirement(job).update_bytes,
         tree=explain_tree(job, file, core.node_table),
     )
+
+
+def _blocks_of_earlier_job(core: Core, file: JobFile) -> tuple[BlockReport, ...]:
+    """Return what a node has measured in the newest job that cut the same model in the same way, if there is one."""
+    spec = job_spec(file)
+    earlier_jobs = [
+        job
+        for job in core.job_table.jobs
+        if job.blocks and all(job.spec.get(section) == spec.get(section) for section in ("model", "method", "data"))
+    ]
+    return max(earlier_jobs, key=lambda job: job.order).blocks if earlier_jobs else ()
 
 
 def _assign_helpers(job: Job, file: JobFile, method: Method, node_table: NodeTable) -> str:
@@ -205,7 +219,14 @@ def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
     }
     try:
         choice = by_cost.choose_placement(
-            file, method, tasks, job.roster, {node.node: node for node in core.node_table}, candidates, job.memory_needs
+            file,
+            method,
+            tasks,
+            job.roster,
+            {node.node: node for node in core.node_table},
+            candidates,
+            job.memory_needs,
+            block_reports=job.blocks,
         )
     except ConfigError:
         return None

@@ -179,13 +179,15 @@ def dry_run(
     node_table: NodeTable,
     slots: Sequence[str] = (),
     serving: ServingJobState | None = None,
+    blocks: planner.BlockReports = (),
 ) -> Job:
     """Return the job as it would be placed now if there were no other jobs.
 
     If it cannot be placed, it has no assignments and its `reason` says what is missing. `slots` lists the nodes of a
-    roster that is already chosen, and `serving` is the state of a serving job.
+    roster that is already chosen, and `serving` is the state of a serving job. `blocks` are those of a custom module.
     """
     job = new_job(file, method, job_spec(file), id="plan", user="", token="", submitted_at=0.0)
+    job.blocks = tuple(blocks)
     job.roster = list(slots)
     job.serving = serving
     job.sealed = node_table.seals_jobs  # whether its messages would be encrypted end to end
@@ -267,7 +269,7 @@ def place_tasks(
         )
         return WAITING, "; ".join([f"no node is online that could run {role}", *refusal_lines])
     choice = by_cost.choose_placement(
-        file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, fallback_node
+        file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, fallback_node, job.blocks
     )
     if choice.reason:
         return QUEUED, choice.reason

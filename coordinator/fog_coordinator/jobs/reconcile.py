@@ -17,7 +17,7 @@ from fog_common.wire.types import MAX_ITEMS
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import admission
 from fog_coordinator.jobs.pausing import continue_if_ready
-from fog_coordinator.jobs.replan import replan
+from fog_coordinator.jobs.replan import measured_memory_problems, replan
 from fog_coordinator.jobs.tree_changes import change_tree_if_cheaper
 from fog_coordinator.moves.moves import place_root_elsewhere
 from fog_coordinator.moves.next_view import update_table
@@ -164,6 +164,8 @@ class Reconciler:
             ):
                 fleet_state.raise_view(now, job, log_line)  # the workers' job file has changed, if not their table
                 return True
+            if problems := measured_memory_problems(job, entry.method, fleet_state.node_table):
+                return self._refuse_job(now, entry, problems)
             try:
                 # A job written for the Flower framework takes on the aggregation strategy of its app.
                 if strategy_line := apply_flower_strategy(entry, fleet_state.node_table):

@@ -23,6 +23,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import workers_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_coordinator.state.problem_texts import merge_problems
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 from fog_learning.models import is_custom_model
@@ -83,6 +84,23 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
         f"measured: a step takes {current_plan.seconds * 1000:.1f} ms with {current_plan.title}; better: "
         f"{better_plan.title}, {better_plan.seconds * 1000:.1f} ms"
     )
+
+
+def measured_memory_problems(job: Job, method: Method, node_table: NodeTable) -> list[str]:
+    """Name the nodes whose `memory_mb` is too small for their blocks of a cut module, now that these are measured."""
+    if method.segments is None or not job.blocks:
+        return []
+    problems = []
+    for name in dict.fromkeys(assignment.node for assignment in job.assignments):
+        node = node_table.get(name)
+        if node is not None and 0 < node.profile.memory_bytes < job.memory_on(name):
+            roles = " and ".join(assignment.role for assignment in job.assignment_index.on_node(name))
+            needed_mb, allowed_mb = job.memory_on(name) / 1e6, node.profile.memory_bytes / 1e6
+            remedy = "move the cut, lower train.batch_size, or state the need in resources.memory_mb"
+            problems.append(
+                (name, f"{roles} needs about {needed_mb:.0f} MB, and memory_mb is {allowed_mb:.0f}; {remedy}")
+            )
+    return merge_problems(problems)
 
 
 def relocate(

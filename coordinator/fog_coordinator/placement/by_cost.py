@@ -143,6 +143,7 @@ def choose_placement(
     candidates_by_task: CandidatesByTask,
     needs: Mapping[str, int],
     fallback_node: Node | None = None,
+    block_reports: planner.BlockReports = (),
 ) -> PlacementChoice:
     """Choose the nodes of the free `tasks` before the job starts.
 
@@ -162,7 +163,7 @@ def choose_placement(
     # The roles that are bound to a slot are those of the data tasks.
     data_worker_bytes = worker_bytes(needs.get(role.name, 0) for role in method.roles if role.bound == "slot")
     ranked_nodes, shortage = place_by_rank(tasks, candidates_by_task, roster, needs, data_worker_bytes)
-    if not planner.can_plan(file):
+    if not planner.can_plan(file, block_reports):
         return PlacementChoice(ranked_nodes, reason=shortage)
     if shortage:  # the planner checks memory itself, and reports the option that needs least
         ranked_nodes, shortage = place_by_rank(tasks, candidates_by_task, roster, {}, 0)
@@ -177,6 +178,7 @@ def choose_placement(
         method,
         data_profiles,
         _candidate_profiles(candidates_by_task),
+        block_reports=block_reports,
         allowed_nodes=_candidate_names(candidates_by_task),
     )
     if not result.plans:

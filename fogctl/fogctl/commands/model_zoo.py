@@ -7,7 +7,6 @@ models and `init` need torch.
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,6 +15,7 @@ import typer
 
 from fog_common import config
 from fog_common.errors import ConfigError
+from fogctl.jobfile import add_working_directory_to_path
 from fogctl.session import Session, command
 from fogctl.show.output import format_bytes, format_literal
 
@@ -168,7 +168,7 @@ def init(
         raise ConfigError(
             f"the job runs the code of {job.model['import']}; if you trust it, pass --allow-model {job.model['import']}"
         )
-    _add_working_directory_to_path()
+    add_working_directory_to_path()
     try:
         from fog_learning.training.backends.base_weights import encode_full_model
         from fog_learning.training.backends.torch import TorchBackend
@@ -185,19 +185,13 @@ def init(
     session.out.result({"file": str(to), "size_bytes": len(content)}, [line])
 
 
-def _add_working_directory_to_path() -> None:
-    # In sys.path, "" stands for the working directory.
-    if "" not in sys.path:
-        sys.path.append("")  # last, so that a torch.py there is not taken for torch
-
-
 def _custom_model_facts(spec: ModelSpec) -> tuple[tuple[BlockFacts, ...], dict[str, str]]:
     """Measure the blocks of a custom model, whose module may also be in the working directory.
 
     Returns the blocks' sizes and costs, and for each block after which the model cannot be cut, the reason. Raises
     ConfigError if torch is missing.
     """
-    _add_working_directory_to_path()
+    add_working_directory_to_path()
     try:
         from fog_learning.models.build import build_module
         from fog_learning.models.module_cuts import survey_cuts

@@ -17,7 +17,7 @@ from fog_common.wire.api.plans import DryRun, PlannedTask
 from fog_common.wire.text import format_list
 from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sums import is_from_sums
-from fogctl.jobfile import NameOption, SetOption, read_job_spec
+from fogctl.jobfile import NameOption, SetOption, add_working_directory_to_path, read_job_spec
 from fogctl.session import Session
 from fogctl.show.output import format_bytes, format_duration, format_step_time, format_table
 from fogctl.show.row_movement import planned_movement_lines
@@ -42,22 +42,31 @@ def plan(
     file: Annotated[Path, typer.Argument(metavar="JOB", help="The job file.")],
     name: NameOption = None,
     sets: SetOption = None,
+    allow_model: Annotated[
+        list[str] | None,
+        typer.Option(metavar="MODULE", help="Let this Python module's code run here, to measure a model that is cut."),
+    ] = None,
 ) -> None:
     """Show where the coordinator would place a job's tasks now, without submitting it.
 
     The plan includes the predicted cost of a training step and the second-best placement.
     """
+    from fog_learning.core.registry import method_of
+    from fog_learning.validation.job_reader import job_from
     from foglearn import submission
 
     session.allow_plugin_methods()
     spec = read_job_spec(file, name=name, overrides=sets)
+    if allow_model:
+        add_working_directory_to_path()
     with session.client() as client:
-        reply = submission.plan(client, spec, session.out.note)
-    lines = _plan_lines(reply, takes_steps=not is_from_sums(spec.get("model") or {}))
+        reply = submission.plan(client, spec, session.out.note, allow_model or ())
+    is_cut = method_of(job_from(spec)).segments is not None
+    lines = _plan_lines(reply, takes_steps=not is_from_sums(spec.get("model") or {}), is_cut=is_cut)
     session.out.result(reply, [*lines, *(f"  {line}" for line in planned_movement_lines(spec, reply))])
 
 
-def _plan_lines(reply: DryRun, takes_steps: bool = True) -> Iterator[str]:
+def _plan_lines(reply: DryRun, takes_steps: bool = True, is_cut: bool = False) -> Iterator[str]:
     """Yield the lines to print.
 
     `reply.choice` is the best placement with its predicted costs. `reply.automatic` says that the job lets the
@@ -83,9 +92,10 @@ def _plan_lines(reply: DryRun, takes_steps: bool = True) -> Iterator[str]:
         unnamed_count = refusal.count - len(refusal.receivers)
         others = f" and {unnamed_count} more" if unnamed_count > 0 else ""
         yield f"  samples of {refusal.sender} do not go to {', '.join(refusal.receivers)}{others}: {refusal.why}"
-    if reply.checkpoint_bytes:  # known only for a large model
+    if reply.memory_bytes and (reply.checkpoint_bytes or is_cut):
         memory_texts = [f"{role} {memory_bytes / 1e6:.0f} MB" for role, memory_bytes in reply.memory_bytes.items()]
         yield f"  memory: {', '.join(memory_texts)}"
+    if reply.checkpoint_bytes:  # known only for a large model
         pending_updates_text = (
             f", and up to {reply.waiting_bytes / 1e6:.0f} MB more on the server for updates"
             if reply.waiting_bytes

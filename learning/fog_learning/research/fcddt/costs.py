@@ -16,7 +16,7 @@ the number of parameters below the cut.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import prod
 
 from msgspec.structs import replace
@@ -29,10 +29,14 @@ from fog_learning.core.costs.demands import (
     TRAINING_STEP_COST,
     Phase,
     Requirements,
-    activation_count,
     evaluation_phases,
     value_bytes,
-    worker_memory_bytes,
+)
+from fog_learning.core.costs.segments import (
+    onnx_front_memory_bytes,
+    root_extra_bytes,
+    segment_memory_bytes,
+    state_copies,
 )
 from fog_learning.core.costs.traffic import Traffic, TrafficEstimate, row_bytes, target_bytes
 from fog_learning.core.method import AUTO
@@ -49,7 +53,7 @@ def traffic_per_step(
     blocks = spec.facts()
     cut_values = prod(blocks[trunk_start - 1].output_shape)
     tail_values = prod(blocks[trunk_end - 1].output_shape) if plan.u_shaped else 0
-    front_bytes = value_bytes * sum(block.parameters for block in [*blocks[:trunk_start], *blocks[trunk_end:]])
+    front_bytes = value_bytes * _trained_parameters(spec, [*range(trunk_start), *range(trunk_end, len(blocks))])
     cut_row_bytes = row_bytes(cut_values, plan.wire, value_bytes)
     tail_row_bytes = row_bytes(tail_values, plan.wire, value_bytes)
     label_bytes = 0 if plan.u_shaped else target_bytes(spec.classes, value_bytes if regression else 0)
@@ -135,8 +139,8 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     trunk_flops = sum(block.flops for block in blocks[trunk_start:trunk_end])
     tail_flops = sum(block.flops for block in blocks[trunk_end:])
     # The tail's weights travel with the front's.
-    front_parameters = sum(block.parameters for block in [*blocks[:trunk_start], *blocks[trunk_end:]])
-    trunk_parameters = sum(block.parameters for block in blocks[trunk_start:trunk_end])
+    front_parameters = _trained_parameters(spec, [*range(trunk_start), *range(trunk_end, len(blocks))])
+    trunk_parameters = _trained_parameters(spec, range(trunk_start, trunk_end))
     bytes_per_value = value_bytes(job)
     activation_bytes = batch * row_bytes(prod(blocks[trunk_start - 1].output_shape), plan.wire, bytes_per_value)
     if plan.u_shaped:
@@ -200,11 +204,6 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     if not plan.takes_local_steps:
         head_start += (replace(backward_phases[-1], flops=0.0, ops=0.0),)
 
-    # The memory is estimated as fixed multiples of the activations and of the parameters (`copies`).
-    front_activations = 2 * batch * (activation_count(spec, 0, trunk_start) + activation_count(spec, trunk_end))
-    activation_copies = 2 if plan.is_front_frozen else 3
-    trunk_activations = activation_copies * total_rows * activation_count(spec, trunk_start - 1, trunk_end)
-    total_parameters = front_parameters + trunk_parameters
     return Requirements(
         title=f"cut after {spec.block_names[trunk_start - 1]}",
         settings={"cut": trunk_start},
@@ -221,18 +220,28 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
             *evaluation_phases(job, spec, "trunk", test_examples),
             Phase("trunk", flops=0.0, ops=0.0, saves=1),
         ),
-        memory={
-            "front": worker_memory_bytes(job, front_parameters, front_activations, copies=4),
-            "trunk": worker_memory_bytes(job, total_parameters, trunk_activations, copies=4 + _optimiser_copies(job)),
-        },
+        memory=_memory_by_role(job, plan, spec, total_rows),
     )
 
 
-def _optimiser_copies(job: JobFile) -> int:
-    """Return the size of the optimiser's state, in copies of the parameters."""
-    if job.train.optimizer != "sgd":
-        return 2
-    return 1 if job.train.momentum else 0
+def _memory_by_role(job: JobFile, plan: Plan, spec: ModelSpec, total_rows: int) -> dict[str, int]:
+    trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
+    on_nodes = [*range(trunk_start), *range(trunk_end, len(spec.block_names))]
+    # A front has its initial weights, the received ones, their gradients, and those again as a message.
+    front_copies = 2 if plan.is_front_frozen else 4 + plan.takes_local_steps * state_copies(job)
+    front_bytes = onnx_front_memory_bytes(job, prod(spec.shape_before(trunk_start))) or segment_memory_bytes(
+        job, spec, on_nodes, job.train.batch_size, front_copies, trains=not plan.is_front_frozen
+    )
+    # The trunk has the state of all blocks, that again as a checkpoint, and the gradients.
+    trunk_copies = 2 * state_copies(job) + 1
+    trunk_bytes = segment_memory_bytes(job, spec, range(trunk_start, trunk_end), total_rows, trunk_copies)
+    front_state_bytes = trunk_copies * value_bytes(job) * _trained_parameters(spec, on_nodes)
+    return {"front": front_bytes, "trunk": trunk_bytes + front_state_bytes + root_extra_bytes(job, spec)}
+
+
+def _trained_parameters(spec: ModelSpec, indices: Iterable[int]) -> int:
+    blocks = spec.facts()
+    return sum(blocks[index].parameters - blocks[index].frozen for index in indices)
 
 
 def _backward_phases(

@@ -16,7 +16,7 @@ front, N that of all fronts together, Z the shape of an example at the cut, and 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -24,6 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from fog_common.errors import OpError
+from fog_common.system.heap import return_freed_memory
 from fog_learning.core.backend import OpResult
 from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
@@ -69,6 +70,7 @@ class SplitModel:
     """The names of the tensors that the trunk sends to the nodes. All others keep their initial values there."""
     is_front_evaluating: bool
     """Whether a frozen front stays in evaluation mode, as a pretrained one does, or one with BatchNorm."""
+    modules: dict[str, nn.Module] = field(default_factory=dict)
 
 
 _split_models: WeakKeyDictionary[TensorBackend, SplitModel] = WeakKeyDictionary()
@@ -102,7 +104,13 @@ def split_model_of(backend: TensorBackend) -> SplitModel:
 
 def part_of(backend: TensorBackend, part: str) -> nn.Module:
     """Return the module of `front`, `trunk` or `tail`, in training mode."""
-    module = backend.models.module(*split_model_of(backend).block_ranges[part])
+    split = split_model_of(backend)
+    if (module := split.modules.get(part)) is None:
+        module = split.modules[part] = backend.models.build_module(*split.block_ranges[part]).to(backend.device)
+        if part == "trunk":  # every op brings the weights, so the module's own would only take memory
+            for parameter in filter(lambda parameter: parameter.requires_grad, module.parameters()):
+                parameter.data = parameter.new_zeros(()).expand(parameter.shape)
+            return_freed_memory()
     return module if module.training else module.train()
 
 

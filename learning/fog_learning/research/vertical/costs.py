@@ -30,10 +30,9 @@ from fog_learning.core.costs.demands import (
     TRAINING_STEP_COST,
     Phase,
     Requirements,
-    activation_count,
     value_bytes,
-    worker_memory_bytes,
 )
+from fog_learning.core.costs.segments import ACTIVATION_COPIES, root_extra_bytes, segment_memory_bytes, state_copies
 from fog_learning.core.costs.traffic import TrafficEstimate, row_bytes, target_bytes
 from fog_learning.core.method import AUTO
 from fog_learning.job.sections import JobFile
@@ -197,26 +196,23 @@ def _requirements_for_cut(
     checkpoint_phase = Phase(
         "junction", update_phase.flops, ops=0.0, saves=plan.round_steps / (plan.save_every or plan.round_steps)
     )
-    # The state is the weights, plus Adam's two moments or SGD's momentum.
-    if job.train.optimizer != "sgd":
-        state_copies = 3
-    elif job.train.momentum:
-        state_copies = 2
-    else:
-        state_copies = 1
-    parameter_copies = 2 + state_copies
-    # The factors 2 and 3 below are the assumed copies of the activations during a training step.
-    source_activations = 2 * batch_size * max(map(activation_count, branches))
-    junction_activations = (
-        3 * batch_size * (sum(sizes.features) + activation_count(spec, first_shared_block, bounds[1]))
-    )
+    # A task has its initial weights, their gradients, its state, and that again as a checkpoint.
+    copies = 2 + 2 * state_copies(job)
+    shared = _joint_spec(job, plan, spec, slots).shared
+    # The junction also has its layer and the sources' features, and receives all other parts to join them.
+    junction_values = copies * sizes.junction + ACTIVATION_COPIES * batch_size * sum(sizes.features) + sizes.parameters
     memory = {
-        "source": worker_memory_bytes(job, max(sizes.branches), source_activations, parameter_copies),
-        "junction": worker_memory_bytes(job, junction_parameters, junction_activations, parameter_copies),
+        "source": max(
+            segment_memory_bytes(job, branch, range(len(branch.block_names)), batch_size, copies) for branch in branches
+        ),
+        "junction": segment_memory_bytes(job, shared, range(bounds[1] - first_shared_block), batch_size, copies)
+        + value_bytes(job) * junction_values
+        + root_extra_bytes(job, spec),
     }
     if later_segment_flops:
-        segment_activations = 2 * batch_size * activation_count(spec, bounds[1])
-        memory["segment"] = worker_memory_bytes(job, max(sizes.segments[1:]), segment_activations, parameter_copies)
+        memory["segment"] = max(
+            segment_memory_bytes(job, spec, range(*span), batch_size, copies) for span in pairwise(bounds[1:])
+        )
     return Requirements(
         title=f"sources joined before {spec.block_names[first_shared_block]}",
         settings=plan.cut_setting(),
