@@ -1,10 +1,10 @@
 """Records what simulated fleets have on their disks in the middle of tiny jobs, for test_checkpoints.py.
 
-    python tests/compat/record_checkpoints.py [NAME ...]
+    PYTHONPATH=tests python tests/compat/record_checkpoints.py [NAME ...]
 
 It writes checkpoints/vFORMAT/NAME.xz with the code of this checkout, and never replaces a file. Run it before `FORMAT`
 is raised. A recording is msgpack of plain values, and includes its job file, so a later change of JOBS does not affect
-it.
+it. Commit 11be9a0f7 made `fcddt-adam` and the recordings with a custom module.
 """
 
 from __future__ import annotations
@@ -68,6 +68,13 @@ _LEARNER: Final[Section] = {
     "data": None,
     "train": {"rounds": 4},
 }
+_ADAM: Final[Section] = {"rounds": 4, "batch_size": 16, "lr": 0.01, "optimizer": "adam", "dtype": "float64"}
+_CUT_MODULE: Final[Section] = {"name": "fcddt", "cut": "early", "round_steps": 2}
+_MODULE: Final[Section] = {
+    "model": {"import": "compat.recorded_module:Network"},
+    "train": {**_TRAIN, "dtype": "float64"},
+}
+"""In float64 the rounding of another processor does not show. The reference release could not run this module."""
 
 JOBS: Final[dict[str, Section]] = {
     "fedavg": {"method": _FEDAVG},
@@ -118,6 +125,14 @@ JOBS: Final[dict[str, Section]] = {
         "method": {"name": "fcddt", "cut": 1, "round_steps": 4, "sync_every": 2, "u_shaped": True},
         "model": {"name": "mlp", "hidden": [4, 4]},
     },
+    "fcddt-adam": {
+        "method": {"name": "fcddt", "cut": 2, "round_steps": 2},
+        "model": {"name": "mlp", "hidden": [4, 4, 4]},
+        "train": _ADAM,
+    },
+    "fcddt-module": {"method": _CUT_MODULE, **_MODULE},
+    "fcddt-module-frozen": {"method": {**_CUT_MODULE, "backward": "frozen_front"}, **_MODULE},
+    "fcddt-module-u-shaped": {"method": {**_CUT_MODULE, "sync_every": 2, "u_shaped": True}, **_MODULE, "train": _ADAM},
     "fpl": {"method": {"name": "fpl", "round_steps": 2}, **_VIEWS},
     "split": {"method": {"name": "split", "round_steps": 2}, **_VIEWS},
 }
@@ -291,9 +306,10 @@ def _live_backend(job: Any, slots: dict[str, int], roster_size: int) -> Any:
     """The ops of a live worker. Those of the simulator keep the values behind sketches in memory, where no recording
     has them.
     """
-    backend, costs = torch_backend(job, slots, roster_size)
+    allowed = ("compat.recorded_module",)
+    backend, costs = torch_backend(job, slots, roster_size, allowed)
     if isinstance(backend, TorchBackend):
-        backend = TorchBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True)
+        backend = TorchBackend(job, slots, roster_size, device="cpu", threads=1, evaluates=True, allow_models=allowed)
     return backend, costs
 
 

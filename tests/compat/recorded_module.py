@@ -1,0 +1,29 @@
+"""The custom module of the recorded checkpoints. The recordings need this file as it is."""
+
+import math
+
+import torch
+from torch import nn
+
+
+class Residual(nn.Module):
+    def __init__(self, width):
+        super().__init__()
+        self.linear, self.norm = nn.Linear(width, width), nn.LayerNorm(width)
+
+    def forward(self, x):
+        return x + torch.tanh(self.norm(self.linear(x)))
+
+
+class Network(nn.Module):
+    """Its `forward` computes between the blocks, so a release must also agree on which side of a cut does that."""
+
+    def __init__(self, input_shape, classes):
+        super().__init__()
+        self.stem = nn.Linear(math.prod(input_shape), 4)
+        self.early, self.late = Residual(4), Residual(4)
+        self.head = nn.Linear(4, classes)
+
+    def forward(self, x):
+        x = self.early(torch.tanh(self.stem(x.flatten(1))))
+        return self.head(torch.tanh(self.late(torch.tanh(x))))
