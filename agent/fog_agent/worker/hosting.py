@@ -99,6 +99,7 @@ def _cached_program(
     compressed: bool,
     checkpoint_every_s: float,
     replicate_first: bool,
+    paces_replicas: bool,
 ) -> Program:
     """Build a Program, the description of a learning method from which a host runs its tasks.
 
@@ -130,6 +131,7 @@ def _cached_program(
         checkpoints_sent_models,
         checkpoint_interval_s=checkpoint_every_s,
         replicate_first=replicate_first,
+        paces_replicas=paces_replicas,
     )
 
 
@@ -153,6 +155,7 @@ def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
         compressed=job.compression is not None,
         checkpoint_every_s=job.checkpoint_every_s,
         replicate_first=job.privacy.forbids_repeated_rounds,
+        paces_replicas=method.paces_replicas(job),
     )
 
 

@@ -78,7 +78,7 @@ def continue_if_ready(now: float, job: Job, fleet_state: FleetState) -> None:
     root_node = root.node if root is not None else ""
     if any(
         _is_awaited(now, job, name, name == root_node, fleet_state.node_table, fleet_state.rules)
-        for name in job.participants()
+        for name in job.occupied_nodes()
     ):
         return
     job.paused_s = job.total_paused_s(now)

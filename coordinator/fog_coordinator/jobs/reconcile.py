@@ -187,7 +187,7 @@ class Reconciler:
                     fleet_state.log(now, job, base_line)
             for log_line in flattened_column_warnings(job, fleet_state.node_table):
                 fleet_state.log(now, job, log_line)
-            node_count = len(job.participants())
+            node_count = len(job.occupied_nodes())
             if skipped_nodes:
                 passed = f"{node_count - len(skipped_nodes)} of {node_count} nodes, without {', '.join(skipped_nodes)}"
             else:

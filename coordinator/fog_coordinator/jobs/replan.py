@@ -71,7 +71,8 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
     # worker processes, identified by their incarnation numbers, must be replaced.
     if job.planned_settings and better_plan.settings != job.planned_settings:
         job.planned_settings = dict(better_plan.settings)
-        job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
+        workers = workers_of(job, node_table, job.participants())
+        job.stale_incarnations = {name: worker.incarnation for name, worker in workers.items()}
     job.memory_needs = {**job.memory_needs, **better_plan.memory}
     for assignment in job.assignments:
         node = nodes_by_name.get(better_plan.node_by_task.get(assignment.task, ""))

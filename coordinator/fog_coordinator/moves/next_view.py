@@ -70,7 +70,7 @@ def update_table(
         # The coordinator may have lost its record of an instance that still runs. That is not a new instance.
         if assignment.incarnation and runs_last_instance(job, assignment, node_table.get(assignment.node)):
             assignment.last_instance = (assignment.node, assignment.incarnation)
-    update_replica_holders(now, job, node_table, rules)
+    log_lines += update_replica_holders(now, job, node_table, rules, busy)
     job.row_terms = row_terms(job, node_table)
     # A task that stays live becomes a new instance when it must ask another node for its checkpoint.
     has_new_instance = any(_is_new_instance(assignment) for assignment in assignments)

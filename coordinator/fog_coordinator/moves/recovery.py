@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import Struct, convert
 
+from fog_coordinator.placement.replica_costs import has_costly_replicas
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node_table import NodeTable
@@ -79,7 +80,8 @@ def plan_recovery(
     children keep the inputs that they gave it. So may the evaluator, which has no state. Any other task that has run
     needs a replica of its checkpoint. If none was ever made it restarts from scratch, a stateful task only after the
     longer `orphan_after_s`. A training task that needs no data set (`dataless_slot`) waits that long even with a
-    replica, because its TaskLog, the data that it stores apart from checkpoints, stays on its node.
+    replica, because its TaskLog, the data that it stores apart from checkpoints, stays on its node. So does a root
+    whose holder is not sent every checkpoint, if moving would repeat rounds.
     """
     can_restart_fresh = assignment.binding == "tree" or assignment.role == job.evaluator_role
     if assignment.has_run and any(job.checkpoints.get(assignment.task, {}).values()):
@@ -87,7 +89,12 @@ def plan_recovery(
         source = newest_holder(replicas)
         if not source and not can_restart_fresh:
             return RecoveryPlan(None)
-        wait_s = rules.orphan_after_s if assignment.dataless_slot else rules.move_after_s
+        is_replica_behind = (
+            has_costly_replicas(job)
+            and source != job.spare_node
+            and replicas.get(source, 0) < newest_label(job, assignment)
+        )
+        wait_s = rules.orphan_after_s if assignment.dataless_slot or is_replica_behind else rules.move_after_s
         return RecoveryPlan(gone_since + wait_s, source, replicas.get(source, 0))
     would_lose_state = assignment.has_run and assignment.stateful and not can_restart_fresh
     return RecoveryPlan(gone_since + (rules.orphan_after_s if would_lose_state else rules.move_after_s))

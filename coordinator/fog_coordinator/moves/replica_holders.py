@@ -9,8 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
 
+from fog_common.wire.api.states import OFFLINE
 from fog_coordinator.placement.disk_space import replica_holder_rank
-from fog_coordinator.placement.eligible import may_hold_replicas
+from fog_coordinator.placement.eligible import may_hold_replicas, record_refusal, worker_refusal
+from fog_coordinator.placement.node_selection import best_node
+from fog_coordinator.placement.replica_costs import (
+    has_costly_replicas,
+    may_need_spare,
+    possible_successors,
+    replica_cost,
+)
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import worker_of
@@ -18,10 +26,13 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.timeouts import Rules
 
 
-def update_replica_holders(now: float, job: Job, node_table: NodeTable, rules: Rules) -> None:
-    """Bring `job.replica_holders` up to date. They stay as they are while no task runs.
+def update_replica_holders(
+    now: float, job: Job, node_table: NodeTable, rules: Rules, busy: Mapping[str, str]
+) -> list[str]:
+    """Bring `job.replica_holders` up to date, and return lines for the job's log.
 
-    A node counts as lost only after it has been absent for `rules.move_after_s`.
+    Once the job has begun, the holders stay as they are while no task runs. A node counts as lost only after it has
+    been absent for `rules.move_after_s`. `busy` maps each occupied node to the other job that occupies it.
     """
 
     def is_running(assignment: Assignment) -> bool:
@@ -34,9 +45,11 @@ def update_replica_holders(now: float, job: Job, node_table: NodeTable, rules: R
             name in recently_changed or is_running(assignment) for assignment in job.assignment_index.on_node(name)
         )
 
-    def bandwidth(name: str) -> float:
-        node = node_table.get(name)
-        return (node.profile.bandwidth_bytes_s or 0.0) if node else 0.0
+    def is_spare_usable(name: str) -> bool:
+        if (node := node_table.get(name)) is None or node.leaving or name in busy:
+            return False
+        record_refusal(node, job)
+        return not worker_refusal(node, job) and (node.state != OFFLINE or name in recently_changed)
 
     # A holder that has only just gone or returned is kept for now. `since` is when the node entered its state.
     recently_changed = {
@@ -44,15 +57,98 @@ def update_replica_holders(now: float, job: Job, node_table: NodeTable, rules: R
         for name in job.replica_holders.values()
         if (node := node_table.get(name)) and now - node.since < rules.move_after_s
     }
-    if any(map(is_running, job.assignments)):
-        job.replica_holders = choose_replica_holders(
+
+    def choose_for_root(root: Assignment) -> dict[str, str]:
+        holder = _choose_successor(
             job,
-            is_usable,
-            lambda name, role: may_hold_replicas(node_table.get(name), role, job),
-            _refusing_nodes(job, node_table),
-            bandwidth,
-            lambda name: replica_holder_rank(node_table.get(name), job),
+            root,
+            node_table,
+            busy,
+            lambda name: is_usable(name) if job.assignment_index.on_node(name) else is_spare_usable(name),
+            _refusing_nodes(job, node_table).get(root.task, ()),
         )
+        return {root.task: holder} if holder else {}
+
+    root = job.assignment_of(job.root)
+    old_holder, old_spare = job.replica_holders.get(job.root, ""), job.spare_node
+    if not any(map(is_running, job.assignments)):
+        # A spare's worker starts with the others, so that the first rounds do not go without a replica.
+        if root is not None and not job.is_in_progress and may_need_spare(job):
+            job.replica_holders = choose_for_root(root)
+    elif root is None or not has_costly_replicas(job):
+        job.replica_holders = _choose_among_tasks(job, node_table, is_usable, _refusing_nodes(job, node_table))
+    elif root.incarnation or old_holder == root.node:  # otherwise the holder may have the only checkpoint that is left
+        job.replica_holders = choose_for_root(root)
+    holder = job.replica_holders.get(job.root, "")
+    if old_spare and holder != old_spare:  # it deletes the job's files with its worker
+        job.checkpoints.get(job.root, {}).pop(old_spare, None)
+    if root is None or not root.incarnation or (root.has_run and holder == old_holder):
+        return []
+    return _describe_costly_replicas(job, root, holder)
+
+
+def _describe_costly_replicas(job: Job, root: Assignment, holder: str) -> list[str]:
+    if (cost := replica_cost(job)) is None or not cost.is_costly:
+        return []
+    if not holder:
+        return [f"{root.task} has no replicas, because no other node could take it over"]
+    pace = f", about every {cost.rounds_apart} rounds" if holder != job.spare_node and cost.rounds_apart > 1 else ""
+    return [f"{holder} gets the replicas of {root.task}, of {cost.replica_bytes / 1e6:.0f} MB each{pace}"]
+
+
+def planned_root_holder(job: Job, node_table: NodeTable, busy: Mapping[str, str]) -> str:
+    """Return the node that would hold the root's replicas if this placed job began now, or '' if none would."""
+    root = job.assignment_of(job.root)
+    if root is not None and has_costly_replicas(job):
+        return _choose_successor(job, root, node_table, busy, lambda name: True, ())
+    return _choose_among_tasks(job, node_table, lambda name: True, {}).get(job.root, "")
+
+
+def _choose_successor(
+    job: Job,
+    root: Assignment,
+    node_table: NodeTable,
+    busy: Mapping[str, str],
+    is_usable: Callable[[str], bool],
+    refusers: Collection[str],
+) -> str:
+    """Return the holder of a root's costly replicas: a node that could take over, or '' if there is none.
+
+    A spare is best, because it takes nothing from a link that trains. The current holder stays for as long as it is
+    usable, even if it is short of memory for a while, but a holder with a task gives way to a spare.
+    """
+    holder = job.replica_holders.get(root.task, "")
+    if holder in (root.node, *refusers) or not (
+        may_hold_replicas(node_table.get(holder), root.role, job) and is_usable(holder)
+    ):
+        holder = ""
+    if holder and not job.assignment_index.on_node(holder):
+        return holder
+    nodes = possible_successors(job, root, (node for node in node_table if node.node not in refusers), busy)
+    spares = (node for node in nodes if not job.assignment_index.on_node(node.node))
+    if (spare := best_node(spares, job.roster, site=root.site)) is not None:
+        return spare.node
+    names = {node.node for node in nodes}
+    return holder or _choose_among_tasks(job, node_table, lambda name: name in names and is_usable(name), {}).get(
+        root.task, ""
+    )
+
+
+def _choose_among_tasks(
+    job: Job, node_table: NodeTable, is_usable: Callable[[str], bool], refusers: Mapping[str, Collection[str]]
+) -> dict[str, str]:
+    def bandwidth(name: str) -> float:
+        node = node_table.get(name)
+        return (node.profile.bandwidth_bytes_s or 0.0) if node else 0.0
+
+    return choose_replica_holders(
+        job,
+        is_usable,
+        lambda name, role: may_hold_replicas(node_table.get(name), role, job),
+        refusers,
+        bandwidth,
+        lambda name: replica_holder_rank(node_table.get(name), job),
+    )
 
 
 def choose_replica_holders(

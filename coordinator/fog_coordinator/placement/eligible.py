@@ -448,13 +448,13 @@ class _OccupiedNodes(Mapping[str, str]):
         self._max_jobs = max_jobs
 
     def __getitem__(self, node: str) -> str:
-        names = [job.id for job in self._jobs if job.involves(node)]
+        names = [job.id for job in self._jobs if job.occupies(node)]
         if len(names) < self._max_jobs:
             raise KeyError(node)
         return names[-1]
 
     def __iter__(self) -> Iterator[str]:
-        workers = Counter(node for job in self._jobs for node in job.participants())
+        workers = Counter(node for job in self._jobs for node in job.occupied_nodes())
         return iter(sorted(node for node, count in workers.items() if count >= self._max_jobs))
 
     def __len__(self) -> int:

@@ -68,7 +68,7 @@ def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[
     """Return the nodes whose workers have not answered yet, and the problems found so far as messages for the user."""
     pending: list[PendingNode] = []
     refusals: list[tuple[str, str]] = []
-    for name in sorted(job.participants()):
+    for name in sorted(job.occupied_nodes()):
         node = node_table.get(name)
         # A node is leaving if it is being drained of its tasks, or has announced that it shuts down.
         if node is None or node.state == OFFLINE or node.leaving:

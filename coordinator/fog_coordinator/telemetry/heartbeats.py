@@ -356,6 +356,8 @@ class HeartbeatHandler:
         )
         if job.serving is not None and job.serving.rollout is not None:
             job.serving.rollout.on_worker_crashed(node.node, reason, worker.given_up)
+        if node.node == job.spare_node:
+            return
         # A job that has begun earlier or that serves a model survives any number of crashes.
         if job.state == PREPARING and not (job.is_in_progress or job.serves) and count >= MAX_CRASHES:
             job.problems = [truncate_text(f"{node.node}: its worker ended {count} times: {reason}")]

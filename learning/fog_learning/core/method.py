@@ -453,6 +453,16 @@ class Method(Struct, frozen=True):
             if role.bound == "slot" or role.rates or (role.name == self.root and job.evaluation.at_root)
         ]
 
+    @property
+    def root_holds_all_state(self) -> bool:
+        """Whether the method cuts a model whose root keeps all weights, so that the other tasks have nothing to lose."""
+        others_have_state = self.lockstep or any(role.stateful for role in self.roles if role.name != self.root)
+        return self.segments is not None and not others_have_state
+
+    def paces_replicas(self, job: JobFile) -> bool:
+        """Whether the root's replicas may be rarer than its checkpoints. A `checkpoint` section sets the pace of both."""
+        return self.root_holds_all_state and job.checkpoint is UNSET and not job.privacy.forbids_repeated_rounds
+
     def role(self, name: str) -> Role:
         return next(role for role in self.roles if role.name == name)
 

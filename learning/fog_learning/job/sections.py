@@ -755,7 +755,9 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     section is left out, the next model is what `aggregation` gives.
     """
     checkpoint: Checkpointing | UnsetType = UNSET
-    """Fewer checkpoints, to spare SD cards. If the section is left out, every round has one."""
+    """Fewer checkpoints, to spare SD cards. If the section is left out, every round has one, but `fcddt` sends large
+    replicas less often.
+    """
     retrain: Retrain | UnsetType = UNSET
     """Start from an earlier version of the model, whether it is built in, a Learner's or a Flower client's. `fogctl
     loop` sets this in each cycle.

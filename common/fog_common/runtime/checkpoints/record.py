@@ -87,6 +87,10 @@ class Program(Struct, frozen=True):
     """Whether messages that follow a checkpoint also wait for its replica, so that no task is ever restored to a state
     older than what it has sent (ADR 66).
     """
+    paces_replicas: bool = False
+    """Whether large replicas are sent less often than checkpoints are written (see `replicas.pacing`). The root must be
+    the only task that has any.
+    """
 
     def may_send(self, sender: str, role: str) -> bool:
         return self.talks_to is None or role in self.talks_to.get(sender, ())

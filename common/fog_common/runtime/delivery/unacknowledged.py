@@ -111,22 +111,28 @@ class HostOutbox:
 
     # -- sending ---------------------------------------------------------------------------
 
-    def send(self, now: float, task: str, send: Send, to: Address) -> None:
-        """Send a task's message, and cancel the older ones that its `latest` or `newest` makes obsolete."""
+    def send(self, now: float, task: str, send: Send, to: Address) -> int:
+        """Send a task's message, and cancel the older ones that its `latest` or `newest` makes obsolete.
+
+        Return the bytes of its tensors.
+        """
         if send.latest:
             self.cancel_superseded(task, send.message, {send.to})
         self.messaged_nodes.add(to.node)
         key = self._register(task, send, send.latest, send.to)
         if send.newest:
             self._keep_newest(key, send)
+        bytes_before = self.ideal_bytes
         content = self._build_content(now, key, task, send.to, send.message, deferred=send.defer_s > 0.0)
         description = f"{type(send.message).__name__} to {send.to}"
         self._try_send(key, task, description, partial(self.endpoint.send, now, to, content, defer_s=send.defer_s))
+        return self.ideal_bytes - bytes_before
 
-    def broadcast(self, now: float, task: str, broadcast: Broadcast, scope: str, members: dict[str, Address]) -> None:
+    def broadcast(self, now: float, task: str, broadcast: Broadcast, scope: str, members: dict[str, Address]) -> int:
         """Publish a task's message once for all `members`, which maps nodes to addresses.
 
-        `scope` is a site (a local network), or `all` if the message must reach other sites.
+        `scope` is a site (a local network), or `all` if the message must reach other sites. Return the bytes of its
+        tensors.
         """
         key = self._register(task, broadcast, broadcast.latest, broadcast.role)
         self._unacked_members[key] = set(members)
@@ -136,6 +142,7 @@ class HostOutbox:
         self.ideal_broadcast_bytes += self.ideal_bytes - bytes_before
         publish = partial(self.endpoint.broadcast, now, scope, broadcast.role, list(members.values()), content)
         self._try_send(key, task, f"{type(broadcast.message).__name__} to every {broadcast.role}", publish)
+        return self.ideal_bytes - bytes_before
 
     def send_to_host(
         self, now: float, address: Address, message: HostMessage, blobs: tuple[Blob, ...] = ()

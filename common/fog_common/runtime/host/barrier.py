@@ -71,9 +71,10 @@ class CheckpointBarrier:
     - Held commands leave in their original order, and never before the checkpoints that precede them are durable.
     - After a crash, the task continues from its last durable record and performs the commands in it again.
 
-    Two options change the phases:
+    Three options change the phases:
 
     - With `Program.replicate_first`, held commands wait for the replica as well.
+    - With `Program.paces_replicas`, a large checkpoint that its holder cannot afford is safe once it is durable.
     - With `Program.checkpoint_interval_s`, a checkpoint of the root that comes too early is *deferred*: it stays in
       memory and holds nothing back. The newest one is written when the interval has passed, or when the root finishes,
       moves or is stopped. After a crash the root then goes back further, as it does when it continues from a replica.
@@ -96,6 +97,8 @@ class CheckpointBarrier:
                         command = self._outbound.add_to_spool(task, command)  # noqa: PLW2901
                     if isinstance(command, Finish) and task.deferred_checkpoint is not None:
                         self.flush(now)
+                    if isinstance(command, Finish):
+                        host_state.replication.pacing.on_training_ended(now)
                     if isinstance(command, Finish) and task.stopping and not command.why:
                         for record in task.machine.unlisted_rounds():
                             task.closed_rounds.add(record)
@@ -311,7 +314,7 @@ class CheckpointBarrier:
         """Handle the acknowledgement of a message by `node`. A replica is acknowledged once it is on the disk."""
         host_state = self._host_state
         self._on_settled(now, key, node, accepted=True)
-        if (replica := host_state.replication.on_acked(key, node)) is not None:
+        if (replica := host_state.replication.on_acked(now, key, node)) is not None:
             task, label = replica
             host_state.problems.pop(task, None)
             if task == host_state.table.root:
@@ -336,9 +339,11 @@ class CheckpointBarrier:
             self._continue_without_replica(now, task, node, printable(reason, 200))
 
     def on_timer(self, now: float) -> None:
-        """Write a deferred checkpoint that is due, and stop waiting for replicas that make no progress."""
+        """Write a checkpoint and send a replica that are due, and stop waiting for replicas that make no progress."""
         if now >= self.flush_at:
             self.flush(now)
+        if self._host_state.replication.pacing.take_due(now):
+            self._send_replicas(now)
         for task, node in self._host_state.replication.take_overdue(now):
             self._continue_without_replica(now, task, node, "it does not accept them")
 

@@ -404,6 +404,7 @@ class Host:
         earliest = self.endpoint.next_timer()
         checkpoint_timer = min(
             self._host_state.replication.timeouts.next_timer(),
+            self._host_state.replication.pacing.wake_at,
             self._host_state.fetches.timeouts.next_timer(),
             self._barrier.flush_at,
         )

@@ -168,6 +168,8 @@ class InboundRouter:
         # Keep the blobs for a while, so that they need not cross the network again if the message is repeated.
         if content.blobs and role and not isinstance(message, RowMessage):
             host_state.recent_blobs.add(content.sender, content.blobs, host_state.endpoint.link_is_slow)
+        if content.blobs:
+            host_state.replication.pacing.count((envelope.node,), sum(meta.size for meta in content.blobs))
         if content.blobs and host_state.table.holds_replicas_of(content.sender):
             host_state.expected_replica_blobs[content.sender] = {meta.digest for meta in content.blobs}
         for target in targets:

@@ -108,7 +108,8 @@ class OutboundRouter:
     def _send_remote(self, now: float, name: str, send: Send, to: Address) -> None:
         """Send a message to another node, unless it carries data rows that may not go there."""
         if not self._withhold_if_forbidden(now, name, send, to.node):
-            self._host_state.outbox.send(now, name, send, to)
+            size_bytes = self._host_state.outbox.send(now, name, send, to)
+            self._host_state.replication.pacing.count((to.node,), size_bytes)
 
     def _withhold_if_forbidden(self, now: float, name: str, send: Send, to: str) -> bool:
         """Return whether the message has raw training rows that may not go to the node `to`, and record it if so."""
@@ -154,7 +155,8 @@ class OutboundRouter:
             return
         within_site = all(address.site == host_state.me.site for address in members.values())
         scope = host_state.me.site if within_site else topics.ALL_SITES
-        host_state.outbox.broadcast(now, name, with_blobs, scope, members)
+        size_bytes = host_state.outbox.broadcast(now, name, with_blobs, scope, members)
+        host_state.replication.pacing.count(members, size_bytes)
 
     def _finish(self, now: float, task: RunningTask, finish: Finish) -> None:
         """End the task. A root first collects the nodes' personalised models, if the job has any."""

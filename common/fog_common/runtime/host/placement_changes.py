@@ -64,6 +64,7 @@ class PlacementHandler:
         old_table = host_state.table
         host_state.table = PlacementTable(host_state.me, host_state.incarnation, placement)
         host_state.outbox.on_new_table()
+        host_state.replication.pacing.set_holder(host_state.table.replica_holder(placement.root))
         peers = host_state.table.peers
         host_state.clock_anchor = (now, desired.age_s)  # the same moment on the host's clock and on the job's
         host_state.acknowledge_rounds(desired.stored_rounds)  # the root may forget those the coordinator has stored

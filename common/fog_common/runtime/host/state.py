@@ -223,7 +223,7 @@ class HostState:
         self.outbox = HostOutbox(endpoint, self.codec)
         self.sessions = IngressSessions(endpoint, self.outbox)
         """The sessions of clients that run no task, but may send requests to the job."""
-        self.replication = Replication(self.outbox, refs.blobs, checkpoint_index)
+        self.replication = Replication(self.outbox, refs.blobs, checkpoint_index, program.paces_replicas)
         self.fetches = CheckpointFetcher(self.outbox)
         self.undelivered = UndeliveredMessages()
         self.table = PlacementTable(me, incarnation)

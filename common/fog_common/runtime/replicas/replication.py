@@ -13,6 +13,7 @@ from fog_common.runtime.delivery.unacknowledged import HostOutbox, MessageKey
 from fog_common.runtime.placement_table import PlacementTable
 from fog_common.runtime.refs import BlobTable
 from fog_common.runtime.replicas.deltas import build_replica_message, replica_of
+from fog_common.runtime.replicas.pacing import ReplicaPacing
 from fog_common.runtime.replicas.timeouts import ProgressTimeouts
 from fog_common.wire.types import MAX_ITEMS
 
@@ -23,8 +24,8 @@ class Replication:
     A replica goes through these phases:
 
     1. *Waiting.* The checkpoint is durable here. It waits while an earlier replica of the task is in flight, while the
-       holder has no address, or while a broadcast is already bringing the holder some of the same blobs. A newer
-       checkpoint replaces a waiting one.
+       holder has no address, while its link rests (see `replicas.pacing`), or while a broadcast is already bringing the
+       holder some of the same blobs. A newer checkpoint replaces a waiting one.
     2. *In flight.* The message has been sent. The phase ends when the holder acknowledges or refuses it, or when it is
        cancelled because the table has changed or the task has left.
     3. *Confirmed.* The replica is on the holder's disk, so the next one may be sent as a delta against it.
@@ -41,7 +42,7 @@ class Replication:
     None of this state is durable. After a crash the host enqueues the checkpoint that it restores.
     """
 
-    def __init__(self, outbox: HostOutbox, blobs: BlobTable, checkpoint_index: CheckpointIndex) -> None:
+    def __init__(self, outbox: HostOutbox, blobs: BlobTable, checkpoint_index: CheckpointIndex, paced: bool) -> None:
         self._outbox = outbox
         """Sends the messages. Its `endpoint` transfers their blobs, and counts the acknowledged bytes."""
         self._blobs = blobs
@@ -53,6 +54,7 @@ class Replication:
         self._refusing_holders: dict[str, dict[str, int]] = {}
         """For each task, the holders that store no replicas, with the view in which each refused (0 for a timeout)."""
         self.timeouts = ProgressTimeouts(self._acked_bytes)
+        self.pacing = ReplicaPacing(paced)
 
     def enqueue(self, record: CheckpointRecord) -> None:
         """Remember a checkpoint whose replica may not have arrived.
@@ -83,6 +85,9 @@ class Replication:
         `resend` cancels a replica in flight, which may have been lost with its receiver when the table changed. Return
         whether the host must wait for the holder's acknowledgement before it treats the checkpoint as safe from loss.
         """
+        is_repeated = resend and self.has_unconfirmed(record.task)
+        if not is_repeated and self.pacing.skips(table, record):
+            return False
         self._waiting.pop(record.task, None)
         if resend:
             self._cancel(record.task)
@@ -95,11 +100,12 @@ class Replication:
             return False
         return replica_holder not in self.refusing_holders(record.task)
 
-    def on_acked(self, key: MessageKey, node: str) -> tuple[str, int] | None:
+    def on_acked(self, now: float, key: MessageKey, node: str) -> tuple[str, int] | None:
         """Handle an acknowledgement. Return (task, label) if the message was a replica, and None otherwise."""
         if (record := self._in_flight.pop(key, None)) is None:
             return None
         self.timeouts.end(record.task)
+        self.pacing.on_acked(now)
         self._last_confirmed[record.task] = node, record
         self._refusing_holders.get(record.task, {}).pop(node, None)
         return record.task, record.label
@@ -162,6 +168,8 @@ class Replication:
         if self._refusing_holders.get(task, {}).get(replica_holder) == table.view:
             del self._waiting[task]
             return False
+        if self.pacing.rests(now, table):
+            return True
         if replica_holder not in self.refusing_holders(task):
             self.timeouts.start(now, task, replica_holder)
         address = table.address_of(replica_holder)
@@ -185,6 +193,7 @@ class Replication:
                 self.timeouts.end(task)
                 return False
             self._in_flight[key] = record
+            self.pacing.on_sent(now)
         return True
 
     def _older_unreplicated(self, record: CheckpointRecord, replica_holder: str) -> CheckpointRecord | None:

@@ -64,6 +64,7 @@ from fog_coordinator.state.jobs.usage import MAX_METERS_PER_NODE, SentMeter, Tra
 from fog_coordinator.state.serving.served import DECODER_BYTES, NodeMemory, ServingJobState
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.core.method import Method
+from fog_learning.core.registry import METHODS
 from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import rounds_of
@@ -405,8 +406,11 @@ class Job(Struct, dict=True):
     def is_torch_free(self, node: str, roles: Collection[str]) -> bool:
         """Whether the node's worker can do without torch.
 
-        `roles` are those of the node's tasks. If it has none, the tasks for which it is the successor count.
+        `roles` are those of the node's tasks. If it has none, the tasks for which it is the successor or the spare
+        count.
         """
+        if not roles and node == self.spare_node:
+            roles = (self.root_role,)
         roles_to_run = roles or (assignment.role for assignment in self.assignments if assignment.successor == node)
         return all(role in self.torch_free_roles for role in roles_to_run)
 
@@ -441,6 +445,17 @@ class Job(Struct, dict=True):
             for node in labels_by_node:
                 tasks.setdefault(node, set()).add(task)
         return tasks
+
+    @property
+    def root_holds_all_state(self) -> bool:
+        """See `Method.root_holds_all_state`."""
+        return self.method in METHODS and METHODS[self.method].root_holds_all_state
+
+    @property
+    def spare_node(self) -> str:
+        """The node that runs a worker only to hold the root's replicas and to take over, or ''."""
+        holder = self.replica_holders.get(self.root, "")
+        return holder if holder and not self.occupies(holder) and self.root_holds_all_state else ""
 
     @property
     def root(self) -> str:
@@ -490,6 +505,11 @@ class Job(Struct, dict=True):
         )
 
     def participants(self) -> set[str]:
+        """Return the nodes that run a worker of this placed job: those that it occupies, and its spare."""
+        nodes = self.occupied_nodes()
+        return nodes | {self.spare_node} if nodes and self.spare_node else nodes
+
+    def occupied_nodes(self) -> set[str]:
         """Return the nodes that have a task of this placed job, are the source of a checkpoint, or are a successor."""
         if self.state not in PLACED_STATES:
             return set()
@@ -506,6 +526,10 @@ class Job(Struct, dict=True):
 
     def involves(self, node: str) -> bool:
         """Whether the node is one of the participants."""
+        return self.occupies(node) or (self.state in PLACED_STATES and node == self.spare_node)
+
+    def occupies(self, node: str) -> bool:
+        """Whether the node is one of `occupied_nodes`. A spare is not, because it gives way to other jobs."""
         if self.state not in PLACED_STATES:
             return False
         for assignment in self.assignment_index.involving(node):

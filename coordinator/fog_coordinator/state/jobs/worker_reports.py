@@ -41,8 +41,11 @@ def worker_of(job: Job, node: Node | None) -> WorkerState | None:
 
 
 def workers_of(job: Job, node_table: NodeTable, nodes: Iterable[str] | None = None) -> dict[str, WorkerState]:
-    """Return the last report of the job's worker on each of `nodes`, in order of name. None means all its nodes."""
-    names = sorted(job.participants() if nodes is None else nodes)
+    """Return the last report of the job's worker on each of `nodes`, in order of name.
+
+    None means the nodes that the job occupies, so that a spare has no say in what the job begins with.
+    """
+    names = sorted(job.occupied_nodes() if nodes is None else nodes)
     return {name: worker for name in names if (worker := worker_of(job, node_table.get(name))) is not None}
 
 
