@@ -139,7 +139,12 @@ def grace_deadline(job: Job, assignment: Assignment, node: Node, gone_since: flo
     The wait is twice the time that the job's last worker took to start on that node, because torch loads more slowly on
     a machine that is busy restarting. It is at least `rules.return_s` and at most `MAX_RETURN_WAIT_S`, but a node
     behind a bad link gets longer.
+
+    The front of a cut model gets only `rules.return_s`. It has no work to lose and rejoins at any step, while all other
+    nodes stand still for as long as it counts as live.
     """
+    if job.root_holds_all_state:
+        return gone_since + rules.return_s
     start_s = job.worker_start_s.get(assignment.node, 0.0)
     return gone_since + max(rules.return_s, min(2 * start_s, MAX_RETURN_WAIT_S), _outage_wait_s(job, node, rules))
 

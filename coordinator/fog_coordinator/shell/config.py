@@ -164,7 +164,7 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     return_s: Seconds = 10.0
     """How many seconds a round waits for a node with data that has gone offline or whose worker has ended, in case it
     returns with its update. If workers start slowly, the round waits for twice the last start-up time, up to two
-    minutes.
+    minutes, except in `fcddt`.
     """
     finish_s: Seconds = 15.0
     """How many seconds a node with data may take to finish its round when it is draining (handing over its work). Keep
