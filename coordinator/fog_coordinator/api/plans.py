@@ -22,6 +22,7 @@ from fog_common.wire.api.plans import (
     DryRun,
     MeasuredStepCosts,
     PlanInfo,
+    PlannedReplicas,
     PlannedTask,
     PlanReport,
     StepBytes,
@@ -34,10 +35,12 @@ from fog_coordinator.api.usage import RoundSums
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import admission
 from fog_coordinator.jobs.version_pinning import pin_versions
+from fog_coordinator.moves.replica_holders import planned_root_holder
 from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.auto_tree import explain_tree
 from fog_coordinator.placement.disk_space import disk_requirement
 from fog_coordinator.placement.eligible import TaskNeeds, constraints_of, eligible_nodes, occupied_nodes
+from fog_coordinator.placement.replica_costs import replica_cost
 from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
 from fog_coordinator.planning import planner
@@ -149,7 +152,23 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any]) -> DryRun:
         checkpoint_bytes=disk_requirement(job).checkpoint_bytes,
         waiting_bytes=disk_requirement(job).update_bytes,
         tree=explain_tree(job, file, core.node_table),
+        replicas=_planned_replicas(job, core.node_table, busy_nodes),
     )
+
+
+def _planned_replicas(job: Job, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> PlannedReplicas | None:
+    root = job.assignment_of(job.root)
+    if root is None or not job.root_holds_all_state:
+        return None
+    replicas = PlannedReplicas(task=root.task, node=root.node)
+    if (cost := replica_cost(job)) is None:
+        return replicas
+    holder = planned_root_holder(job, node_table, busy_nodes)
+    replicas = replace(replicas, holder=holder, replica_bytes=cost.replica_bytes, rounds_apart=1 if holder else None)
+    if holder not in job.roster:
+        return replicas
+    share = cost.replica_bytes / (cost.replica_bytes + cost.rounds_apart * cost.round_bytes)
+    return replace(replicas, rounds_apart=cost.rounds_apart, traffic_share=share)
 
 
 def _assign_helpers(job: Job, file: JobFile, method: Method, node_table: NodeTable) -> str:

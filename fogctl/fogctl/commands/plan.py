@@ -13,7 +13,7 @@ from typing import Annotated, Final
 
 import typer
 
-from fog_common.wire.api.plans import DryRun, PlannedTask
+from fog_common.wire.api.plans import DryRun, PlannedReplicas, PlannedTask
 from fog_common.wire.text import format_list
 from fog_learning.job.objectives import OBJECTIVES
 from fog_learning.job.sums import is_from_sums
@@ -96,6 +96,8 @@ def _plan_lines(reply: DryRun, takes_steps: bool = True) -> Iterator[str]:
             "  disk: "
             f"{reply.checkpoint_bytes / 1e6:.0f} MB each on the server and its replica holder{pending_updates_text}"
         )
+    if reply.replicas is not None:
+        yield from (f"  {line}" for line in _replica_lines(reply.replicas, reply.rounds))
     if reply.codecs:
         yield "  compression chosen from the announced links; the job measures them and may choose again:"
         yield from (f"    {line}" for line in reply.codecs)
@@ -136,6 +138,28 @@ def _plan_lines(reply: DryRun, takes_steps: bool = True) -> Iterator[str]:
     if reply.choice.assumed:  # power figures that are not configured
         yield "  energy is based on assumed figures (set your own under `energy:` in the agent's configuration):"
         yield from (f"    {assumption}" for assumption in reply.choice.assumed)
+
+
+def _replica_lines(replicas: PlannedReplicas, rounds: int) -> tuple[str, ...]:
+    """Return a line on the traffic of the replicas, and one on what they protect."""
+    if replicas.replica_bytes is None:
+        return (
+            "replicas: planned once a node has measured the model; `fogctl job logs` names large ones and their pace",
+        )
+    size, holder, rounds_apart = format_bytes(replicas.replica_bytes), replicas.holder, replicas.rounds_apart
+    loss = "no reported round"
+    if not holder or rounds_apart is None:
+        traffic, loss = f"none, because no other node could take over {replicas.task} ({size})", "all rounds"
+    elif replicas.traffic_share is None:
+        traffic = f"{size} to {holder}, which has no data, as often as its link allows"
+    elif rounds_apart > rounds:
+        traffic, loss = f"none, because {holder} could afford {size} only every {rounds_apart} rounds", "all rounds"
+    else:
+        pace = "in every round" if rounds_apart == 1 else f"every {rounds_apart} rounds"
+        traffic = f"{size} to {holder} {pace}, {100 * replicas.traffic_share:.0f} % of its traffic"
+        if rounds_apart > 1:
+            loss = f"up to {rounds_apart} rounds"
+    return f"replicas: {traffic}", f"a lost disk on {replicas.node} would cost {loss}"
 
 
 def _guessed_values_text(guessed: Sequence[str]) -> str:

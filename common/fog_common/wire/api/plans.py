@@ -115,6 +115,24 @@ class RowMoveRefusal(Struct, frozen=True, kw_only=True):
     why: str
 
 
+class PlannedReplicas(Struct, frozen=True, kw_only=True):
+    """Where the checkpoints of a cut model's trunk would be copied to, and how often.
+
+    For a custom module, whose size only a worker can tell, all fields but `task` and `node` are null.
+    """
+
+    task: str
+    node: str
+    """The node that runs the task."""
+    holder: str | None = None
+    """The node that would hold the replicas, or '' if there would be none."""
+    replica_bytes: int | None = None
+    rounds_apart: int | None = None
+    """The rounds between two replicas. Above 1, a lost disk on `node` costs up to this many reported rounds."""
+    traffic_share: float | None = None
+    """The share of replicas in the traffic of a holder with data, in a long job. It is null for any other holder."""
+
+
 class DryRun(Struct, frozen=True, kw_only=True):
     """The plan that the coordinator would choose for a job now.
 
@@ -161,3 +179,5 @@ class DryRun(Struct, frozen=True, kw_only=True):
     """The further disk space that the root needs if all updates of a round arrive at once."""
     tree: tuple[str, ...] = ()
     """With `topology: auto`: sentences that explain the aggregation tree."""
+    replicas: PlannedReplicas | None = None
+    """Null unless the method is `fcddt`, or another whose root holds all weights of a cut model."""
