@@ -36,7 +36,7 @@ BACKENDS: Final = {
     "photo_baseline_refit": ("fog_learning.training.backends.photo_baseline_refit", "PhotoRefitBackend"),
     "baseline_refit": ("fog_learning.training.backends.baseline_refit", "RefitBackend"),
     "detector": ("fog_learning.training.backends.detector", "DetectorBackend"),
-    "onnx_front": ("fog_learning.research.fcddt.onnx_front", "OnnxFrontBackend"),
+    "onnx_front": ("fog_learning.training.backends.onnx_front", "OnnxFrontBackend"),
     "onnx": ("fog_learning.serving.runtime.onnx_backend", "OnnxBackend"),
     "exports": ("fog_learning.serving.export.backend", "ExportBackend"),
     "standin_sessions": ("fog_sim.standins.sessions", "StandinSessions"),

@@ -17,7 +17,7 @@ from fog_coordinator.jobs.version_pinning import pin_versions
 from fog_learning.core.registry import method_of
 from fog_learning.core.torch_weights import as_arrays, as_weights
 from fog_learning.job.pretrained import front_of
-from fog_learning.research.fcddt.onnx_front import OnnxFrontBackend
+from fog_learning.training.backends.onnx_front import OnnxFrontBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from foglearn.pretrained import with_pretrained_base

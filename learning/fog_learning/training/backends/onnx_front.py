@@ -1,6 +1,6 @@
 """The backend of a node that runs only the frozen front of a pretrained model, with ONNX Runtime instead of torch.
 
-Its two ops take and give what those of the same names in `ops.py` do, and draw the same batches.
+Its two ops take and give what those of the same names in `research.fcddt.ops` do, and draw the same batches.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from math import prod
 from typing import Any
 
 import numpy as np
+from msgspec import structs
 
 from fog_common.disclosure import problem_of
 from fog_common.errors import FogError, OpError
@@ -21,6 +22,7 @@ from fog_common.wire.data.inputs import Inputs
 from fog_learning.compression.codecs.activations import pack_for_cut
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import BackendDefaults, OpResult
+from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.costs.segments import rows_per_evaluation
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
 from fog_learning.core.registry import plan_of
@@ -30,7 +32,6 @@ from fog_learning.job.pretrained import front_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.pretrained.base_session import BaseSession
-from fog_learning.research.fcddt.messages import Plan
 from fog_learning.training.backends.array_rows import ArrayExamples, ArrayRows
 from fog_learning.training.backends.batch_order import BatchOrder
 from fog_learning.training.backends.data_checks import PreflightFindings, check_dataset
@@ -52,12 +53,11 @@ class OnnxFrontBackend(BackendDefaults):
         weights: Mapping[str, str] | None = None,
         on_unfit: Callable[[str], None] = lambda reason: None,
     ) -> None:
-        front, plan = front_of(job.model), plan_of(job)[1]
+        front = front_of(job.model)
         assert front is not None
-        assert isinstance(plan, Plan)
         self.job = job
         self._front = front
-        self._wire = plan.wire
+        self._wire: CutCodec = structs.asdict(plan_of(job)[1])["wire"]
         self._slots = set(slots.values())
         self._weight_files = weights or {}
         self._on_unfit = on_unfit
