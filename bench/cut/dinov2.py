@@ -39,7 +39,7 @@ def job(size: int, steps: int, rounds: int, evaluation: str) -> dict[str, Any]:
 
 
 def measure() -> dict[str, dict[str, float]]:
-    cifar = load_dataset("cifar10", {}, os.environ)
+    cifar = load_dataset("cifar10-subset", {}, os.environ)
     with TemporaryDirectory(prefix="foglearn-bench-") as folder:
         np.savez(Path(folder, "train.npz"), x=cifar.train_x[:TRAIN_PHOTOS], y=cifar.train_y[:TRAIN_PHOTOS])
         np.savez(Path(folder, "test.npz"), x=cifar.test_x[:TEST_PHOTOS], y=cifar.test_y[:TEST_PHOTOS])

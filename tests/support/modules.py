@@ -128,3 +128,15 @@ class Pretrained(_Flat):
 
     def forward(self, x: Tensor) -> Tensor:
         return self.third(F.relu(self.second(F.relu(self.first(x.flatten(1)[:, self.order]))))) + self.shift
+
+
+class Constants(_Flat):
+    """Has a buffer outside its `state_dict`, one that it does not use, and a tensor that `forward` creates."""
+
+    def __init__(self, input_shape: tuple[int, ...], classes: int) -> None:
+        super().__init__(input_shape, classes)
+        self.register_buffer("scale", torch.rand(12) + 1, persistent=False)
+        self.third.register_buffer("unused", torch.ones(1))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.third(self.second(self.first(x.flatten(1)) * self.scale)) * torch.tensor(2.0)

@@ -79,7 +79,9 @@ def as_if_compiling() -> Iterator[None]:
     """
     settings: list[tuple[object, str, object]] = [(torch.compiler, "_is_compiling_flag", True)]
     if checkpoints := sys.modules.get("torch.utils.checkpoint"):
-        settings.append((checkpoints, "_checkpoint_without_reentrant_generator", lambda *_, **__: iter([None])))
+        settings.append(
+            (checkpoints, "_checkpoint_without_reentrant_generator", lambda *_, **__: (None for _ in range(1)))
+        )
     with ExitStack() as restore:
         for owner, name, value in settings:
             restore.callback(setattr, owner, name, getattr(owner, name, None))

@@ -76,7 +76,7 @@ def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype
     module.eval()
 
 
-def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
+def dry_run_training_step(backend: TensorBackend, slot: int, holds_whole_model: bool = True) -> str | None:
     """Train on two of the slot's rows as the job's method would, and evaluate a custom module on them.
 
     Return the problem if that fails, and otherwise None.
@@ -84,7 +84,7 @@ def dry_run_training_step(backend: TensorBackend, slot: int) -> str | None:
     small_batch_backend = backend.with_batch_size(2)
     spec = backend.models.spec
     x, _ = small_batch_backend.batches.batch_at(slot, 0)
-    runs_whole_module = bool(spec.factory) and not backend.models.is_cut_module
+    runs_whole_module = bool(spec.factory) and holds_whole_model
     custom_module = backend.models.build_module().to(backend.device).eval() if runs_whole_module else None
     if custom_module is None:
         takes_integers = bool(spec.factory) and backend.models.cut_module.takes_integers
@@ -164,7 +164,7 @@ def run_preflight(
     )
     data_checks: tuple[Callable[[], list[str]], ...] = (
         lambda: _check_data(backend, findings, slots, evaluates) if method_of(backend.job).reads_data else [],
-        lambda: _check_training_step(backend, slots),
+        lambda: _check_training_step(backend, slots, holds_whole_model),
         lambda: _check_group_models(group_backends, slots),
     )
     for check in (*model_checks, *data_checks):
@@ -386,11 +386,13 @@ def _precision_problems(backend: TensorBackend, dataset: Dataset, slot: int) -> 
     return notes, problems
 
 
-def _check_training_step(backend: TensorBackend, slots: set[int]) -> list[str]:
+def _check_training_step(backend: TensorBackend, slots: set[int], holds_whole_model: bool = True) -> list[str]:
     """Try a training step. With several slots, as in a simulation, use the one with the fewest rows."""
     if not (slots and method_of(backend.job).reads_data):
         return []
-    problem = dry_run_training_step(backend, min(slots, key=lambda slot: len(backend.rows.train(slot))))
+    problem = dry_run_training_step(
+        backend, min(slots, key=lambda slot: len(backend.rows.train(slot))), holds_whole_model
+    )
     return [problem] if problem else []
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.wire.api.requests import PlanJob
 from fog_common.wire.control.messages import Announce, Profile, WorkerState
 from fog_common.wire.control.preflight_findings import BlockReport
 from fog_coordinator.planning import planner
@@ -53,6 +55,7 @@ class Measured(FakeNode):
     worker_flops: float | None = None
     """What a worker measures here; None: what the agent announced."""
     memory_free: int = 1 << 32
+    memory_limit: int = 1 << 32
     bytes_s: float = 1e7
     labels: dict[str, str] = field(default_factory=dict)
     watts: dict[str, float] = field(default_factory=dict)
@@ -70,7 +73,7 @@ class Measured(FakeNode):
             **self.watts,
         }
         return replace(
-            super().profile, memory_bytes=1 << 32, memory_free_bytes=self.memory_free, message_s=8e-4, **known
+            super().profile, memory_bytes=self.memory_limit, memory_free_bytes=self.memory_free, message_s=8e-4, **known
         )
 
     def _worker(self, name: str, incarnation: int) -> WorkerState:
@@ -245,6 +248,29 @@ def test_a_custom_module_is_planned_once_a_worker_has_described_it(objective: st
     assert {world.nodes[f"pi-{n}"].incarnations["digits"] for n in (1, 2)} == {
         1
     }  # the cut is the job's own: nobody starts anew
+
+
+@pytest.mark.parametrize(("kept_values", "fits"), [(10_000, True), (1_000_000, False)])
+def test_a_front_that_is_measured_to_exceed_its_board_is_refused(kept_values: int, fits: bool):
+    blocks = (replace(CUSTOM_BLOCKS[0], kept_values=kept_values), *CUSTOM_BLOCKS[1:])
+    world = fleet(Measured("cloud-1", "cloud", "cloud", blocks=blocks), Measured("pi-1", memory_limit=400_000_000))
+    spec = {"name": "digits", **CUSTOM_CUT_JOB}
+    assert world.query(PlanJob(spec)).memory_bytes == {}
+    if fits:
+        assert 250e6 < world.query(PlanJob(spec, blocks)).memory_bytes["front"] < 260e6
+    else:
+        refusal = world.ask("job.plan", spec=spec, blocks=msgspec.to_builtins(blocks))
+        assert "front needs 634 MB, largest free is 400 MB on pi-1" in refusal.error
+    world.reply_body("job.submit", spec=spec)
+    world.run(4.0)
+    status = world.status()
+    assert status["state"] == ("running" if fits else "failed")
+    if fits:
+        world.ask("job.cancel", job="digits")
+        world.run(4.0)
+        assert "front" in world.query(PlanJob(spec)).memory_bytes, "the earlier job's measurement serves"
+    else:
+        assert "pi-1: front needs about 634 MB, and memory_mb is 400; move the cut" in status["line"]
 
 
 def test_an_undescribed_custom_module_is_placed_by_tier():

@@ -14,6 +14,7 @@ from fog_learning.models.build import build_deferred, build_module
 from fog_learning.models.deferred_init import DeferredInit
 from fog_learning.research.fcddt import messages
 from fog_learning.training.backends.torch import TorchBackend
+from foglearn.cut_measurement import measure_cut_module, missing_measurement_note
 from support.inline import InlineRun
 from support.networks import VOCABULARY
 
@@ -216,3 +217,13 @@ def test_a_deferred_weight_reads_as_zeros():
     module, _ = build_deferred(resolve_model({"import": "support.networks:Wide"}, (4,), 2), 0, torch.float32)
     assert not module.second[2].weight.any()
     assert module.first.weight.any()
+
+
+def test_a_plan_measures_a_module_only_if_its_code_may_run():
+    spec = {"name": "cut", "method": {"name": "fcddt", "cut": "down"}, "model": {"import": "support.networks:UNet"}}
+    spec["data"] = {"name": "digits"}
+    assert measure_cut_module(spec, ()) == ()
+    assert missing_measurement_note(spec).endswith("--allow-model support.networks")
+    blocks = measure_cut_module(spec, ["support.networks"])
+    assert [block.name for block in blocks] == ["down", "bottom", "up", "head"]
+    assert blocks[0].output_shape == (3 * 8 * 8 + 3 * 4 * 4,), "the skip connection crosses too"

@@ -34,7 +34,7 @@ from support import uncut
 from support.inline import InlineRun
 from support.reference_network import job_for
 
-ALLOWED = ["support.modules"]
+ALLOWED = ["support.modules", "support.networks"]
 FPL, SPLIT = {"name": "fpl", "junction": {"before": "second"}}, {"name": "split", "before": "second"}
 Part = Callable[[Any, Tensor], Tensor]
 PARTS: dict[str, tuple[Part, Part]] = {
@@ -56,7 +56,11 @@ def started(folder: Path, module: str, method: dict[str, Any]) -> tuple[JobFile,
     job = job_for("mlp", "adam", 2, "float64", steps=4, evaluation="central", round_steps=2)
     job = replace(
         job,
-        model={"import": f"support.modules:{module}", "input_shape": [1, 12, 12], "classes": 4},
+        model={
+            "import": module if ":" in module else f"support.modules:{module}",
+            "input_shape": [1, 12, 12],
+            "classes": 4,
+        },
         method={**method, "round_steps": 2},
     )
     check_startable(job)
@@ -150,6 +154,42 @@ def test_losses_and_predictions_are_those_of_the_network_in_one_piece(
     )
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("network", "method"),
+    [
+        ("Normed", {"name": "split", "before": "features.1"}),
+        ("Listed", {"name": "fpl", "junction": {"before": "blocks.1"}}),
+    ],
+)
+def test_a_result_that_was_joined_inside_a_block_answers_as_it_was_evaluated(tmp_path, network, method):
+    job, backend = started(tmp_path, f"support.networks:{network}", method)
+    assert backend.preflight() == []
+    inline = InlineRun(job, backend, 2)
+    numbers = inline.run().numbers
+    file, _ = result_file(tmp_path, job, inline)
+    (a, y), (b, _) = (backend.rows.held_out(slot).take(slice(None)) for slot in range(2))
+    outputs = fog_learning.load(file, allow_models=ALLOWED)({"a": a, "b": b}).detach()
+    assert numbers["rated_loss"] == pytest.approx(float(F.cross_entropy(outputs, y)), rel=1e-10)
+    counters = [int(tensor) for name, tensor in inline.weights().items() if name.endswith("num_batches_tracked")]
+    assert counters == ([4] * 4 if network == "Normed" else [])
+
+
+@pytest.mark.thorough
+def test_a_result_with_the_constants_that_version_0_3_stored_loads(tmp_path):
+    job, backend = started(tmp_path, "Constants", FPL)
+    inline = InlineRun(job, backend, 2)
+    inline.run()
+    weights, x = inline.weights(), torch.ones(1, 1, 12, 12, dtype=torch.float64)
+    assert weights["branches.1.scale"].all(), "a non-persistent buffer is stored with its values"
+    expected = fog_learning.load(result_file(tmp_path, job, inline)[0], allow_models=ALLOWED)({"a": x, "b": x})
+    del weights["third.unused"]
+    weights["lifted_tensor_0"] = torch.zeros(())
+    inline.weights = lambda: weights
+    loaded = fog_learning.load(result_file(tmp_path, job, inline)[0], allow_models=ALLOWED)
+    assert torch.equal(loaded({"a": x, "b": x}), expected)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [FPL, SPLIT], ids=str)
 def test_dropout_repeats_after_a_crash_and_is_off_in_evaluation_and_export(
@@ -200,7 +240,12 @@ def test_placement_costs_of_a_custom_module_equal_those_of_a_built_in_model(meth
             {"name": "fpl", "junction": {"before": "neck"}},
             "the model has no block 'neck'; it has stem, deep, body, head",
         ),
-        pytest.param("Normalised", FPL, "use GroupNorm or LayerNorm in the place of BatchNorm", marks=pytest.mark.slow),
+        pytest.param(
+            "Skipping",
+            {"name": "fpl", "junction": {"before": "third"}},
+            "sources can be joined only at one; the nearest cut that works is between first and second",
+            marks=pytest.mark.thorough,
+        ),
         pytest.param(
             "Residual",
             {"name": "split", "before": "deep"},

@@ -112,14 +112,11 @@ def test_batchnorm_statistics_in_the_result_come_from_the_nodes(method: str):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", tiered_cases(["LSTM", "GRU", "RNN"], 1, 1))
-def test_recurrent_layers_are_trained_whole_and_never_cut(kind: str):
+def test_recurrent_layers_are_trained_whole_and_cut(kind: str):
     model = {"import": "support.odd_modules:Recurrent", "arguments": {"kind": kind}}
     trained(job_for("Recurrent", "gossip", model=model))
-    (problem,) = backend_for(job_for("Recurrent", "fcddt", model=model)).preflight()
-    assert (
-        "the module cannot be cut: a recurrent layer" in problem
-        and "choose a method that trains the module uncut" in problem
-    )
+    first, last = trained(job_for("Recurrent", "fcddt", model=model))
+    assert not any(torch.equal(first[name], last[name]) for name in first)
 
 
 @pytest.mark.parametrize("method", ANY)
