@@ -25,6 +25,7 @@ from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, RolloutStatus
 from fog_common.wire.api.states import ENDED_STATES, FINISHED, ONLINE
 from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import mask_paths_and_numbers, printable
+from fog_learning.core.registry import METHODS
 from fog_learning.job.export_job import check_precision, export_job_spec
 from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_torch_to_export
@@ -105,31 +106,40 @@ def export_job(
 ) -> dict[str, Any]:
     """Return the job file that exports a version at one precision, using the data of the job that trained it.
 
-    With `choose_node`, the job is pinned to an online node that trained the version, if there is one. `has_named_data`
-    says that the caller will name a data set. Raises ConfigError if data is needed and none is known.
+    With `choose_node`, the job is pinned to an online node that trained the version, if there is one. A model
+    that was cut may go to its root's node instead. `has_named_data` says that the caller will name a data set. Raises ConfigError if data is needed and none is known.
     """
     spec = export_job_spec(version, precision, has_named_data)
+    if not choose_node:
+        return spec
+    card, status = version.card, _training_status(client, version)
+    assert card is not None
+    tasks = status.tasks if status else ()
+    online = {node.node: node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}
     # If each node normalised its inputs differently, `scales` is keyed by the nodes that trained the version.
-    nodes = list(version.card.scales if version.card else ()) or _training_nodes(client, version)
-    if choose_node:
-        online_nodes = {node.node for node in client.ask(ListNodes()).nodes if node.state == ONLINE}
-        if candidates := sorted(online_nodes.intersection(nodes)):
-            spec["nodes"]["select"] = {"names": candidates[:1]}
+    name = min(online.keys() & (card.scales or {task.node for task in tasks if task.slot >= 0}), default=None)
+    needs_no_data = precision == "float32" and not (card.scales or has_named_data)
+    if status and needs_no_data and needs_torch_to_export(card.model) and _cuts_model(status):
+        root = next((online.get(task.node) for task in tasks if task.role == METHODS[status.method].root), None)
+        # A board that ran only some blocks may lack torch, or the memory for all of them.
+        if root and (not name or (root.torch, root.memory_bytes) > (online[name].torch, online[name].memory_bytes)):
+            name, spec = root.node, export_job_spec(replace(version, data="", data_keys={}), precision)
+    if name:
+        spec["nodes"]["select"] = {"names": [name]}
     return spec
 
 
-def _training_nodes(client: Client, version: ModelVersion) -> list[str]:
-    """Return the nodes that trained a version, that is, those that held a slot (a numbered part of the training data).
-
-    There are none if a user uploaded the version, or if its job has been removed.
-    """
+def _training_status(client: Client, version: ModelVersion) -> JobStatus | None:
+    """Return the status of the job that trained a version, or None if it was uploaded or the job has been removed."""
     try:
         status = brief_status(client, version.job) if version.job else None
     except ConfigError:
-        return []
-    if status is None or status.version != version.ref:
-        return []
-    return [task.node for task in status.tasks if task.slot >= 0]
+        return None
+    return status if status is not None and status.version == version.ref else None
+
+
+def _cuts_model(status: JobStatus) -> bool:
+    return status.method in METHODS and METHODS[status.method].segments is not None
 
 
 def run_export(client: Client, spec: dict[str, Any], log: Callable[[str], None], timeout_s: float | None) -> None:

@@ -23,11 +23,11 @@ from fog_learning.models.layers import Flatten, Relu
 EVALUATION_ACTIVATION_BYTES: Final = 2 << 20
 """The size of a block's output up to which a node with data evaluates more rows at once than it trains on."""
 MAX_EVALUATION_ROWS: Final = 512
-ACTIVATION_COPIES: Final = 3
+ACTIVATION_COPIES: Final = 2.5
 """A step needs what it keeps for the backward pass, the gradients of that, and the gaps that they leave in the heap."""
 MEASURING_BYTES: Final = 110_000_000
 """The parts of torch that the root imports to count the FLOPs of a custom module."""
-ONNX_FRONT_BYTES: Final = TORCH_FREE_WORKER_BYTES + 60_000_000
+ONNX_FRONT_BYTES: Final = TORCH_FREE_WORKER_BYTES + 45_000_000
 """A worker with ONNX Runtime and the readers of photos or texts, without a model."""
 
 

@@ -206,7 +206,7 @@ def _requirements_for_cut(
             segment_memory_bytes(job, branch, range(len(branch.block_names)), batch_size, copies) for branch in branches
         ),
         "junction": segment_memory_bytes(job, shared, range(bounds[1] - first_shared_block), batch_size, copies)
-        + value_bytes(job) * junction_values
+        + int(value_bytes(job) * junction_values)
         + root_extra_bytes(job, spec),
     }
     if later_segment_flops:
