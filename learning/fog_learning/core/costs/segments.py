@@ -15,7 +15,7 @@ from fog_learning.core.costs.demands import (
     WORKER_BYTES,
     value_bytes,
 )
-from fog_learning.job.pretrained import front_of, pretrained_of
+from fog_learning.job.pretrained import front_of, is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.layers import Flatten, Relu
@@ -26,7 +26,7 @@ MAX_EVALUATION_ROWS: Final = 512
 ACTIVATION_COPIES: Final = 2.5
 """A step needs what it keeps for the backward pass, the gradients of that, and the gaps that they leave in the heap."""
 MEASURING_BYTES: Final = 110_000_000
-"""The parts of torch that the root imports to count the FLOPs of a custom module."""
+"""The parts of torch that the root imports to count the FLOPs of a custom module. transformers has them already."""
 ONNX_FRONT_BYTES: Final = TORCH_FREE_WORKER_BYTES + 45_000_000
 """A worker with ONNX Runtime and the readers of photos or texts, without a model."""
 
@@ -51,7 +51,7 @@ def segment_memory_bytes(
 def root_extra_bytes(job: JobFile, spec: ModelSpec) -> int:
     """Estimate what the root needs besides its own blocks, to measure a custom module and to evaluate the model."""
     evaluation_bytes = value_bytes(job) * spec.parameters if job.evaluation.where == "central" else 0
-    return evaluation_bytes + (MEASURING_BYTES if spec.factory else 0)
+    return evaluation_bytes + (MEASURING_BYTES if spec.factory and not is_pretrained(job.model) else 0)
 
 
 def onnx_front_memory_bytes(job: JobFile, cut_values: int) -> int | None:

@@ -200,7 +200,9 @@ def _requirements_for_cut(
     copies = 2 + 2 * state_copies(job)
     shared = _joint_spec(job, plan, spec, slots).shared
     # The junction also has its layer and the sources' features, and receives all other parts to join them.
-    junction_values = copies * sizes.junction + ACTIVATION_COPIES * batch_size * sum(sizes.features) + sizes.parameters
+    junction_values = (
+        copies * sizes.junction + ACTIVATION_COPIES * batch_size * sum(sizes.features) + 2 * sizes.parameters
+    )
     memory = {
         "source": max(
             segment_memory_bytes(job, branch, range(len(branch.block_names)), batch_size, copies) for branch in branches
