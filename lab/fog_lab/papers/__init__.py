@@ -50,6 +50,21 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             (("cifar10", "cifar10-subset"),),
         ),
         Experiment(
+            "fcddt-vgg16",
+            "VGG-16 alone: accuracy, exactness and bytes",
+            f"{_FCDDT}, Table 3",
+            "fcddt.vgg16",
+            (("cifar10", "cifar10-subset"),),
+        ),
+        Experiment(
+            "fcddt-memory",
+            "peak memory with VGG-16: centralized, federated, decomposed",
+            f"{_FCDDT}, section 3",
+            "fcddt.memory",
+            (("cifar10", "cifar10-subset"),),
+            has_live_run=True,
+        ),
+        Experiment(
             "fcddt-fig7", "accuracy by batch size", f"{_FCDDT}, Fig. 7", "fcddt.fig7", (("cifar10", "cifar10-subset"),)
         ),
         Experiment(

@@ -2,15 +2,18 @@
 accuracy on CIFAR-10.
 
 The table has a column for each way to train a model: centrally in the cloud (CC), by federated learning (FL), and by
-the paper's method of split learning (FCDDT). LeNet-5 runs on the CPU. VGG-16 runs only if there is a GPU.
+the paper's method of split learning (FCDDT). LeNet-5 runs on the CPU, and the row of VGG-16 comes from `vgg16`.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, TableRow, find_dataset
-from fog_lab.papers.fcddt.table2 import COLUMNS, CURVE_POINTS, compare_methods
+from msgspec.structs import replace
+
+from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, find_dataset
+from fog_lab.papers.fcddt import vgg16
+from fog_lab.papers.fcddt.table2 import CURVE_POINTS, compare_methods
 from fog_lab.papers.fcddt.training import (
     COMMON_ASSUMPTIONS,
     SIMULATION_NOTES,
@@ -22,11 +25,9 @@ from fog_lab.papers.fcddt.training import (
 
 PAPER: Final[dict[str, dict[Column, float]]] = {
     "LeNet5": {"CC": 0.445, "FL": 0.45, "FCDDT": 0.45},
-    "VGG16": {"CC": 0.93, "FL": 0.92, "FCDDT": 0.885},
+    "VGG16": vgg16.PAPER,
 }
 STEPS, QUICK_STEPS = 1000, 200
-VGG_STEPS = 3000
-NEEDS_GPU = "not run: needs a GPU"
 
 
 def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOutcome:
@@ -68,31 +69,8 @@ def run(settings: ExperimentSettings, steps: int | None = None) -> ExperimentOut
     byte_table = TrafficTable("model", "method")
     # Train with all three methods, which adds their results to `outcome` and `byte_table`.
     compare_methods(outcome, settings, "LeNet5", lenet, PAPER["LeNet5"], seeds, image_count, byte_table)
-    if not has_gpu():
-        outcome.rows += [
-            TableRow(row="VGG16", column=column, paper=PAPER["VGG16"][column], unit="accuracy", note=NEEDS_GPU)
-            for column in COLUMNS
-        ]
-        outcome.findings.append(f"VGG16 {NEEDS_GPU} (13 convolutions; a step takes seconds on a CPU).")
-    else:
-        vgg = TrainingSetup(
-            data=dataset_name,
-            model={"name": "vgg16"},
-            steps=QUICK_STEPS if settings.quick else VGG_STEPS,
-            batch=32,
-            lr=0.02,
-            momentum=0.9,
-            cut=2,  # the nodes run the first two blocks of layers
-            device="cuda",
-            evaluations=CURVE_POINTS,
-        )
-        compare_methods(outcome, settings, "VGG16", vgg, PAPER["VGG16"], seeds, image_count, byte_table)
+    vgg = vgg16.vgg_setup(dataset_name, settings.quick, vgg16.has_gpu())
+    vgg16.report_vgg(outcome, settings, replace(vgg, steps=steps or vgg.steps), image_count, byte_table)
     outcome.tables.append(byte_table.table())
     outcome.findings.append(byte_table.finding())
     return outcome
-
-
-def has_gpu() -> bool:
-    import torch
-
-    return bool(torch.cuda.is_available())

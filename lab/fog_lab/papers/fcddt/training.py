@@ -24,6 +24,7 @@ from fog_learning.protocols.star import traffic as fedavg
 from fog_learning.research.centralized import costs as centralized
 from fog_learning.research.fcddt import costs as fcddt
 from fog_learning.research.fcddt.messages import Plan, trunk_block_range
+from fog_sim.costs import OpenBackend
 from fog_sim.links import LAN
 
 Column = Literal["CC", "FL", "FCDDT"]
@@ -34,9 +35,9 @@ FLOAT_BYTES: Final = 4
 class TrainingSetup(Struct, frozen=True, kw_only=True):
     """The configuration that the three methods share.
 
-    `steps` counts optimiser steps. `evaluations` is the approximate number of evaluations on the full test set. They
-    take place at the same steps for all methods, including the last step. If `redraw_s` is set, each node's speed is
-    drawn anew at that interval, from 1 ± `spread`.
+    `steps` counts optimiser steps. `evaluations` is the approximate number of evaluations on the test set, or on
+    `test_limit` examples of it. They take place at the same steps for all methods, including the last step. If
+    `redraw_s` is set, each node's speed is drawn anew at that interval, from 1 ± `spread`.
 
     In FCDDT, the nodes run the first `cut` blocks of the model and average them once in `sync_every` steps. In each
     step the cloud goes on without the slowest fraction `straggler_rate` of the nodes.
@@ -56,6 +57,8 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
     redraw_s: float = 0.0
     spread: float = 0.0
     device: Literal["cpu", "cuda"] = "cpu"
+    dtype: Literal["float32", "float64"] = "float32"
+    test_limit: int | None = None
 
     def spec(self, column: Column, seed: int) -> dict[str, Any]:
         """Return the content of the job file."""
@@ -85,8 +88,14 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
             "name": f"paper-{column.lower()}",
             "method": method,
             "model": self.model,
-            "data": {"name": self.data},
-            "train": {"rounds": rounds, "batch_size": self.batch, "lr": self.lr, "momentum": self.momentum},
+            "data": {"name": self.data, "test_limit": self.test_limit},
+            "train": {
+                "rounds": rounds,
+                "batch_size": self.batch,
+                "lr": self.lr,
+                "momentum": self.momentum,
+                "dtype": self.dtype,
+            },
             "evaluation": {"every": evaluate_every},
             "seed": seed,
             **({"privacy": {"share_samples": True}} if column == "CC" else {}),
@@ -124,17 +133,19 @@ class TrainingSetup(Struct, frozen=True, kw_only=True):
         """Run a column's method with real tensors, on a fixed set of simulated nodes that never fail."""
         from fog_lab.papers.backend import open_backend
 
+        return self.fleet(column, seed, partial(open_backend, device=self.device)).run()
+
+    def fleet(self, column: Column, seed: int, backend: OpenBackend) -> FixedFleet:
         job = self.spec(column, seed)
-        fixed_fleet = FixedFleet(
+        return FixedFleet(
             job,
             star_tasks(job, self.nodes),
             links=lambda task: (LAN, None),  # each node has one network interface, on a LAN
-            backend=partial(open_backend, device=self.device),
+            backend=backend,
             seed=seed,
             redraw_s=self.redraw_s,
             spread=self.spread,
         )
-        return fixed_fleet.run()
 
 
 class StepBytes(Struct, frozen=True):

@@ -7,19 +7,23 @@ from __future__ import annotations
 from statistics import fmean
 from typing import Any
 
+import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings
-from fog_lab.papers.fcddt import fig7, fig8, table2, table4
+from fog_lab.papers.fcddt import exactness, fig7, fig8, memory, table2, table4, vgg16
 from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, LearningTraffic, Network, simulate
-from fog_lab.papers.fcddt.training import StepBytes, TrafficTable, TrainingSetup, bytes_per_step
+from fog_lab.papers.fcddt.training import Column, StepBytes, TrafficTable, TrainingSetup, bytes_per_step
 from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
+from fog_learning.data import Dataset
 from fog_learning.models import resolve_model
 from fog_learning.protocols.star import traffic as fedavg_traffic
 from fog_learning.research.centralized import costs as centralized_traffic
 from fog_learning.research.fcddt import costs as fcddt_traffic
 from fog_learning.research.fcddt.messages import Plan
+from fog_learning.validation.job_reader import job_from
 
 ONE_SEED = ExperimentSettings(quick=True, seeds=1, env={})
 
@@ -161,9 +165,7 @@ def test_the_three_methods_reach_the_same_accuracy():
 
 
 def test_the_three_methods_reach_the_same_accuracy_with_momentum():
-    import msgspec
-
-    setup = msgspec.structs.replace(TINY, momentum=0.9, lr=0.02)
+    setup = replace(TINY, momentum=0.9, lr=0.02)
     accuracy = [setup.run(column, 0).accuracy() for column in ("CC", "FL", "FCDDT")]
     assert max(accuracy) - min(accuracy) <= 0.01
 
@@ -181,12 +183,10 @@ def test_bytes_measured_are_those_of_the_formula_and_headers():
 
 def test_tensors_grow_by_the_formula_with_every_step():
     """What comes but once (the first weights) cancels out."""
-    import msgspec
-
     short = TrainingSetup(
         data="digits", model={"name": "mlp", "hidden": [512]}, steps=2, batch=50, nodes=2, sync_every=2
     )
-    long = msgspec.structs.replace(short, steps=6)
+    long = replace(short, steps=6)
     for column in ("FL", "FCDDT"):
         first, second = (bytes_per_step(each, column, each.run(column, 0), rows=1437) for each in (short, long))
         assert 6 * second.tensors - 2 * first.tensors == pytest.approx(4 * second.formula, rel=0.01)
@@ -194,11 +194,9 @@ def test_tensors_grow_by_the_formula_with_every_step():
 
 @pytest.mark.slow
 def test_all_methods_are_evaluated_at_the_same_steps():
-    import msgspec
-
-    setup = msgspec.structs.replace(TINY, steps=200, evaluations=3)
+    setup = replace(TINY, steps=200, evaluations=3)
     assert setup.spec("CC", 0)["evaluation"]["every"] == 1 and setup.spec("FL", 0)["evaluation"]["every"] == 50
-    short = msgspec.structs.replace(TINY, evaluations=2)
+    short = replace(TINY, evaluations=2)
     curves = {column: short.accuracy_curve(column, short.run(column, 0)) for column in ("CC", "FL", "FCDDT")}
     assert (
         [step for step, _ in curves["CC"]]
@@ -254,14 +252,47 @@ def test_table_2_gives_a_row_for_each_model_and_column():
     assert len(outcome.tables[0].rows) == 3
 
 
+def test_the_row_of_vgg16_is_judged_by_trivial_rules_and_by_exactness():
+    outcome = ExperimentOutcome()
+    setup = replace(TINY, steps=2, nodes=2, momentum=0.9)
+    vgg16.report_vgg(outcome, ONE_SEED, setup, 1437, TrafficTable("model", "method"))
+    assert [(row.column, row.paper) for row in outcome.rows if row.ours] == list(vgg16.PAPER.items())
+    *_, beats_rules, is_exact = outcome.findings
+    assert beats_rules.startswith("DOES NOT HOLD")  # after two steps
+    assert is_exact.startswith("holds")
+    dtype, *differences, initial = outcome.tables[0].rows[0]
+    assert dtype == "float64"
+    assert max(map(float, differences)) < 1e-14
+    assert float(initial) > 1e-3
+
+
+def test_the_comparison_of_weights_notices_inexact_training():
+    differences = exactness.weight_differences(replace(TINY, steps=4, sync_every=2, dtype="float64")).by_method
+    assert differences["CC"] < 1e-14
+    assert differences["FCDDT"] > 1e-6
+
+
+def test_the_trivial_rules_learn_from_the_training_part_alone():
+    train_x, test_x = (np.array(pixels, np.uint8)[:, None] for pixels in ([0, 20, 250], [100, 140, 200, 255]))
+    data = Dataset("dots", train_x, np.array([0, 0, 1]), test_x, np.array([0, 1, 1, 1]), classes=2)
+    assert vgg16.trivial_accuracies(data) == {"commonest class": 0.25, "nearest mean image": 1.0}
+
+
+@pytest.mark.parametrize("column", table2.COLUMNS)
+def test_memory_is_measured_on_a_short_job_with_the_model_and_batch_of_the_long_one(column: Column):
+    setup = vgg16.vgg_setup("cifar10")
+    short, long = job_from(memory.short_job(setup, column)), job_from(setup.spec(column, 0))
+    assert short.model == long.model
+    assert short.train == replace(long.train, rounds=memory.ROUNDS)
+    assert short.method.get("cut") == long.method.get("cut")
+
+
 def test_figures_7_and_8_give_a_point_for_each_batch_and_rate():
     seven = fig7.run(ONE_SEED, setup=TINY, batches=(5, 20))
     assert [row.extra_json["batch"] for row in seven.rows] == [5, 20]
-    import msgspec
-
     eight = fig8.run(
         ONE_SEED,
-        setup=msgspec.structs.replace(TINY, nodes=5, spread=0.5, redraw_s=0.01),
+        setup=replace(TINY, nodes=5, spread=0.5, redraw_s=0.01),
         batches=(10, 50),
         rates=(0.0, 0.8),
     )
