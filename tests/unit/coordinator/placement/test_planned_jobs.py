@@ -260,7 +260,7 @@ def test_a_front_that_is_measured_to_exceed_its_board_is_refused(kept_values: in
         assert 250e6 < world.query(PlanJob(spec, blocks)).memory_bytes["front"] < 260e6
     else:
         refusal = world.ask("job.plan", spec=spec, blocks=msgspec.to_builtins(blocks))
-        assert "front needs 634 MB, largest free is 400 MB on pi-1" in refusal.error
+        assert "front needs 570 MB, largest free is 400 MB on pi-1" in refusal.error
     world.reply_body("job.submit", spec=spec)
     world.run(4.0)
     status = world.status()
@@ -270,7 +270,7 @@ def test_a_front_that_is_measured_to_exceed_its_board_is_refused(kept_values: in
         world.run(4.0)
         assert "front" in world.query(PlanJob(spec)).memory_bytes, "the earlier job's measurement serves"
     else:
-        assert "pi-1: front needs about 634 MB, and memory_mb is 400; move the cut" in status["line"]
+        assert "pi-1: front needs about 570 MB, and memory_mb is 400; move the cut" in status["line"]
 
 
 def test_an_undescribed_custom_module_is_placed_by_tier():

@@ -8,7 +8,17 @@ from fog_learning.core.backend import BACKENDS, open_backend
 from fog_learning.job.sections import JobFile
 
 JOB = JobFile("j", {"name": "fedavg"}, {"name": "mlp"})
-OTHERS = ("onnx", "standin_sessions", "exports", "learner", "sums", "baseline", "photo_baseline", "detector")
+OTHERS = (
+    "onnx",
+    "onnx_front",
+    "standin_sessions",
+    "exports",
+    "learner",
+    "sums",
+    "baseline",
+    "photo_baseline",
+    "detector",
+)
 """These take a model of the registry, a Learner or a model that numpy trains, and have tests of their own."""
 TRAINING = [name for name in BACKENDS if name.removesuffix("_refit") not in OTHERS]
 
