@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import foglearn
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
@@ -41,7 +43,9 @@ class SeparateFleet(LocalFleet):
 @contextmanager
 def board_and_server(datasets: dict[str, str]) -> Iterator[SeparateFleet]:
     options = {"allow_models": ALLOWED, "datasets": datasets}
+    repository = str(Path(__file__).parents[2])  # the workers import the network from there
     with (
+        patch.dict(os.environ, PYTHONPATH=os.pathsep.join(filter(None, (repository, os.environ.get("PYTHONPATH"))))),
         TemporaryDirectory(prefix="foglearn-bench-") as folder,
         SeparateFleet(Path(folder), 1, broker="mosquitto", agent_options=options) as fleet,
     ):
