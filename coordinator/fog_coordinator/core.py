@@ -40,7 +40,7 @@ from fog_coordinator.fleet.enrolment import Enrolments
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import admission, node_revocation, pausing
 from fog_coordinator.jobs.reconcile import Reconciler
-from fog_coordinator.jobs.result_checks import record_baseline_report, result_problem, sender_refusal
+from fog_coordinator.jobs.result_checks import agreed_layout, record_baseline_report, result_problem, sender_refusal
 from fog_coordinator.jobs.watchdog import CANCELLED_BY_USER, Watchdog
 from fog_coordinator.registry.projects import project_digests
 from fog_coordinator.registry.registrar import Registrar
@@ -375,7 +375,8 @@ class Core:
             Why the result is invalid, or None if it is valid.
         """
         entry = self.job_table[result.job]
-        reason = reason or result_problem(now, entry, result.reason, result.metrics, result.history, models)
+        layout = agreed_layout(entry.job, self.node_table)
+        reason = reason or result_problem(now, entry, result.reason, result.metrics, result.history, models, layout)
         if not (reason or result.reason):
             reason = record_baseline_report(entry, models.get(0))
         if reason:

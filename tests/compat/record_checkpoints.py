@@ -75,6 +75,7 @@ _MODULE: Final[Section] = {
     "train": {**_TRAIN, "dtype": "float64"},
 }
 """In float64 the rounding of another processor does not show. The reference release could not run this module."""
+_JOINT_MODULE: Final[Section] = {**_MODULE, **_VIEWS, "model": {"import": "compat.recorded_module:WithConstants"}}
 
 JOBS: Final[dict[str, Section]] = {
     "fedavg": {"method": _FEDAVG},
@@ -135,6 +136,8 @@ JOBS: Final[dict[str, Section]] = {
     "fcddt-module-u-shaped": {"method": {**_CUT_MODULE, "sync_every": 2, "u_shaped": True}, **_MODULE, "train": _ADAM},
     "fpl": {"method": {"name": "fpl", "round_steps": 2}, **_VIEWS},
     "split": {"method": {"name": "split", "round_steps": 2}, **_VIEWS},
+    "fpl-module": {"method": {"name": "fpl", "junction": {"before": "late"}, "round_steps": 2}, **_JOINT_MODULE},
+    "split-module": {"method": {"name": "split", "before": "head", "round_steps": 2}, **_JOINT_MODULE},
 }
 """Name -> the sections that replace those of _COMMON; None removes one."""
 _FAST_LINKS: Final[Section] = {
@@ -245,9 +248,11 @@ def difference(found: Outcome, wanted: Outcome) -> str:
     """Say how the weights, or the losses of the rounds, differ by more than another processor's rounding; '' if they do
     not.
     """
-    if found.weights.keys() != wanted.weights.keys():
+    constants = (".unused", ".lifted_tensor_0")  # of `WithConstants`
+    if any(not name.endswith(constants) for name in found.weights.keys() ^ wanted.weights.keys()):
         return f"the result has the weights {sorted(found.weights)} instead of {sorted(wanted.weights)}"
-    pairs = {f"weight {name}": (found.weights[name], values) for name, values in wanted.weights.items()}
+    names = [name for name in wanted.weights if name in found.weights]
+    pairs = {f"weight {name}": (found.weights[name], wanted.weights[name]) for name in names}
     rounds = zip(found.history, wanted.history, strict=True)
     pairs |= {
         f"the loss of round {other['round']}": (one.get("loss", np.nan), other["loss"])

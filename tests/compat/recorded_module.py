@@ -27,3 +27,14 @@ class Network(nn.Module):
     def forward(self, x):
         x = self.early(torch.tanh(self.stem(x.flatten(1))))
         return self.head(torch.tanh(self.late(torch.tanh(x))))
+
+
+class WithConstants(Network):
+    """Releases differ in whether a joint result holds a buffer that `forward` ignores, and a tensor that it creates."""
+
+    def __init__(self, input_shape, classes):
+        super().__init__(input_shape, classes)
+        self.early.register_buffer("unused", torch.ones(2))
+
+    def forward(self, x):
+        return super().forward(x * torch.tensor([0.5]))

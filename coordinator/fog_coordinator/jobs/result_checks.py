@@ -7,6 +7,7 @@ and the history of its reported rounds. This module does no I/O.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from math import isfinite
 from typing import Final
@@ -19,7 +20,10 @@ from fog_common.wire.api.states import ENDED_STATES
 from fog_common.wire.tensors import Buffer, layout_of
 from fog_coordinator.registry.baseline_report import baseline_report
 from fog_coordinator.registry.photo_baseline_report import photo_baseline_report
+from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_coordinator.state.jobs.worker_reports import workers_of
+from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.models.baseline import read_baselines
 from fog_learning.models.photo_baseline import read_photo_baselines
@@ -51,6 +55,7 @@ def result_problem(
     metrics: Mapping[str, float],
     rounds: Iterable[RoundRecord],
     models: Mapping[int, Buffer | None],
+    current_layout: str = "",
 ) -> str | None:
     """Return why a result is refused, as text for a user, or None if it is valid.
 
@@ -62,6 +67,7 @@ def result_problem(
         rounds: The round records that came with the result.
         models: The final weights under key 0, and the kept weights of earlier rounds under their round. A value of None
             means that the weights did not arrive.
+        current_layout: From `agreed_layout`. It is valid besides the one that the job began with.
     """
     records = list(rounds)
     has_failed = bool(reason)
@@ -70,7 +76,16 @@ def result_problem(
         return problem
     if problem := _metrics_problem(entry, [metrics, *(record.numbers for record in records)]):
         return problem
-    return None if has_failed else _models_problem(entry, models)
+    return None if has_failed else _models_problem(entry, models, current_layout)
+
+
+def agreed_layout(job: Job, node_table: NodeTable) -> str:
+    """Return the layout that more than half of the job's nodes report now, or ''.
+
+    An upgrade in the middle of a job can change which constants of a custom module the result holds.
+    """
+    counts = Counter(worker.layout for worker in workers_of(job, node_table).values())
+    return next((layout for layout, count in counts.items() if 2 * count > len(job.occupied_nodes())), "")
 
 
 def record_baseline_report(entry: JobEntry, content: Buffer | None) -> str | None:
@@ -139,7 +154,7 @@ def _metrics_problem(entry: JobEntry, all_metrics: Iterable[Mapping[str, float]]
     return None
 
 
-def _models_problem(entry: JobEntry, models: Mapping[int, Buffer | None]) -> str | None:
+def _models_problem(entry: JobEntry, models: Mapping[int, Buffer | None], current_layout: str) -> str | None:
     """Describe the first model whose tensors differ in name, shape or type from those that the workers have built."""
     # A layout is a digest of the tensors' names, shapes and types. Some methods' results are not such a model.
     expected_layout = entry.job.layout if entry.method.gives_model else ""
@@ -153,6 +168,6 @@ def _models_problem(entry: JobEntry, models: Mapping[int, Buffer | None]) -> str
             actual_layout = layout_of(content)
         except WireError as error:
             return f"{name} cannot be read: {error}"
-        if actual_layout != expected_layout:
+        if actual_layout not in (expected_layout, current_layout):
             return f"{name} has different tensors from those of the job's workers"
     return None

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.tensors import layout_of, pack
-from fog_coordinator.jobs.result_checks import result_problem
+from fog_coordinator.jobs.result_checks import agreed_layout, result_problem
 from fog_coordinator.state.jobs.job_table import JobEntry
 from support.stand_ins import CoordinatorWorld, FakeNode
 
@@ -43,6 +43,22 @@ def test_a_valid_result_is_accepted(entry: JobEntry):
     assert problem_of(entry, reason="out of memory", rounds=ROUNDS[:2], models={0: None}) is None
     entry.history.newest_round = 4
     assert problem_of(entry, rounds=ROUNDS[3:]) is None
+
+
+def test_another_layout_is_valid_only_if_most_nodes_report_it():
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"))
+    world.run(1.0)
+    world.submit()
+    world.run(2.0)
+    entry, nodes = world.core.job_table["digits"], world.core.node_table
+    entry.job.layout, entry.history.newest_round = layout_of(MODEL), 0
+    other = pack([("x", "F64", (), bytes(8))])
+    problems = []
+    for name in ("cloud-1", "pi-1"):
+        workers = nodes.get(name).workers
+        workers["digits"] = replace(workers["digits"], layout=layout_of(other))
+        problems.append(problem_of(entry, models={0: other, 3: MODEL}, current_layout=agreed_layout(entry.job, nodes)))
+    assert problems == ["the model has different tensors from those of the job's workers", None]
 
 
 def test_a_method_may_give_something_else_than_the_model(entry: JobEntry):
