@@ -53,6 +53,7 @@ from fog_common.wire.security.signatures import RequestProof, SealedEnvelope
 from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport
 from fog_common.wire.serving.deployment import Deployment, FileState, ServingState, StoredFile
 from fog_common.wire.serving.devices import DeviceTable
+from fog_common.wire.serving.shared_memory import SharedParts
 from fog_common.wire.serving.sources import MAX_SOURCES, AnnouncedFilters, SourceKind, SourceState
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
@@ -455,6 +456,10 @@ class DesiredJob(Struct, frozen=True):
     """Set if the job reads and divides its data by the rules of release 0.3.0. Otherwise it keeps the older ones.
 
     A grant's signature does not cover it, because an older agent drops the field and would then refuse the table.
+    """
+    shared_memory: SharedParts | UnsetType = UNSET
+    """Set if the job serves only models that foglearn built, so that it runs in the node's shared process. These parts
+    of `memory_bytes` then count once for all such jobs. Like `new_data_rules`, it is outside a grant's signature.
     """
 
     @property
