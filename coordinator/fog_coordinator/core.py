@@ -55,6 +55,7 @@ from fog_coordinator.security.signed_requests import RequestAuthenticator
 from fog_coordinator.security.user_directories import UserListing
 from fog_coordinator.serving.inference_access import InferenceAccess
 from fog_coordinator.serving.rollout_holding import FaultKeeper
+from fog_coordinator.serving.versions import restore_from_registry
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.debug_trace import DebugTrace, worker_lines
 from fog_coordinator.state.disk_status import DiskStatus
@@ -209,6 +210,10 @@ class Core:
         """The retraining loops, each of which retrains a served model as labels arrive."""
         mark_earlier_versions(self.models, self.job_table.jobs, self.loops.by_model.values())
         self.files.claims.append(self.loops.digests)
+        for job in self.job_table.jobs:
+            if job.serving is not None:
+                restore_from_registry(job.serving, self.models)
+                fleet_state.desired_state.reindex_job(job)
         self._reconciler = Reconciler(fleet_state)
         self._watchdog = Watchdog(fleet_state)
         self.rollout_controller = self._watchdog.rollout_controller

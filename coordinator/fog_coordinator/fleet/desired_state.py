@@ -541,6 +541,7 @@ class DesiredStateTracker:
                 excerpts[job.id].placement.view,
                 current_deployment(job, node.node, now, node.profile.version),
                 self._key_state(job, node.node),
+                job.shared_memory(node.node),
             )
             for job in jobs
         )
@@ -635,6 +636,7 @@ class DesiredStateTracker:
             deployment=current_deployment(job, node, now, known_node.profile.version if known_node else ""),
             memory_bytes=job.memory_on(node),
             new_data_rules=job.new_data_rules,
+            shared_memory=job.shared_memory(node) or UNSET,
         )
         if job.sealed:
             grant = self.job_keys.grant(job, node, self._challenge(job, node))

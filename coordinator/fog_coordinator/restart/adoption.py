@@ -48,13 +48,14 @@ from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.restart.serving_adoption import adopt_cuts, adopt_serving_state
 from fog_coordinator.serving.members import add_assignment, drop_assignments
 from fog_coordinator.serving.segment_nodes import restore_capacities
-from fog_coordinator.serving.versions import new_split_state, restore_scales
+from fog_coordinator.serving.versions import new_split_state, restore_from_registry
 from fog_coordinator.state.effects import SendToNode
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job, new_job
 from fog_coordinator.state.jobs.job_table import JobEntry, free_job_id
 from fog_coordinator.state.jobs.worker_reports import READY, record_checkpoints
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.serving.served import NodeMemory
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 
@@ -382,7 +383,7 @@ class Adoption:
             for table in sorted(received_tables.values(), key=_authority_sort_key):
                 _adopt_serving_row(now, entry.job, table, entry.file, entry.method)
             # The tables lack the other nodes' input normalisation (scales) and the tasks' memory capacities.
-            restore_scales(entry.job.serving, self._fleet_state.models)
+            restore_from_registry(entry.job.serving, self._fleet_state.models)
             restore_capacities(entry.job, self._fleet_state.node_table)
             self._fleet_state.log(now, entry.job, f"taken over from {format_list(sorted(received_tables))}")
             if any(
@@ -450,7 +451,7 @@ class Adoption:
         job = entry.job
         stop_reason = job.stop_reason  # a user or a budget may have stopped the job before this table arrived
         adopt_assignments(now, job, table, file, method)
-        restore_scales(job.serving, fleet_state.models)
+        restore_from_registry(job.serving, fleet_state.models)
         restore_capacities(job, fleet_state.node_table)
         job.max_incarnations[node] = max(job.max_incarnations.get(node, 0), table.min_incarnation)
         if should_pause:
@@ -629,6 +630,9 @@ def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, m
     split_state = (job.serving.split_state if job.serving is not None else None) or new_split_state(file)
     job.serving = adopt_serving_state(now, job, peer.node, deployment, table.placement.view)
     job.serving.split_state = split_state
+    if table.shared_memory:
+        memory = job.serving.memory.get(peer.node, NodeMemory())
+        job.serving.memory[peer.node] = replace(memory, adopted_shared=True)
     assignment = _assignment_from_peer(now, peer, method, {}, {})
     if (existing := job.assignment_of(peer.task)) is None:
         if job.assignment_index.on_node(peer.node):  # in another role, by an older table

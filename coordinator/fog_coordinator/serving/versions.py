@@ -7,6 +7,9 @@ file. Its `CutKeys` say where to cut the model between nodes, and which exits to
 
 from __future__ import annotations
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.serving.deployment import EarlyExit, Export, Precision
@@ -20,18 +23,31 @@ from fog_learning.serving.exits.choice import choose_exits
 from fog_learning.serving.inference.split_settings import CutKeys
 
 
-def restore_scales(serving: ServingJobState | None, models: ModelRegistry) -> None:
-    """Add the per-node input scaling from the registry to versions that were recovered from the nodes.
+def restore_from_registry(serving: ServingJobState | None, models: ModelRegistry) -> None:
+    """Complete the versions that were recovered from the nodes, or stored by an older coordinator.
 
     A coordinator that has lost its database recovers versions from the nodes that serve them, and so learns the scaling
     of those nodes only. The version's `card`, its description in the registry, has that of all nodes.
     """
     if serving is None:
         return
-    for served in serving.all_versions:
-        version = models.get(serving.model, served.version) if served.export.signature.own_scale else None
-        if version is not None and version.card is not None and served.export in version.exports.values():
+
+    def restored(served: ServedVersion) -> ServedVersion:
+        version = models.get(serving.model, served.version)
+        if version is None or all(export.whole != served.export.whole for export in version.exports.values()):
+            return served
+        if version.card is not None and served.export.signature.own_scale:
             served.scales.update(version.card.scales)
+        return replace(served, is_built_in=_is_built_in(version))
+
+    serving.active = restored(serving.active)
+    serving.other_versions = {number: restored(served) for number, served in serving.other_versions.items()}
+
+
+def _is_built_in(version: ModelVersion) -> bool:
+    """Whether the version holds only weights for a model of foglearn's. A pushed ONNX file has no card."""
+    card = version.card
+    return card is not None and card.learner is UNSET and card.model.keys().isdisjoint(("import", "module"))
 
 
 def new_split_state(file: JobFile) -> SplitState | None:
@@ -68,7 +84,7 @@ def served_version(
     scales = version.card.scales if version.card is not None and export.signature.own_scale else {}
     try:
         exits = () if split_state is None else _choose_exits(export, split_state.plan)
-        return ServedVersion(version.number, export, scales, exits=exits)
+        return ServedVersion(version.number, export, scales, exits=exits, is_built_in=_is_built_in(version))
     except ConfigError as error:
         # A message may suggest a command, with MODEL as the placeholder for the version.
         raise Refused(f"{version.ref}: {str(error).replace('MODEL', version.ref)}") from None

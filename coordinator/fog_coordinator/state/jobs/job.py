@@ -358,6 +358,12 @@ class Job(Struct, dict=True):
         one_version_bytes = self.serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0)
         return process_bytes + 2 * one_version_bytes
 
+    def shared_memory(self, node: str) -> dict[str, int]:
+        """Return the parts of `serving_bytes` that the job shares. There are none if it needs a process of its own."""
+        if self.serving is None or not self.serving.may_share_process(self.serving.memory.get(node, NodeMemory())):
+            return {}
+        return {"interpreter": SERVING_WORKER_BYTES}
+
     @property
     def report(self) -> ModelReport | None:
         return msgspec.json.decode(self.report_json, type=ModelReport) if self.report_json else None

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import Scale
@@ -37,6 +37,8 @@ class ServedVersion(Struct, frozen=True):
     """
     exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
     """The rules by which a confident prediction skips the model's later blocks."""
+    is_built_in: bool | UnsetType = UNSET
+    """Whether foglearn wrote the graph, from a model of its own. It is unset until the registry has told."""
 
     def has_scale_for(self, node: str) -> bool:
         """Whether the scaling of the node's inputs is known, or not needed."""
@@ -57,6 +59,8 @@ class NodeMemory(Struct, frozen=True):
     """By how much the worker's peak memory with `version` exceeded the estimate. It is negative if it stayed below."""
     cameras: NonNegativeInt = 0
     """How many of the job's cameras the node reads, each in a decoder process."""
+    adopted_shared: bool = False
+    """The table that was adopted from the node let the job run in the shared process."""
 
 
 class SentAcceptance(Struct, frozen=True):
@@ -110,6 +114,15 @@ class ServingJobState(Struct):
     @property
     def is_cut(self) -> bool:
         return self.split_state is not None and self.split_state.plan.is_cut
+
+    def may_share_process(self, memory: NodeMemory) -> bool:
+        """Whether the job may run in a node's shared process.
+
+        For a version that the registry has lost, a node's own word counts, but only for that node.
+        """
+        return not self.is_cut and all(
+            memory.adopted_shared if served.is_built_in is UNSET else served.is_built_in for served in self.all_versions
+        )
 
     def full_model_bytes(self, memory: NodeMemory, max_batch: int) -> int:
         """Return the memory for the largest full version while it answers, plus another that is loaded beside it."""
