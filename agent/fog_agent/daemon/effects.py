@@ -71,6 +71,8 @@ class StartWorker(Struct, frozen=True, tag=True):
     incarnation: int
     torch_free: bool = field(default=False, name="light")
     """Whether the worker can run without importing torch."""
+    may_share: bool = False
+    """Whether it may run in the shared process."""
 
 
 class AssignWorker(Struct, frozen=True, tag=True):

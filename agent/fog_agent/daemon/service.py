@@ -445,9 +445,9 @@ class Daemon:
                     case do.StoreJobEnds(ends):
                         # An empty job name stands for the list of ended jobs.
                         self._core.on_stored("", self._assignment_files.write_job_ends(ends), now)
-                    case do.StartWorker(job, incarnation, torch_free):
+                    case do.StartWorker(job, incarnation, torch_free, may_share):
                         if job not in unsaved_jobs:
-                            self._workers.start(job, incarnation, torch_free, self._http_config_for(job))
+                            self._workers.start(job, incarnation, torch_free, self._http_config_for(job), may_share)
                     case do.AssignWorker(job, desired):
                         self._workers.assign(job, desired)
                     case do.StopWorker(job):

@@ -6,7 +6,8 @@ or serves one. Only a serving job has a `deployment`, which lists its releases (
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections.abc import Iterable
+from typing import Final
 
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from fog_common.wire.control.link_report import DOWNLOADED_COUNTER
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.serving.deployment import FileState
+from fog_common.wire.serving.shared_memory import MemoryNeed, joint_bytes
 from fog_common.wire.text import printable
 
 SIGNAL_NAMES: Final = {4: "SIGILL", 6: "SIGABRT", 7: "SIGBUS", 8: "SIGFPE", 9: "SIGKILL", 11: "SIGSEGV", 15: "SIGTERM"}
@@ -190,18 +192,25 @@ def failed_versions(state: WorkerState | None) -> set[int]:
     return {version for task in state.tasks if task.serving is not None for version in task.serving.failed_versions}
 
 
-def memory_need_mb(desired: DesiredJob | None, use_estimate: bool = False) -> int:
-    """Return the memory that the job file requests for a worker, in MB.
+def may_share(desired: DesiredJob) -> bool:
+    """Whether the job's worker belongs in the shared process."""
+    return desired.deployment is not None and desired.shared_memory is not UNSET
 
-    If it requests none, return the coordinator's estimate with `use_estimate`, and otherwise 0.
+
+def memory_need_mb(jobs: Iterable[SupervisedJob], use_estimates: bool = False) -> int:
+    """Return the memory that the job files request for these workers together, in MB.
+
+    For one that requests none, the coordinator's estimate counts with `use_estimates`, and otherwise nothing.
     """
-    resources: Any = {} if desired is None else desired.spec.get("resources", {})
-    needed_mb = resources.get("memory_mb") if isinstance(resources, dict) else None
-    if isinstance(needed_mb, int):
-        return needed_mb
-    if use_estimate and desired is not None:
-        return desired.memory_bytes // 1_000_000
-    return 0
+    needs = []
+    for desired in filter(None, (job.desired for job in jobs)):
+        resources = desired.spec.get("resources")
+        needed_mb = resources.get("memory_mb") if isinstance(resources, dict) else None
+        if isinstance(needed_mb, int):
+            needs.append(MemoryNeed(needed_mb * 1_000_000))
+        elif use_estimates:
+            needs.append(MemoryNeed(desired.memory_bytes, desired.shared_memory or {}))
+    return joint_bytes(needs) // 1_000_000
 
 
 def model_versions(desired: DesiredJob) -> set[int]:

@@ -23,6 +23,7 @@ from fog_agent.daemon.supervised_job import (
     SupervisedJob,
     exit_reason,
     failed_versions,
+    may_share,
     memory_need_mb,
     model_versions,
     with_downloaded_bytes,
@@ -320,6 +321,7 @@ class Supervisor:
             )
             # The coordinator asks for a restart by setting `stale_incarnation`.
             needs_new_worker = is_different_job or has_older_view or supervised.incarnation <= job.stale_incarnation
+            needs_new_worker |= previous is not None and may_share(previous) and not may_share(job)
             supervised.desired = job
             supervised.is_serving_job = job.deployment is not None
             if resets_backoff and not supervised.running:
@@ -593,7 +595,7 @@ class Supervisor:
             for other in self.jobs.values()
             if other is not supervised and (other.running or self._keeps_priority(other, now))
         ]
-        needed_mb = memory_need_mb(supervised.desired)
+        needed_mb = memory_need_mb([supervised])
         limit_mb = self.limits.memory_mb
         if limit_mb and needed_mb > limit_mb:
             reason = (
@@ -608,8 +610,8 @@ class Supervisor:
             return reason, False
         # Memory estimates count only where a serving job shares the node, as `max_workers` does not limit those.
         use_estimates = bool(others) and any(job.is_serving_job for job in (supervised, *others))
-        needed_mb = memory_need_mb(supervised.desired, use_estimates)
-        used_mb = sum(memory_need_mb(other.desired, use_estimates) for other in others)
+        used_mb = memory_need_mb(others, use_estimates)
+        needed_mb = memory_need_mb([supervised, *others], use_estimates) - used_mb
         if limit_mb and used_mb + needed_mb > limit_mb:
             free_mb = max(0, limit_mb - used_mb)
             return f"waits for memory: needs {needed_mb} MB, {free_mb} of {limit_mb} MB are free (memory_mb)", False
@@ -660,7 +662,7 @@ class Supervisor:
         supervised.retry_at = 0.0
         self._effects += [
             Log(f"worker starts job={supervised.job}"),
-            StartWorker(supervised.job, supervised.incarnation, desired.torch_free),
+            StartWorker(supervised.job, supervised.incarnation, desired.torch_free, may_share(desired)),
             AssignWorker(supervised.job, desired),
         ]
         self._notify_changed(now)

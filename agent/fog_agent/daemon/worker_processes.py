@@ -1,6 +1,6 @@
-"""Starts and kills the worker processes of a node's daemon, one for each job, and exchanges frames with them.
+"""Starts and kills the workers of a node's daemon, one for each job, and exchanges frames with them.
 
-A frame is one message on the Unix socket between the two. The workers' reports and exits become events for the
+A worker has a process of its own, or runs in the shared process. The workers' reports and exits become events for the
 `Supervisor`, which makes all decisions. Each worker has four threads, none of which touches the daemon's state:
 
 - `life` starts the process and waits for its exit.
@@ -25,12 +25,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
 from fog_agent.daemon.node.worker_logs import MAX_LINE_BYTES, LogFile
+from fog_agent.daemon.shared_process import SharedProcess
 from fog_agent.daemon.supervised_job import exit_reason
 from fog_agent.daemon.supervisor import EXIT_CANNOT_START
 from fog_agent.shared import pipe, withheld_errors
@@ -112,6 +114,7 @@ class WarmSpawner:
         return process.returncode
 
 
+SHARED_PROCESS_COMMAND: Final = (sys.executable, "-m", "fog_agent.worker.shared_process")
 EXIT_GRACE_S: Final = 10.0
 """How long a worker that has closed its socket may take to exit before it is killed."""
 MAX_PENDING_QUERIES: Final = 32
@@ -182,14 +185,23 @@ class WorkerProcesses:
         self._link_limits = LinkLimits()
         self._alarm_clock = AlarmClock()
         self._warm_spawner = WarmSpawner(state_dir / "spawner.sock") if config.warm_spawner else None
+        self._shared = SharedProcess(partial(_start_subprocess, SHARED_PROCESS_COMMAND))
 
-    def start(self, job: str, incarnation: int, torch_free: bool = False, http: HttpConfig | None = None) -> None:
+    def start(
+        self,
+        job: str,
+        incarnation: int,
+        torch_free: bool = False,
+        http: HttpConfig | None = None,
+        may_share: bool = False,
+    ) -> None:
         """Start a job's worker, whose `incarnation` is its start number.
 
         A failure is reported as a `WorkerExited` event.
 
         A `torch_free` worker is not forked from a spawner, because it would inherit memory that it does not need.
-        `http` holds the settings of its HTTP server, if the job takes requests here.
+        `http` holds the settings of its HTTP server, if the job takes requests here. With `may_share`, it runs in
+        the shared process, unless it has crashed there too often or the node has a `worker_command`.
         """
         config = self._config
         setup = WorkerSetup(  # the first frame that the worker gets
@@ -232,9 +244,15 @@ class WorkerProcesses:
         )
         try:
             (self._state_dir / "logs").mkdir(parents=True, exist_ok=True)
-            worker = _WorkerProcess(
-                setup, self._choose_launcher(torch_free), LogFile(self._state_dir, job), self._on_event
-            )
+            log_file = LogFile(self._state_dir, job)
+            launcher = self._choose_launcher(torch_free)
+            if may_share and self._shared.strikes.is_moved_out(job, time.monotonic()):
+                text = "the worker gets a process of its own, since it may have caused the crashes of the shared one"
+                log.warning("%s job=%s", text, job)
+                log_file.append(f"WARNING agent {config.node}: {text}")
+            elif may_share and not config.worker_command:
+                launcher = partial(self._shared.launch, job)
+            worker = _WorkerProcess(setup, launcher, log_file, self._on_event)
         except OSError as error:  # the disk is full, or no file descriptor is left for its socket
             self._on_event(WorkerExited(job, incarnation, EXIT_CANNOT_START, f"cannot start: {error}"))
             return
@@ -292,16 +310,36 @@ class WorkerProcesses:
         self._running.pop(job, None)
 
     def resident_bytes(self) -> dict[str, int]:
-        """Return each running worker's resident memory by job, including that of its decoders and user code."""
-        sizes = {job: sum(map(resident_bytes, worker.pids())) for job, worker in self._running.items()}
+        """Return each running worker's resident memory by job, including that of its decoders and user code.
+
+        That of the shared process is divided in proportion to the coordinator's estimates.
+        """
+        sizes = {}
+        for pids, workers in self._processes():
+            size = sum(map(resident_bytes, pids))
+            weights = {job: worker.expected_bytes + 1 for job, worker in workers.items()}
+            sizes |= {job: size * weight // sum(weights.values()) for job, weight in weights.items()}
         return {job: size for job, size in sizes.items() if size}
 
     def share_memory_limit(self, recorder_pids: Sequence[int] = ()) -> None:
         """Tell each worker the other processes, so that it refuses what would exceed `memory_mb` together with them."""
-        pids_by_job = {job: worker.pids() for job, worker in self._running.items()}
+        processes = self._processes()
+        for own_pids, workers in processes:
+            other_pids = (pid for pids, _ in processes if pids is not own_pids for pid in pids)
+            others = OtherWorkers((*other_pids, *recorder_pids))
+            for worker in workers.values():
+                worker.set_other_workers(others)
+
+    def _processes(self) -> list[tuple[list[int], dict[str, _WorkerProcess]]]:
+        """Return the pids of each running process and of its children, with the workers in it by job."""
+        by_pid: dict[int, dict[str, _WorkerProcess]] = {}
         for job, worker in self._running.items():
-            other_pids = (pid for other_job, pids in pids_by_job.items() if other_job != job for pid in pids)
-            worker.set_other_workers(OtherWorkers((*other_pids, *recorder_pids)))
+            if pid := worker.pid:
+                by_pid.setdefault(pid, {})[job] = worker
+        return [
+            ([pid, *(child_pids(pid) if any(each.has_children for each in workers.values()) else ())], workers)
+            for pid, workers in by_pid.items()
+        ]
 
     def kill_all(self) -> None:
         for worker in self._running.values():
@@ -342,6 +380,7 @@ class _WorkerProcess:
         self._runs_user_code = False
         self._last_lines: deque[str] = deque(maxlen=LOG_TAIL_LINES)
         self.pid = 0
+        self.expected_bytes = 0
         self.has_children = False
         """Whether the job has a custom training loop or aggregation strategy, or may decode a camera, in a child."""
 
@@ -351,8 +390,11 @@ class _WorkerProcess:
 
     def assign(self, desired: DesiredJob) -> None:
         method = desired.spec.get("method")
-        has_sources = isinstance(method, dict) and bool(method.get("sources"))
-        self.has_children = "learner" in desired.spec or "strategy" in desired.spec or has_sources
+        names = method.get("sources") if isinstance(method, dict) else None
+        cameras = [name for name, source in self._setup.sources.items() if source.traits.is_video]
+        has_camera = isinstance(names, list | tuple) and any(name in names for name in cameras)
+        self.has_children = "learner" in desired.spec or "strategy" in desired.spec or has_camera
+        self.expected_bytes = desired.memory_bytes
         self._runs_user_code = _has_user_code(desired.spec)
         self._log.private |= is_private(desired, self._setup.privacy_budgets)
         self._pending_assignment.append(desired)
@@ -375,12 +417,6 @@ class _WorkerProcess:
     def forward(self, frame: Frame) -> None:
         self._pending_queries.append(frame)
         self._writer_wakeups.put(True)
-
-    def pids(self) -> list[int]:
-        """Return the worker's process and its children, or nothing if it is not running."""
-        if not (pid := self.pid):
-            return []
-        return [pid, *(child_pids(pid) if self.has_children else ())]
 
     def stop(self) -> None:
         self._stop_requested = True
@@ -524,7 +560,7 @@ class _WorkerProcess:
 # -- processes -----------------------------------------------------------------------------
 
 
-def _start_subprocess(command: list[str], sock: socket.socket, log_fd: int) -> Process:
+def _start_subprocess(command: Sequence[str], sock: socket.socket, log_fd: int) -> subprocess.Popen[bytes]:
     """Start a worker in its own session, so that Ctrl-C reaches only the daemon, which then stops it cleanly."""
     fd = sock.fileno()
     tethered_command = command_tied_to_parent(*command, "--fd", str(fd))

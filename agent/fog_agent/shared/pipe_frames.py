@@ -31,6 +31,8 @@ from fog_common.wire.serving.alarms import Episode, SignedSettings, WatchReport
 METERED_KEEPALIVE_S: Final = 60
 EXIT_NEEDS_FULL_WORKER: Final = 4
 """The exit code of a worker that was started without torch, and was later assigned work that needs torch."""
+BUSY_FLAG_BYTES: Final = 2
+"""A worker in the shared process has a flag for each of its two threads for ops, which the daemon reads after a crash."""
 
 
 class WorkerSetup(Struct, frozen=True, tag="setup"):

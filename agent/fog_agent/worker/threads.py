@@ -80,6 +80,7 @@ from fog_agent.worker.op_queue import OpErrored, OpSucceeded
 from fog_agent.worker.op_threads import MAX_BUS_INLINE_S, CallSoon, InlineRunner, OpExecutor
 from fog_agent.worker.pending_requests import NOT_SERVING_REFUSAL, PendingRequests
 from fog_agent.worker.personalised_model import store_personalised_model, write_model
+from fog_agent.worker.process_share import ProcessShare
 from fog_agent.worker.request_errors import HttpError
 from fog_agent.worker.timestamps import iso_now
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, LinkStats, OnEvent, Received, SubscriptionDenied
@@ -176,13 +177,14 @@ class FeedbackReply(Struct, frozen=True):
 
 
 class Worker:
-    """One worker process. It passes events to WorkerCore, and performs the effects that come back.
+    """One job's worker. It passes events to WorkerCore, and performs the effects that come back.
 
     Only the thread that holds `_core_lock` may step the core. If a step raises on any thread, the worker accepts no
-    more events, refuses its open requests, and raises the error again on the main thread, which ends the process.
+    more events, refuses its open requests, and raises the error again from `run`.
     """
 
-    def __init__(self, sock: socket.socket, setup: WorkerSetup) -> None:
+    def __init__(self, sock: socket.socket, setup: WorkerSetup, share: ProcessShare | None = None) -> None:
+        self._share = share or ProcessShare()
         self._progress_log = ProgressLog()
         read_keys = None if setup.identity is None else partial(_read_keys, setup.identity)
         self.core = WorkerCore(setup, time.monotonic(), self._joules, read_keys, iso_now)
@@ -244,6 +246,8 @@ class Worker:
                 if isinstance(item, DaemonGone | Stop):
                     break
                 if isinstance(item, Exception):
+                    if self._share.is_shared:  # its ports and connections would outlive it
+                        self._shut_down()
                     raise item
                 self.handle(item)
             with self._core_lock:
@@ -322,6 +326,7 @@ class Worker:
             case Received() | Connected() | SubscriptionDenied() | Disconnected():
                 core.on_bus(now, item)
             case Assign(desired):
+                self._share.expected_bytes = desired.memory_bytes
                 core.on_assign(now, desired)
             case Throttle(duty, reason):
                 self._throttle.set_duty_cycle(duty)
@@ -369,6 +374,8 @@ class Worker:
             self._http.close()
         if self.monitor is not None:
             self.monitor.close()
+        if self._labelling is not None:
+            self._labelling.close()
         self._op_executor.close()
         if self._checkpoint_thread is not None:
             for persist in self.core.take_unwritten_checkpoints():
@@ -378,6 +385,10 @@ class Worker:
             self._checkpoint_thread.close(wait=has_checkpoint_interval)
         if self._bus is not None:
             self._bus.close()
+        # The job's next worker must be the only one to write its files, and no exit ends these threads.
+        for part in (self._alarms, self._feeds, self.monitor) if self._share.is_shared else ():
+            if part is not None:
+                part.join()
 
     # -- effects ---------------------------------------------------------------------------
 
@@ -666,18 +677,18 @@ class Worker:
             self._http.open()  # its port may have become free
             report = StateReport(self._http.add_to_report(report.state, self._setup.metrics), report.urgent)
         if self._setup.metrics:
-            report.state.counters["cpu_seconds"] = child_process.process_time()
+            report.state.counters["cpu_seconds"] = self._share.cpu_seconds()
             if self._spill_folder is not None:
                 report.state.counters[DISK_WRITTEN_COUNTER] = float(
                     self._store.written_bytes + self._spill_folder.written_bytes
                 )
-            report.state.gauges["rss_bytes"] = self._rss_bytes()
+            report.state.gauges["rss_bytes"] = self._rss_bytes() * self._share.memory_fraction()
         with contextlib.suppress(OSError):  # the daemon is gone: the reader thread ends the worker
             pipe.send(self._sock, self._add_link_stats(report))
 
     def _joules(self) -> EnergyBreakdown:
         return self._setup.power.work_energy(
-            child_process.process_time(), sum(self.core.sent.values()), sum(self.core.received.values())
+            self._share.cpu_seconds(), sum(self.core.sent.values()), sum(self.core.received.values())
         )
 
     def _free_memory_bytes(self) -> int:
@@ -703,8 +714,8 @@ class Worker:
                 frame = None
             if frame is None:
                 self._inbox.put(DaemonGone())
-                # An op may block the main thread, but the worker must not outlive its daemon.
-                threading.Timer(2.0, os._exit, (1,)).start()
+                if not self._share.is_shared:  # an op may block the main thread, which must not outlive the daemon
+                    threading.Timer(2.0, os._exit, (1,)).start()
                 return
             self._inbox.put(frame)
 
@@ -722,6 +733,7 @@ class Worker:
         clock = _op_time if self._setup.shares_machine else time.perf_counter
         started_at = clock()
         paused_before_s = self._throttle.paused_s
+        self._share.on_op_started(compute.concurrent)
         try:
             if compute.op == KEEP_MODEL_OP:
                 outputs, metrics = store_personalised_model(
@@ -747,7 +759,9 @@ class Worker:
             else:
                 log.exception("op failed op=%s task=%s", compute.op, compute.task)
             return OpErrored(compute, problem)
-        busy_s = clock() - started_at
+        finally:
+            busy_s = clock() - started_at
+            self._share.on_op_ended(compute.concurrent, busy_s)
         duty = self._setup.duty
         if not self._setup.shares_machine:  # time spent paused by the throttle says nothing about the node's speed
             busy_s = max(0.0, busy_s - (self._throttle.paused_s - paused_before_s))
@@ -781,9 +795,18 @@ def _lock_file(path: Path) -> Any:
     return file
 
 
+def prepare_process() -> None:
+    """Call this before any thread starts."""
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # otherwise numpy takes threads that the job was not given
+    keep_freed_memory()
+    with contextlib.suppress(ValueError, OSError):  # each update that is spilled to disk keeps a file open
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, OPEN_FILES_LIMIT)), hard))
+
+
 def main(fd: int) -> int:
     """Run the worker on the socket `fd`, and return its exit code."""
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # otherwise numpy takes threads that the job was not given
+    prepare_process()
     sock = socket.socket(fileno=fd)
     setup = pipe.receive(sock)
     if not isinstance(setup, WorkerSetup):
@@ -791,9 +814,5 @@ def main(fd: int) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):  # a model's own prints reach the log at once
         sys.stdout.reconfigure(line_buffering=True)
     log_to_stderr(setup.log_level, f"worker {setup.node}/{setup.job}")
-    keep_freed_memory()
     set_memory_limit(setup.memory_bytes)
-    with contextlib.suppress(ValueError, OSError):  # each update that is spilled to disk keeps a file open
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, OPEN_FILES_LIMIT)), hard))
     return Worker(sock, setup).run()

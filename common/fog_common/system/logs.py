@@ -31,11 +31,14 @@ def log_to_stderr(level: str, name: str, stream: TextIO | None = None) -> None:
 
     `name` identifies the process in every line, as in 'agent pi-1'.
     """
-    stream = sys.stderr if stream is None else stream
+    logging.basicConfig(level=level, handlers=[line_handler(name, stream or sys.stderr)], force=True)
+
+
+def line_handler(name: str, stream: TextIO) -> logging.Handler:
     timestamp = "" if is_systemd_journal(stream) else TIMESTAMP_FORMAT
     handler = logging.StreamHandler(stream)
     handler.setFormatter(SafeLineFormatter(f"{timestamp}%(levelname)s {name.replace('%', '%%')}: %(message)s"))
-    logging.basicConfig(level=level, handlers=[handler], force=True)
+    return handler
 
 
 class SafeLineFormatter(logging.Formatter):

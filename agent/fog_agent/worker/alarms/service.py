@@ -124,6 +124,9 @@ class AlarmService:
         self._inbox.put(None)
         self._thread.join(CLOSE_TIMEOUT_S)
 
+    def join(self) -> None:
+        self._thread.join()
+
     def step(self, now: float, frame: SignedSettings | AlarmClock | None = None) -> None:
         """Tell the daemon what has changed, and only then wait for the disk."""
         if isinstance(frame, AlarmClock):

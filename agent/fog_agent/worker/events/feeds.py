@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -43,12 +44,14 @@ class Feeds:
             for name, config in setup.sources.items()
             if name in plan.sources
         }
-        self._feeds = list(self.by_source.values())
+        self._feeds: list[Feed] = []
+        """Those that have been started."""
         self._reported_states: list[tuple[str, bool]] = []
 
     def start(self) -> None:
-        for feed in self._feeds:
+        for feed in self.by_source.values():
             feed.start()
+            self._feeds.append(feed)
 
     def close(self) -> None:
         for feed in self._feeds:
@@ -56,14 +59,18 @@ class Feeds:
         for feed in self._feeds:
             feed.join(CLOSE_TIMEOUT_S)
 
+    def join(self) -> None:
+        for feed in self._feeds:
+            feed.join(threading.TIMEOUT_MAX)
+
     def recent_events(self) -> tuple[int, list[tuple[str, Answer]]]:
         """Return the number of events so far, and the latest of each source with the source's name."""
-        by_feed = [feed.recent_events() for feed in self._feeds]
+        by_feed = [feed.recent_events() for feed in self.by_source.values()]
         return sum(count for count, _ in by_feed), [event for _, events in by_feed for event in events]
 
     def add_to_report(self, report: StateReport, metered: bool) -> StateReport:
         """Add the sources' states. A change makes the report urgent, unless the link is paid by the byte."""
-        sources = tuple(feed.state() for feed in self._feeds)
+        sources = tuple(feed.state() for feed in self.by_source.values())
         states = [(str(source.state), is_healthy(source)) for source in sources]
         has_changed = states != self._reported_states
         self._reported_states = states

@@ -7,7 +7,6 @@ answer or write an order. See `fog_common.wire.data.examples`.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import queue
 import secrets
@@ -102,18 +101,21 @@ class LabellingService:
         """The open channels by operator and id, with the most recently used one last."""
         self._first_event_number = secrets.randbits(48)
         self._link_budget = TokenBucket(BYTES_PER_S, BURST_BYTES)
-        self._queries = queue.Queue[ExampleQuery](MAX_PENDING_QUERIES)
+        self._queries = queue.SimpleQueue[ExampleQuery | None]()
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="labelling", daemon=True).start()
 
     def submit(self, query: ExampleQuery) -> None:
-        with contextlib.suppress(queue.Full):  # the coordinator repeats it
-            self._queries.put_nowait(query)
+        if self._queries.qsize() < MAX_PENDING_QUERIES:  # otherwise the coordinator repeats it
+            self._queries.put(query)
+
+    def close(self) -> None:
+        self._queries.put(None)
 
     def _run(self) -> None:
-        while True:
-            if answer := self.answer(self._queries.get(), time.monotonic()):
+        while (query := self._queries.get()) is not None:
+            if answer := self.answer(query, time.monotonic()):
                 self._send(answer)
 
     def answer(self, query: ExampleQuery, now: float) -> ExampleAnswer | None:

@@ -108,16 +108,21 @@ class Monitor:
         self._capture_problem: str | None = None
         self._work_queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._error_log_throttle = LogThrottle()
+        self._thread = threading.Thread(target=self._run, name="monitor", daemon=True)
 
     @property
     def is_enabled(self) -> bool:
         return any(part is not None for part in (self.store, self._drift, self._class_tally, self._setup.alarms))
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name="monitor", daemon=True).start()
+        self._thread.start()
 
     def close(self) -> None:
         self._work_queue.put(None)
+
+    def join(self) -> None:
+        if self._thread.is_alive():
+            self._thread.join()
 
     def require_store(self) -> CaptureStore:
         """Return the store of captured rows. Raise HttpError (403) if the node does not capture for this model."""
