@@ -17,6 +17,7 @@ from fog_agent.daemon import worker_processes
 from fog_agent.daemon.supervisor import EXIT_CANNOT_START
 from fog_agent.daemon.worker_processes import WorkerEvent, WorkerExited, WorkerProcesses
 from fog_agent.shared.config import AgentConfig
+from fog_agent.shared.source_config import SourceConfig
 from support.agent_core import desired_job
 from support.debian_machines import wait_until
 
@@ -65,7 +66,8 @@ def test_each_worker_learns_the_processes_with_which_it_shares_the_memory(tmp_pa
 def test_the_memory_of_a_worker_includes_that_of_its_decoders(tmp_path: Path, monkeypatch, method, processes):
     monkeypatch.setattr(worker_processes, "child_pids", lambda worker: [-1])
     monkeypatch.setattr(worker_processes, "resident_bytes", lambda pid: 100)
-    config = AgentConfig("pi-1", worker_command=(sys.executable, "-c", REPORTING_WORKER, str(tmp_path)))
+    command = (sys.executable, "-c", REPORTING_WORKER, str(tmp_path))
+    config = AgentConfig("pi-1", worker_command=command, sources={"belt": SourceConfig(video="belt.mp4")})
     workers = WorkerProcesses(config, tmp_path, {}, lambda event: None)
     try:
         workers.start("serve", 1)
