@@ -54,7 +54,7 @@ TIERS ?= demo site test test-rest test-flower test-python310 test-python313 test
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources bench-node soak-node test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -84,11 +84,13 @@ help:
 	@echo "make bench-links  rounds, bills and serving behind bad links in network namespaces (about 25 minutes; ARGS=\"flap thin\" for some)"
 	@echo "make bench-loop   drift alarms, the gate on labels, their cost, cycles under kills, and random labels (about an hour; ARGS=cost)"
 	@echo "make bench-sources  a camera's lag, CPU, accuracy and recovery, and the throughput of sensors and events (about 25 minutes; ARGS=--help)"
+	@echo "make bench-node   memory and CPU of sensor and camera models on a small node (about 15 minutes; PARTS=node-still for one)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
 	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"
 	@echo "make chaos   6 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (hours; SEED=N for other schedules)"
 	@echo "             its steps: $(CHAOS)"
 	@echo "make soak    two hours of cameras, sensors, a loop and short jobs on shaped links, with random kills (ARGS=\"--minutes 10 --seed 1\")"
+	@echo "make soak-node  an hour of a camera and 100 machines on a node with 600 MB (ARGS=\"--minutes 5\")"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make packages  the wheel and the Debian packages, into dist (ARCH=arm64 PY=3.13 for other machines)"
 	@echo "make test-packages  as root: lintian, then the commands of the tutorial for real machines, upgrade and purge on four Debian machines in namespaces"
@@ -199,6 +201,12 @@ bench-sources: $(READY) build/mediamtx/.ready
 	$(WITH_MEDIAMTX) $(BIN)/python -m bench.sources.camera $(ARGS)
 	$(if $(ARGS),,$(BIN)/python -m bench.sources.sensor)
 	$(if $(ARGS),,$(BIN)/python -m bench.sources.events)
+
+bench-node: $(READY) build/mediamtx/.ready
+	$(WITH_MEDIAMTX) $(BIN)/python -m bench --only $(or $(PARTS),node-sensors node-silence node-cameras node-still)
+
+soak-node: $(READY) build/mediamtx/.ready
+	$(WITH_MEDIAMTX) $(BIN)/python -m bench.small_node.hall $(ARGS)
 
 # Flower's pins conflict with the tested versions, so it gets an environment of its own
 build/flower/.ready: tests/flower/requirements.txt

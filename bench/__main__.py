@@ -72,6 +72,15 @@ PARTS: Final = {
         "privacy.figures:measure", "secure aggregation and differential privacy", on_request=True, needs_data=True
     ),
     "ui": Part("web_page:measure", "the web page", on_request=True),
+    **{
+        f"node-{name}": Part(f"small_node.figures:measure_{name}", description, on_request=True, needs_data=True)
+        for name, description in {
+            "sensors": "ten sensor models on one node, beside a bare loop",
+            "silence": "64 silent sensors, beside an agent that polls them",
+            "cameras": "two models on one camera, beside one",
+            "still": "a camera on a still scene, beside a busy one",
+        }.items()
+    },
 }
 
 

@@ -179,6 +179,16 @@ BOUNDS: Final[dict[str, Bound]] = {
     "marl_sim": guard_rise(2.5, 0.4, "the same: the simulator / a plain loop"),
     # -- learner
     "learner_cpu_ratio": at_most(1.1, "CPU of a round, worker and Learner's process / an epoch of the plain script"),
+    # -- node-sensors, node-silence, node-cameras and node-still
+    "node_sensors_mb": at_most(2.5, "memory of a node with ten sensor models / a bare loop of paho and ONNX Runtime"),
+    "node_sensors_cpu": at_most(3.5, "the same by CPU time"),
+    "node_silence_cpu": at_most(0.1, "CPU of a node with 64 silent sensors / the agent of commit 11be9a0f7"),
+    "node_second_mb": at_most(1.15, "memory of a node with two models on one camera and base / with one"),
+    "node_second_cpu": at_most(1.15, "the same by CPU time"),
+    "node_still_cpu": at_most(0.15, "CPU of a node whose camera shows a still scene / a busy one"),
+    "node_reserved_1": at_most(1.3, "reserved / peak memory of the workers, with one sensor model"),
+    "node_reserved_10": at_most(1.3, "the same with ten"),
+    "node_reserved_cam": at_most(1.3, "reserved / peak memory of the workers, with a classifier on a busy camera"),
     **large.BOUNDS,
     **privacy.BOUNDS,
     **web_page.BOUNDS,
