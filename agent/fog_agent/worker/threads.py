@@ -666,6 +666,8 @@ class Worker:
         if served_versions.model and served_versions is not self._last_trimmed_versions:
             self._last_trimmed_versions = served_versions
             threading.Thread(target=return_freed_memory, name="trim", daemon=True).start()
+        if served_versions.model and not self._share.is_shared:
+            report = StateReport(replace(report.state, has_own_process=True), report.urgent)
         if self._prepared is not None:
             # Add the ONNX execution provider and the memory of each served model.
             report = StateReport(with_providers(report.state, self._prepared.backend), report.urgent)

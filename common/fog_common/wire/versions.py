@@ -45,6 +45,8 @@ MIN_VERSION_FOR_ALARMS: Final = "0.4.0.dev1"
 """The oldest agent that reports alarms."""
 MIN_VERSION_FOR_INPUT_FEATURES: Final = "0.4.0.dev1"
 """The oldest agent that knows `Signature.input_features`."""
+MIN_VERSION_FOR_SMALL_NODES: Final = "0.4.0.dev2"
+"""The oldest agent that has a shared process, and knows `Deployment.swaps_in_place`."""
 
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})(?:\.dev([0-9]{1,9}))?")
 

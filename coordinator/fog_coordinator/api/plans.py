@@ -209,13 +209,15 @@ def _assign_helpers(job: Job, file: JobFile, method: Method, node_table: NodeTab
 
 def _dry_run_note(job: Job) -> str:
     if job.serves:
-        memory_suffix = (
-            "" if job.serving is not None else " and room for two versions, whose size is known after the export"
-        )
-        return (
-            f"serves {job.spec['model']['registry']} until it is stopped; "
-            f"each node keeps {job.serving_bytes() / 1e6:.0f} MB for it{memory_suffix}"
-        )
+        if job.serving is None:
+            memory = f"{job.serving_bytes() / 1e6:.0f} MB for it and room for the model, whose size is known after the export"
+        else:
+            needs = [job.serving_need(node) for node in job.roster or [""]]
+            largest = max(needs, key=lambda need: need.alone_bytes)
+            memory = f"{largest.alone_bytes / 1e6:.0f} MB for it"
+            if shared_bytes := sum(largest.shared.values()):
+                memory += f", of which other built-in models can share {shared_bytes / 1e6:.0f} MB"
+        return f"serves {job.spec['model']['registry']} until it is stopped; each node keeps {memory}"
     if job.spec.get("topology") == "auto":
         return "the tree is chosen from the links"
     if job.plan is not None:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from fog_common.telemetry.inference_counters import ERROR_COUNTERS, ERROR_TEXTS, REQUESTS_COUNTER
 from fog_common.wire.api.serving import ErrorCause, ModelSplitInfo, ServingInfo, ServingNodeInfo, ServingNodeState
 from fog_common.wire.api.states import ENDED_STATES, PAUSED, PLACED_STATES, WAITING
+from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.serving.deployment import ServingState
 from fog_common.wire.serving.monitoring import DriftCause
 from fog_common.wire.serving.split import SegmentChain
@@ -42,6 +43,10 @@ MAX_LISTED_NODES: Final = 20
 """The most nodes that a list of jobs shows for one job."""
 MAX_NOTE_CHARS: Final = 400
 """The length limit for text that a node has reported."""
+PASSING_WAITS: Final = ("checking its files", "fetching file ")
+"""How an agent of any release begins the reasons for a wait that ends by itself, however slow its disk or link."""
+LASTING_WAIT_S: Final = 10.0
+"""Any other wait counts as a refusal after this long. Until then, a worker that is exiting may be freeing its memory."""
 INPUT_FAULTS: Final[dict[DriftCause | None, str]] = {
     "black": "a black camera",
     "frozen": "a frozen camera",
@@ -243,7 +248,7 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
     ):
         return ServingNodeInfo(node=node.node, state="helping", provider=provider, provider_note=provider_note)
     if report is not None and report.active_version:
-        if job.serving is not None and (memory := job.serving.memory.get(node.node)) and memory.max_batch:
+        if 0 < (memory := job.node_memory(node.node)).max_batch < memory.usual_batch(job.max_batch):
             notes.append(f"its batches are limited to {memory.max_batch} instead of {job.max_batch}, to fit its memory")
         # The node may watch its inputs for drift, and capture some of them for retraining.
         drift, capture = (report.monitor.drift, report.monitor.capture) if report.monitor else (None, None)
@@ -261,7 +266,7 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
             provider=provider,
             provider_note=provider_note,
         )
-    is_refused = worker.phase == REFUSED or (worker.phase == "queued" and worker.problems)
+    is_refused = worker.phase == REFUSED or _is_held_up(worker)
     has_no_chain = (
         report is not None
         and report.split is not None
@@ -285,6 +290,13 @@ def _member_info(job: Job, node: Node) -> ServingNodeInfo:
         state=state,
         note=printable(note, MAX_NOTE_CHARS),
     )
+
+
+def _is_held_up(worker: WorkerState) -> bool:
+    """Whether a worker that has not started waits for something that will not come by itself."""
+    if worker.phase != "queued" or all(problem.startswith(PASSING_WAITS) for problem in worker.problems):
+        return False
+    return worker.waited_s is None or worker.waited_s >= LASTING_WAIT_S
 
 
 def _lacks_chain(job: Job, node: Node) -> bool:

@@ -215,13 +215,13 @@ class DesiredStateTracker:
                 jobs.remove(job.id)
                 if (node := self._node_table.get(name)) is not None:
                     node.reserved_bytes.pop(job.id, None)
+                    node.shared_parts.pop(job.id, None)
                 self._dirty_nodes.add(name)
         for name in sorted(nodes):
             jobs = self._jobs_by_node.setdefault(name, [])
             if job.id not in jobs:
                 jobs.append(job.id)
-            if job.serves and (node := self._node_table.get(name)) is not None:
-                node.reserved_bytes[job.id] = job.serving_bytes(name)
+            self.reserve_memory(job, name)
         self._dirty_nodes |= nodes | self._paused_job_nodes.pop(job.id, set())
         self.on_job_written(job)
         if job.is_in_progress and job.paused_at is not None:
@@ -234,6 +234,12 @@ class DesiredStateTracker:
             self._payload_limits.pop(job.id, None)
             self.forget_tables(job)
         return lost_members
+
+    def reserve_memory(self, job: Job, name: str) -> None:
+        """Bring up to date what a node of a serving job reserves for it."""
+        if job.serves and job.id in self._jobs_by_node.get(name, ()) and (node := self._node_table.get(name)):
+            need = job.serving_need(name)
+            node.reserved_bytes[job.id], node.shared_parts[job.id] = need.alone_bytes, dict(need.shared)
 
     def on_job_written(self, job: Job) -> None:
         """Drop the cached tables that nodes store while the job is paused, because its journal record has changed."""
@@ -541,7 +547,7 @@ class DesiredStateTracker:
                 excerpts[job.id].placement.view,
                 current_deployment(job, node.node, now, node.profile.version),
                 self._key_state(job, node.node),
-                job.shared_memory(node.node),
+                (job.memory_on(node.node), job.shared_memory(node.node)) if job.serves else None,
             )
             for job in jobs
         )

@@ -11,7 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.serving.deployment import Deployment, Release
-from fog_common.wire.versions import MIN_VERSION_FOR_DETECTORS, is_before
+from fog_common.wire.versions import MIN_VERSION_FOR_DETECTORS, MIN_VERSION_FOR_SMALL_NODES, is_before
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_coordinator.state.serving.splits import SplitState
@@ -27,9 +27,11 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
     assignment = next(iter(job.assignment_index.on_node(node)), None)
     if serving.split_state is None or assignment is None:
         unsplit = _entry_deployment(serving, node, "" if assignment is None else assignment.task)
-        memory = serving.memory.get(node)
-        # A node that lacks the memory for full batches gets a lower limit.
-        return replace(unsplit, max_batch=memory.max_batch) if memory and memory.max_batch else unsplit
+        memory = job.node_memory(node)
+        if memory.swaps_in_place and job.can_swap(memory):
+            unsplit = replace(unsplit, swaps_in_place=True)
+        max_batch = memory.batch(job.max_batch)
+        return replace(unsplit, max_batch=max_batch) if max_batch < job.max_batch else unsplit
     if assignment.slot < 0:  # only helpers have no slot number
         return _segment_deployment(serving, serving.split_state, assignment.task)
     split_state = serving.split_state
@@ -50,6 +52,8 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
 def current_deployment(job: Job, node: str, now: float, agent_version: str = "") -> Deployment | None:
     """Return the node's deployment together with an operator's acceptance of its drift, until that expires."""
     deployment = deployment_of(job, node)
+    if deployment is not None and deployment.swaps_in_place and is_before(agent_version, MIN_VERSION_FOR_SMALL_NODES):
+        deployment = replace(deployment, swaps_in_place=UNSET)
     if deployment is not None and is_before(agent_version, MIN_VERSION_FOR_DETECTORS):
         deployment = replace(
             deployment,

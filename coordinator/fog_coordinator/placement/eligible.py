@@ -287,15 +287,15 @@ def _disk_refusal(node: Node, job: Job) -> Refusal | None:
 
 
 def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | None:
-    """Refuse a serving node that cannot load this model version's export (its ONNX files) beside the active one."""
-    memory = job.serving.memory.get(node.node) if job.serving is not None else None
-    batch_size = (memory.max_batch if memory else 0) or job.max_batch
+    """Refuse a serving node that cannot run this version, or cannot swap in place and lacks the memory for it."""
+    memory = job.node_memory(node.node)
+    batch_size = memory.batch(job.max_batch)
     active_bytes = job.serving.active.export.session_bytes(batch_size) if job.serving is not None else 0
     needed_bytes = served.export.session_bytes(batch_size) - active_bytes
     is_split = job.serving is not None and job.serving.is_cut  # a split model gives each node only the blocks that fit
     if incompatibility := _compatibility_refusal(node, served):
         return incompatibility
-    if node.free_bytes is None or is_split:
+    if node.free_bytes is None or is_split or job.can_swap(memory):
         return None
     return _refuse_if_too_little(needed_bytes, node.free_bytes)
 

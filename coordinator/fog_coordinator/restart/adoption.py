@@ -55,7 +55,6 @@ from fog_coordinator.state.jobs.job import Job, new_job
 from fog_coordinator.state.jobs.job_table import JobEntry, free_job_id
 from fog_coordinator.state.jobs.worker_reports import READY, record_checkpoints
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.serving.served import NodeMemory
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 
@@ -631,8 +630,7 @@ def _adopt_serving_row(now: float, job: Job, table: DesiredJob, file: JobFile, m
     job.serving = adopt_serving_state(now, job, peer.node, deployment, table.placement.view)
     job.serving.split_state = split_state
     if table.shared_memory:
-        memory = job.serving.memory.get(peer.node, NodeMemory())
-        job.serving.memory[peer.node] = replace(memory, adopted_shared=True)
+        job.serving.memory[peer.node] = replace(job.node_memory(peer.node), adopted_shared=True)
     assignment = _assignment_from_peer(now, peer, method, {}, {})
     if (existing := job.assignment_of(peer.task)) is None:
         if job.assignment_index.on_node(peer.node):  # in another role, by an older table

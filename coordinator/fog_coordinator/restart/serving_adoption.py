@@ -15,8 +15,9 @@ from typing import Final
 from fog_common.wire.api.rollouts import RolloutPhase, RolloutPolicy
 from fog_common.wire.serving.deployment import Deployment
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.serving.memory import NodeMemory
 from fog_coordinator.state.serving.rollout import NodeTransition, Rollout
-from fog_coordinator.state.serving.served import NodeMemory, ServedVersion, ServingJobState
+from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_coordinator.state.serving.splits import CutChoice, EntryCuts, SplitState
 
 LOST_REASON: Final = "the reason was lost with the coordinator's journal"
@@ -45,8 +46,9 @@ def adopt_serving_state(now: float, job: Job, node: str, deployment: Deployment,
             serving.active = active
         else:
             serving = ServingJobState(deployment.model, active, memory=serving.memory if serving else {})
-    if deployment.max_batch:  # the node was given a lower batch limit, for lack of memory
-        serving.memory.setdefault(node, NodeMemory(deployment.max_batch))
+    if deployment.max_batch or deployment.swaps_in_place:
+        memory = NodeMemory(deployment.max_batch or 0, swaps_in_place=bool(deployment.swaps_in_place))
+        serving.memory.setdefault(node, memory)
     if (
         deployment.stable_release is not None
         and stable_release.version == serving.active.version

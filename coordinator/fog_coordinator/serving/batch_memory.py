@@ -1,8 +1,6 @@
-"""Fits a serving worker's batch size to its node's memory, and corrects the estimate from measured peaks.
+"""Fits a serving job to a node's memory, and corrects the estimate from measured peaks. Does no I/O.
 
-The coordinator estimates a worker's memory as a fixed amount plus the ONNX Runtime session for the export, the ONNX
-form of the served model. `NodeMemory` records how one node deviates: by a smaller `max_batch` (0 means the job's own),
-and by `extra_bytes` on top of the estimate. A row is one example in a batch.
+A node that is short of memory first gives up the room for a second version, and then gets smaller batches.
 """
 
 from __future__ import annotations
@@ -14,7 +12,8 @@ from msgspec.structs import replace
 from fog_common.wire.serving.deployment import MeasuredMemory
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.serving.served import NodeMemory
+from fog_coordinator.state.serving.memory import SOURCE_BYTES, NodeMemory
+from fog_coordinator.state.serving.served import ServedVersion
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 
 PEAK_SAFETY_FACTOR: Final = 1.1
@@ -23,16 +22,25 @@ MIN_CHANGE_BYTES: Final = 30_000_000
 """A smaller correction is not worth publishing a new view (revision of the job's placement)."""
 
 
-def fit_batch_to_memory(job: Job, capacity_bytes: int | None, memory: NodeMemory = NodeMemory()) -> NodeMemory:
-    """Halve the batch size until the worker fits into `capacity_bytes`, or until halving saves no more memory.
+def fit_to_node(
+    job: Job, node: Node, memory: NodeMemory, free_bytes: int | None, candidate: ServedVersion | None = None
+) -> NodeMemory:
+    """Return `memory`, changed so that the job needs at most `free_bytes` more than it has reserved, if that can be.
 
-    A job that runs its model block by block, and so has a `split_state`, keeps its batch size.
+    `candidate` is a version that is about to be rolled out.
     """
-    if capacity_bytes is None or job.serving is None or job.serving.split_state is not None:
+    if job.serving is None or job.serving.split_state is not None:
         return memory
-    while (needed_bytes := job.serving_bytes(memory=memory)) > capacity_bytes:
-        halved = replace(memory, max_batch=max(1, (memory.max_batch or job.max_batch) // 2))
-        if job.serving_bytes(memory=halved) >= needed_bytes:
+
+    def missing_bytes(memory: NodeMemory) -> int:
+        added_bytes = node.added_bytes(job.id, job.serving_need(node.node, memory, candidate))
+        return 0 if free_bytes is None else max(0, added_bytes - free_bytes)
+
+    if job.can_swap(memory) and (candidate or len(job.serving.held_versions(node.node)) > 1):
+        memory = replace(memory, swaps_in_place=missing_bytes(replace(memory, swaps_in_place=False)) > 0)
+    while shortage := missing_bytes(memory):
+        halved = replace(memory, max_batch=max(1, memory.batch(job.max_batch) // 2))
+        if missing_bytes(halved) >= shortage:
             break
         memory = halved
     return memory
@@ -49,24 +57,22 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     serving = job.serving
     if serving is None or measured.version != serving.active.version or job.spec["resources"]["memory_mb"] is not None:
         return None
-    current = serving.memory.get(node.node, NodeMemory())
+    if job.can_swap(current := job.node_memory(node.node)) and len(serving.held_versions(node.node)) > 1:
+        return None  # the node's part in the rollout was decided with the earlier figure
     export = serving.active.export
     model_file_bytes = export.whole.size_bytes  # the file of the unsplit model
     if not model_file_bytes < measured.peak_bytes <= (node.profile.memory_bytes or measured.peak_bytes):
         return None
     # A model that cannot batch requests counts as running one row at a time.
-    full_batch_rows = (current.max_batch or job.max_batch) if export.signature.batches else 1
+    full_batch_rows = current.batch(job.max_batch) if export.signature.batches else 1
     extra_bytes = (
         PEAK_SAFETY_FACTOR * measured.peak_bytes
         - SERVING_WORKER_BYTES
+        - current.sources * SOURCE_BYTES
         - export.session_bytes(min(measured.rows, job.max_batch))
     )
     change_bytes = extra_bytes - (current.extra_bytes if current.version == measured.version else 0.0)
     if abs(change_bytes) < MIN_CHANGE_BYTES or (change_bytes < 0 and measured.rows < full_batch_rows):
         return None
     memory = replace(current, version=measured.version, extra_bytes=extra_bytes)
-    if change_bytes < 0 or node.free_bytes is None:
-        return memory
-    # `free_bytes` leaves out all reservations, but this job may use its own.
-    capacity_bytes = node.free_bytes + node.reserved_bytes.get(job.id, 0)
-    return fit_batch_to_memory(job, capacity_bytes, memory)
+    return memory if change_bytes < 0 else fit_to_node(job, node, memory, node.free_bytes)

@@ -16,19 +16,22 @@ from collections.abc import Collection, Iterable, Sequence
 from msgspec.structs import replace
 
 from fog_common.wire.api.states import OFFLINE
+from fog_common.wire.serving.sources import SOURCE_KINDS
 from fog_common.wire.text import format_list
+from fog_common.wire.versions import MIN_VERSION_FOR_SMALL_NODES, is_before
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import Refusal, TaskNeeds, record_refusal, refusals, worker_refusal
-from fog_coordinator.serving.batch_memory import fit_batch_to_memory
-from fog_coordinator.serving.sources import camera_count, no_source_reason, selected_nodes, source_refusals
+from fog_coordinator.serving.batch_memory import fit_to_node
+from fog_coordinator.serving.sources import no_source_reason, selected_nodes, source_refusals
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_coordinator.state.jobs.source_reports import sources_on
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
-from fog_coordinator.state.serving.served import NodeMemory
+from fog_coordinator.state.serving.memory import NodeMemory
 from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile
 
@@ -42,7 +45,7 @@ def candidates_with_refusals(
     """
 
     def refusals_of(node: Node) -> tuple[Refusal, ...]:
-        needed_bytes = job.serving_bytes(memory=_memory_for(job, node, jobs))
+        needed_bytes = node.added_bytes(job.id, job.serving_need(node.node, _memory_for(job, node, jobs)))
         # "slot" marks a task that is tied to a selected node. The `{}` means that no node counts as busy.
         needs = TaskNeeds(method.root, "slot", needed_bytes, promised_bytes=_promised_bytes(node, jobs))
         return (*refusals(node, needs, job, {}), *source_refusals(job, node))
@@ -101,7 +104,7 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
         for node in replaceable[:surplus]:
             record_refusal(node, job)  # if its worker refused the job, remember that after the worker has exited
             leaving.add(node.node)
-    recounted = [node.node for node in members if _record_cameras(job, node)]
+    recounted = [node.node for node in members if _follow_profile(job, node)]
     if not leaving and not joining and not recounted:
         return
     if leaving:
@@ -111,7 +114,7 @@ def update_members(now: float, entry: JobEntry, nodes: Iterable[Node], fleet_sta
     changes = (
         ("joined", [node.node for node in joining]),
         ("left", sorted(leaving)),
-        ("reserved memory for the cameras of", recounted),
+        ("reserved memory anew for", recounted),
     )
     fleet_state.raise_view(
         now, job, "; ".join(f"{format_list(names)} {verb} the job" for verb, names in changes if names)
@@ -136,19 +139,23 @@ def _promised_bytes(node: Node, jobs: Sequence[Job]) -> int:
 
 
 def _memory_for(job: Job, node: Node, jobs: Sequence[Job]) -> NodeMemory:
-    capacity_bytes = None if node.free_bytes is None else node.free_bytes - _promised_bytes(node, jobs)
-    return fit_batch_to_memory(job, capacity_bytes, NodeMemory(cameras=camera_count(job, node)))
+    free_bytes = None if node.free_bytes is None else node.free_bytes - _promised_bytes(node, jobs)
+    return fit_to_node(job, node, _with_profile(NodeMemory(), job, node), free_bytes)
 
 
-def _record_cameras(job: Job, node: Node) -> bool:
-    """Update the number of cameras for which a member reserves memory, and return whether it has changed."""
-    if job.serving is None or not job.source_names or not node.online:
+def _with_profile(memory: NodeMemory, job: Job, node: Node) -> NodeMemory:
+    sources = sources_on(job, node)
+    cameras = tuple(name for name, kind in sources.items() if SOURCE_KINDS[kind].is_video)
+    is_old = is_before(node.profile.version, MIN_VERSION_FOR_SMALL_NODES)
+    return replace(memory, cameras=len(cameras), camera_names=cameras, sources=len(sources), has_old_agent=is_old)
+
+
+def _follow_profile(job: Job, node: Node) -> bool:
+    """Record a member's present sources and agent, and return whether they have changed."""
+    recorded = job.node_memory(node.node)
+    if job.serving is None or not node.online or (memory := _with_profile(recorded, job, node)) == recorded:
         return False
-    memory = job.serving.memory.get(node.node, NodeMemory())
-    cameras = camera_count(job, node)
-    if cameras == memory.cameras:
-        return False
-    job.serving.memory[node.node] = replace(memory, cameras=cameras)
+    job.serving.memory[node.node] = memory
     return True
 
 

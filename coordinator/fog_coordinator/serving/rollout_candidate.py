@@ -20,9 +20,11 @@ from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSp
 from fog_common.wire.text import format_list, printable
 from fog_coordinator.placement.eligible import is_available, version_refusal
 from fog_coordinator.registry.registry import ModelRegistry
+from fog_coordinator.serving.batch_memory import fit_to_node
 from fog_coordinator.serving.sources import check_sources_fit
 from fog_coordinator.serving.versions import served_version
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
 from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
@@ -81,13 +83,26 @@ def validate_candidate(
             )
     nodes = (node for node in map(node_table.get, job.roster) if node is not None and is_available(node))
     refusal_lines = merge_problems(
-        (node.node, reason.text) for node in nodes if (reason := version_refusal(node, served, job)) is not None
+        (node.node, reason) for node in nodes if (reason := _node_refusal(job, node, served))
     )
     if refusal_lines:
         raise Refused(
             f"{version.ref} cannot run on {'; '.join(refusal_lines[:3])}; `fogctl node drain NODE` leaves a node out"
         )
     return served
+
+
+def _node_refusal(job: Job, node: Node, served: ServedVersion) -> str:
+    if (refusal := version_refusal(node, served, job)) is not None:
+        return refusal.text
+    memory, free_bytes = job.node_memory(node.node), node.free_bytes
+    if free_bytes is None or not job.can_swap(memory):
+        return ""
+    memory = fit_to_node(job, node, memory, free_bytes, served)
+    added_bytes = node.added_bytes(job.id, job.serving_need(node.node, memory, served))
+    if added_bytes <= free_bytes:
+        return ""
+    return f"another {added_bytes / 1e6:.0f} MB needed even in place of the old version, {free_bytes / 1e6:.0f} MB free"
 
 
 def check_label_gate(serving: ServingJobState) -> None:

@@ -8,8 +8,9 @@ The interval between two steps grows with the job's number of nodes, so that the
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import starmap
 from typing import Final
 
 from msgspec.structs import replace
@@ -22,7 +23,7 @@ from fog_common.wire.versions import MIN_VERSION_FOR_DISTINCT_EXAMPLES, is_befor
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.eligible import NOT_SEEN_YET, absence_refusal
 from fog_coordinator.registry.set_aside import mark_rollback, mark_switch
-from fog_coordinator.serving.batch_memory import corrected_memory
+from fog_coordinator.serving.batch_memory import corrected_memory, fit_to_node
 from fog_coordinator.serving.rollout_candidate import validate_candidate
 from fog_coordinator.serving.rollout_holding import FaultKeeper
 from fog_coordinator.serving.rollout_text import rollout_line
@@ -50,7 +51,7 @@ class RolloutController:
     - exporting: waits until the new version has an ONNX export, and validates it. A failure rolls back.
     - canary: a few nodes run the new version in the shadow of the old one, until the gates (thresholds on agreement,
       latency, errors or accuracy) decide or an operator does. The policy may skip this phase.
-    - loading: nodes load the new version beside the old one.
+    - loading: nodes load the new version beside the old one. Those without room for both only fetch it.
     - switching: the new version takes over on those nodes.
     - done, or rolling_back and then rolled_back: the rollout has settled. It is stepped further only while some nodes
       lag behind the stable version, the one that the job should now serve.
@@ -136,11 +137,11 @@ class RolloutController:
         """
         serving, rollout = _serving_and_rollout(job)
         fleet_state = self._fleet_state
-        old_phase = rollout.phase
+        old_phase, old_attempt = rollout.phase, rollout.attempt
         # The label gate compares the two versions on labelled examples.
         old_stage = (rollout.phase, rollout.attempt, rollout.label_gate_passed)
         old_tests = rollout.label_tests
-        awaited_decision = rollout.awaits_fault_decision
+        awaited_decision = rollout.awaits_fault_decision or rollout.awaits_room
         old_stable_version = rollout.stable_version
         old_transitions = set(rollout.transitions)
         old_lagging = {node: transition.reason for node, transition in rollout.lagging.items()}
@@ -168,11 +169,15 @@ class RolloutController:
             )
         if rollout.label_tests != old_tests and rollout.awaits_labels:
             lines.append(rollout_line(serving.model, rollout))  # this also journals what the test has spent
-        if rollout.awaits_fault_decision and not awaited_decision:
+        if (rollout.awaits_fault_decision or rollout.awaits_room) and not awaited_decision:
             lines.append(rollout_line(serving.model, rollout))
         for text in lines:
             fleet_state.log(now, job, text)
         serving.sync_with_rollout()
+        if rollout.attempt != old_attempt:
+            changed_nodes += self._fit_versions(job, job.roster)
+        for node in changed_nodes:
+            fleet_state.desired_state.reserve_memory(job, node)
         if rollout.stable_version != old_stable_version:
             # Send every node the new view, so that a coordinator with an outdated journal can be detected.
             fleet_state.desired_state.forget_tables(job)
@@ -191,6 +196,8 @@ class RolloutController:
         with self.edit_rollout(now, job) as rollout:
             if rollout.phase == "exporting":
                 self._check_export(job)
+            elif rollout.phase == "canary" and (roomier := self._fit_versions(job, rollout.swapping_nodes)):
+                fleet_state.raise_view(now, job, f"the job has reserved memory anew on {format_list(roomier)}")
             nodes = filter(job.assignment_index.on_node, rollout.lagging) if rollout.settled else job.roster
             reports = {
                 name: node_report(
@@ -229,6 +236,33 @@ class RolloutController:
         if served is not None:
             serving.other_versions[served.version] = served
             rollout.on_exported()
+            self._fit_versions(job, job.roster)
+
+    def _fit_versions(self, job: Job, names: Iterable[str]) -> list[str]:
+        """Decide which of these nodes swap in place, if they need two versions. Return those whose record changes."""
+        serving, _ = _serving_and_rollout(job)
+        fleet_state = self._fleet_state
+        training_jobs = [entry.job for entry in fleet_state.job_table.placed if not entry.job.serves]
+        changed = []
+        for node in filter(None, map(fleet_state.node_table.get, filter(job.assignment_index.on_node, names))):
+            recorded = job.node_memory(node.node)
+            if job.can_swap(recorded) and len(serving.held_versions(node.node)) > 1:
+                memory = fit_to_node(job, node, recorded, _spare_bytes(node, training_jobs))
+                if memory != recorded:
+                    serving.memory[node.node] = memory
+                    changed.append(node.node)
+        return changed
+
+
+def _spare_bytes(node: Node, training_jobs: Sequence[Job]) -> int | None:
+    """Return the node's free memory less what these jobs need there, which no reservation covers."""
+    if (free_bytes := node.free_bytes) is None:
+        return None
+    needs = {job.id: job.memory_on(node.node) for job in training_jobs}
+    free_bytes -= sum(starmap(node.unused_reserved_bytes, needs.items()))
+    if node.profile.memory_bytes:
+        free_bytes = min(free_bytes, node.profile.memory_bytes - node.serving_bytes - sum(needs.values()))
+    return max(0, free_bytes)
 
 
 def node_report(
@@ -242,6 +276,8 @@ def node_report(
     """
     if node is None:
         return NodeReport(available=False)
+    memory = job.node_memory(node.node)
+    swaps = memory.swaps_in_place and job.can_swap(memory)
     worker = worker_of(job, node)
     state = serving_state(job, node)
     crashing = node.node in job.worker_crashes and job.worker_crashes[node.node].count >= MAX_CRASHES
@@ -256,9 +292,10 @@ def node_report(
             lost_at=node.silent_since if lost else None,
             site=node.profile.site,
             reports_alarms=node.profile.reports_alarms,
+            swaps_in_place=swaps,
         )
     if worker.age_s >= STALE_REPORT_S:
-        return NodeReport(available, silent=True, reports_alarms=node.profile.reports_alarms)
+        return NodeReport(available, silent=True, reports_alarms=node.profile.reports_alarms, swaps_in_place=swaps)
     # A version also counts as failed if the helpers, which compute later parts of a split model, cannot load it.
     state = replace(state, failed_versions=failed_on_helpers(job, node, state) | failed_versions(job, node))
     requests = worker.counters.get(REQUESTS_COUNTER, 0.0)
@@ -272,6 +309,7 @@ def node_report(
         crashing=crashing,
         counts_copies=counts_copies,
         reports_alarms=node.profile.reports_alarms,
+        swaps_in_place=swaps,
     )
 
 

@@ -34,6 +34,10 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
             f"; it is a copy of {model}:{gate.requested_version}, which misses the fault of "
             f"{format_faults(gate.held)}, and keeps the earlier baseline there"
         )
+    if rollout.swapping_nodes and not (rollout.awaits_room or rollout.reason):
+        line += f"; swapped in place on {format_list(rollout.swapping_nodes, 3)}, for lack of memory for both versions"
+        if rollout.lacks_canary:
+            line += ", so no gate has compared them"
     if rollout.worse_nodes:
         line += f"; it is clearly worse on {format_list(list(rollout.worse_nodes), MAX_WORSE_NODES_NAMED)}"
     if outdated := sorted(node for node, labels in rollout.tested_nodes.items() if labels.counts_copies):
@@ -44,6 +48,13 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
 def _phase_line(model: str, rollout: Rollout) -> str:
     old, new = f"{model}:{rollout.old_version}", f"{model}:{rollout.new_version}"
     nodes = format_list(sorted(rollout.transitions), 3)
+    if rollout.awaits_room:
+        untested = rollout.fault_gate.obstacles if rollout.fault_gate else ()
+        purpose = f"test it on {format_faults(untested)}" if untested else "compare them for the gates"
+        return (
+            f"{new} waits for your decision: the memory of {format_list(rollout.swapping_nodes, 3)} does not hold "
+            f"{old} beside it, so no node can {purpose}"
+        )
     if not nodes and rollout.phase in ("canary", "loading", "switching"):
         return f"{new} waits for a node that serves"
     if rollout.fault_gate and rollout.phase == "canary":
@@ -61,11 +72,12 @@ def _phase_line(model: str, rollout: Rollout) -> str:
             f"{new} is not yet decided: {format_accuracies(counts)} {meaning}; "
             f"the gate needs {format_more_labels(rollout.labels_needed)}{next_test}"
         )
+    only_fetches = rollout.transitions.keys() <= {*rollout.swapping_nodes}
     exceptions = f", except on {format_list(failed, 3)}" if (failed := rollout.not_rolled_back) else ""
     return {
         "exporting": f"{new} is being exported",
         "canary": f"{new} {'stays' if rollout.stalled else 'is'} a canary on {nodes}: {_canary_progress(rollout)}",
-        "loading": f"{new} is being loaded beside {old} on {nodes}",
+        "loading": f"{new} is being {'fetched' if only_fetches else f'loaded beside {old}'} on {nodes}",
         "switching": f"{new} takes over on {nodes}",
         "done": f"{new} has replaced {old}{_fault_outcome(rollout.fault_gate)}"
         + (f": {format_accuracies(rollout.label_counts)}" if rollout.label_gate_passed else ""),
@@ -107,6 +119,11 @@ def format_more_labels(count: int) -> str:
 
 def rollout_advice(model: str, rollout: Rollout) -> str:
     """Return what the user can do next, or an empty string if there is nothing to do."""
+    if rollout.awaits_room:
+        return (
+            f"`fogctl rollout {model} --promote` swaps it in place without the gates, `--abort` drops it; "
+            "the gates begin by themselves if you stop another job there"
+        )
     if rollout.stalled and not rollout.transitions:
         return (
             f"if no worker can run {model}:{rollout.old_version}, "

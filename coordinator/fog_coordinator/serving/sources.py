@@ -13,7 +13,7 @@ from typing import Any, Final
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.serving.deployment import Signature
-from fog_common.wire.serving.sources import SOURCE_KINDS, alarm_mismatch, counting_mismatch, source_mismatch
+from fog_common.wire.serving.sources import alarm_mismatch, counting_mismatch, source_mismatch
 from fog_common.wire.text import format_list
 from fog_common.wire.versions import alarm_refusal, source_refusal
 from fog_coordinator.placement import node_selection
@@ -35,10 +35,6 @@ def selected_nodes(job: Job, file: JobFile, nodes: Iterable[Node]) -> list[Node]
     if not job.source_names or file.nodes.select.names:
         return matching
     return [node for node in matching if sources_on(job, node)]
-
-
-def camera_count(job: Job, node: Node) -> int:
-    return sum(SOURCE_KINDS[kind].is_video for kind in sources_on(job, node).values())
 
 
 def source_refusals(job: Job, node: Node) -> tuple[Refusal, ...]:

@@ -10,6 +10,7 @@ It checks that:
 - every rollout ends, a bad version is rolled back, and a good one completes unless the operator aborts it, a disk fails
   or a worker dies twice;
 - in the end every node, even one that joined late, answers with the stable version and has no other one loaded;
+- a node with memory for only one version never holds two;
 - no node downloads a part of a file twice, unless that file was damaged on its disk;
 - the invariants of the coordinator and of each node's runtime (its host) hold, which is checked every second.
 """
@@ -21,13 +22,16 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from fog_common.config import read
-from fog_common.files.store import digest_from_name
+from fog_common.files.store import digest_from_name, stored_file
 from fog_common.wire import topics
 from fog_common.wire.api.requests import ReadRollout
 from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES, RolloutStatus
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import ChunkQuery
+from fog_common.wire.serving.deployment import Export, ServingState
 from fog_lab.campaigns.inspector import Inspector, ScheduleOutcome
 from fog_lab.campaigns.serving_clients import SIGNATURE, ClientOracle
 from fog_sim.costs import standin_backend
@@ -51,6 +55,9 @@ FLEET: Final = Fleet(
 """The network and the hardware. `d2d` links a node to its site's broker, and `bridge` that broker to the cloud's."""
 FILE_BYTES: Final = 150_000
 """A file of this size takes several chunks and several seconds, so that faults hit its transfer."""
+VERSION_BYTES: Final = 300_000_000
+SMALL_NODE_BYTES: Final = 600_000_000
+"""The memory that each version claims to need, and that of a node which has to swap versions in place."""
 ROLLOUT_POLICY: Final = {"canary": 0.5, "min_requests": 8}
 FLAWS: Final = ("broken", "contrary", "slow", "failing", "damaged")
 """The ways in which a version can be bad.
@@ -94,13 +101,16 @@ def serving_schedule(seed: int) -> Schedule:
 class ServingRun:
     """One run of a serving job under a schedule.
 
-    The seed also decides which versions are bad, what the operator does, and whether a node's files become corrupt.
+    The seed also decides which versions are bad, what the operator does, which nodes are short of memory, and whether
+    a node's files become corrupt.
     """
 
     name = NAME
     flaws: tuple[str, ...] = FLAWS
     corruptible_nodes = tuple(node.name for node in NODES)
     """The nodes whose files may become corrupt."""
+    small_node_counts: tuple[int, ...] = (0, 0, 0, 1, 2, 3, 4)
+    """The numbers of nodes with memory for only one version, of which the seed picks one."""
 
     def __init__(
         self,
@@ -118,6 +128,10 @@ class ServingRun:
         self._faults = schedule.faults
         self._policy = policy
         world = self.world = self._new_world(seed, sealed)
+        memory_rng = random.Random(f"memory-{seed}")
+        self._small_nodes = memory_rng.sample([node.name for node in NODES], memory_rng.choice(self.small_node_counts))
+        for name in self._small_nodes:
+            world.nodes[name].profile = replace(world.nodes[name].profile, memory_bytes=SMALL_NODE_BYTES)
         # The kernel is the simulation's event loop in virtual time. Run it until the nodes have come online.
         world.kernel.run(START_S)
         later_flaws = ["", self._rng.choice(self.flaws), self._rng.choice(("", "", *self.flaws))]
@@ -149,6 +163,7 @@ class ServingRun:
             while not world.coordinator.alive:
                 world.kernel.run(world.kernel.now + 1.0)
             inspector.inspect()
+            self._check_small_nodes()
             if self._elapsed_s >= LIMIT_S:
                 self.violations.append(f"after {LIMIT_S:g} s: {wait_reason}")
                 break
@@ -206,9 +221,10 @@ class ServingRun:
             for _ in range(self._rng.randrange(15)):
                 yield "the abort is not due"
             self.world.coordinator.request("rollout.steer", job=self._job, action="abort")
-        yield from self._await_rollout_end()
-        rollout = self._rollout()
         flaw = self._flaws[version]
+        # Without a canary the operator decides. A version that does not load must not get through even so.
+        yield from self._await_rollout_end("promote" if flaw in ("", "broken", "damaged") else "abort")
+        rollout = self._rollout()
         if flaw:
             ended_wrongly = rollout.phase == "done"
         else:
@@ -230,8 +246,11 @@ class ServingRun:
         while (reply := self.world.coordinator.request(command, job=self._job, **arguments)).exit_code:
             yield f"{command} is refused: {reply.error}"
 
-    def _await_rollout_end(self) -> Iterator[str]:
+    def _await_rollout_end(self, decision: str = "") -> Iterator[str]:
+        """Wait, and take `decision` if the gates get nowhere because only idle or absent nodes have room for them."""
         while (rollout := self._rollout()).phase not in (None, *ENDED_ROLLOUT_PHASES):
+            if decision and self._small_nodes and rollout.phase == "canary" and rollout.stalled:
+                self.world.coordinator.request("rollout.steer", job=self._job, action=decision)
             yield f"the rollout is {rollout.phase}: {rollout.line}"
 
     def _rollout(self) -> RolloutStatus:
@@ -250,21 +269,26 @@ class ServingRun:
         for name, node in self.world.nodes.items():
             if node.profile.tier != "edge":
                 continue
-            # `core` is the state of the agent, the daemon that runs jobs on the node.
-            agent_job = node.core.jobs.get(self._job) if node.core is not None and node.alive else None
-            job_state = agent_job.state if agent_job is not None and agent_job.running else None
-            tasks = job_state.tasks if job_state is not None else ()
-            states = [
-                (task.serving.active_version, task.serving.loaded_versions)
-                for task in tasks
-                if task.serving is not None
-            ]
+            states = [(state.active_version, state.loaded_versions) for state in self._serving_states(name)]
             if states != [(stable, (stable,))] or (name != LATE_NODE and self.clients.versions.get(name) != stable):
                 return f"{name} has (answering, loaded) {states}, not version {stable}"
         rollout = self._rollout()
         serving_node_count = len(self.world.nodes) - 1  # all but the cloud's node
         agrees = rollout.answering == {stable: serving_node_count} and not rollout.behind
         return None if agrees else f"the coordinator shows {rollout.answering}, and behind {rollout.behind}"
+
+    def _check_small_nodes(self) -> None:
+        for name in self._small_nodes:
+            for state in self._serving_states(name):
+                if len(state.loaded_versions) + bool(state.loading_version) > 1:
+                    self.violations.append(f"{name} holds {state.loaded_versions}, and loads {state.loading_version}")
+
+    def _serving_states(self, name: str) -> list[ServingState]:
+        """Return what the node's worker last reported to its agent."""
+        node = self.world.nodes[name]
+        agent_job = node.core.jobs.get(self._job) if node.core is not None and node.alive else None
+        job_state = agent_job.state if agent_job is not None and agent_job.running else None
+        return [task.serving for task in (job_state.tasks if job_state else ()) if task.serving is not None]
 
     # -- files -------------------------------------------------------------------------------
 
@@ -276,7 +300,8 @@ class ServingRun:
         """Register the next version of the model, which is named "m", and return its file."""
         coordinator = self.world.coordinator
         content = f"standin:{flaw} {self._rng.random()}".encode().ljust(FILE_BYTES)
-        file = coordinator.add_model("m", content, SIGNATURE).source
+        export = Export("float32", stored_file(content), SIGNATURE, VERSION_BYTES)
+        file = coordinator.add_model("m", content, exports={"float32": export}).source
         if flaw == "damaged":
             coordinator.files.contents[file.digest] = b"?" + content[1:]
         return content

@@ -222,6 +222,7 @@ class SplitServingRun(ServingRun):
     name = NAME
     flaws = ("broken", "damaged")
     """The ways in which a version can be bad: it does not load, or its file on the coordinator's disk is corrupt."""
+    small_node_counts = (0,)
     corruptible_nodes = (*ENTRIES, *HELPERS)
 
     def __init__(self, seed: int, schedule: Schedule, sealed: bool = False) -> None:

@@ -258,3 +258,20 @@ def test_a_switch_answers_each_window_and_never_returns_to_the_old_version(world
     answered_by = [reply.version for reply in replies]
     assert len(answered_by) == (len(rows) - 10) // 2 + 1
     assert answered_by == sorted(answered_by) and {*answered_by} == {1, 2}
+
+
+@pytest.mark.parametrize(("small_nodes", "has_fault"), [(1, True), (2, True), (2, False)])
+def test_a_fault_on_a_node_without_room_for_both_versions_waits_for_a_person(world, small_nodes, has_fault):
+    if has_fault:
+        world.confirm(STOPPED)
+    for name in ("node-1", "node-2")[:small_nodes]:
+        node = world.nodes[name]
+        reserved_bytes = world.coordinator.core.node_table.get(name).serving_bytes
+        node.profile = replace(node.profile, memory_bytes=reserved_bytes + 1000)
+        equip(world, name, pump="mqtt")
+    status = world.roll_out("first")
+    if has_fault:
+        assert status.stalled and "waits for your decision" in status.line and "alarm 1" in status.line
+        world.request("rollout.steer", job="s", action="promote")
+        status = world.outcome()
+    assert status.phase == "done" and "swapped in place on node-1" in status.line

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from fog_agent.daemon.file_cache import FileCache
 from fog_agent.daemon.supervisor import MIN_STABLE_UPTIME_S
 from fog_agent.shared.policy import Policy
 from fog_common.files.store import stored_file
@@ -237,10 +238,10 @@ def test_training_and_two_models_share_the_nodes():
     assert "busy with a" in world.status(world.submit(spec("b"), 0.0))["why"]
 
 
-def test_memory_for_a_second_version_is_reserved_against_other_jobs():
+def test_the_memory_of_a_served_model_is_reserved_against_other_jobs():
     world = ServingWorld(1)
     changed(world, "node-1", memory_free_bytes=500 * MB)
-    world.serve(world.add_model(memory_bytes=150 * MB))
+    world.serve(world.add_model(memory_bytes=300 * MB))
     world.submit(serving_job(world.add_model(b"other", "n"), "t"))
     world.submit(spec(resources={"memory_mb": 300}))
     assert world.status("t")["line"] == "waiting for nodes: node-1: 110 MB needed, 90 MB free"
@@ -255,7 +256,7 @@ PARTS = SessionMemory(load_bytes=100 * MB, held_bytes=50 * MB, row_bytes=10 * MB
 
 def test_a_node_gets_a_smaller_batch_before_it_is_refused():
     world = ServingWorld()
-    for node, free in (("node-1", 900), ("node-2", 400), ("node-3", 200)):
+    for node, free in (("node-1", 900), ("node-2", 260), ("node-3", 200)):
         changed(world, node, memory_free_bytes=free * MB)
     world.submit(serving_job(world.add_model(memory=PARTS)))
     world.wait_until(lambda: len(world.answering_versions()) == 2)
@@ -265,13 +266,13 @@ def test_a_node_gets_a_smaller_batch_before_it_is_refused():
     ]
     assert (
         "limited to 8 instead of 32" in world.servers()["node-2"].note
-        and "270 MB needed, 200 MB free" in world.servers()["node-3"].note
+        and "210 MB needed, 200 MB free" in world.servers()["node-3"].note
     )
 
 
 @pytest.mark.parametrize(
     ("peak_mb", "rows", "kept_mb", "batch"),
-    [(300, 32, 550, 32), (150, 2, 850, 32), (300, 2, 770, 16), (0, 32, 850, 32), (10**6, 32, 850, 32)],
+    [(300, 32, 330, 32), (150, 2, 480, 32), (300, 2, 440, 16), (0, 32, 480, 32), (10**6, 32, 480, 32)],
 )
 def test_the_measured_peak_corrects_the_estimate(monkeypatch, peak_mb, rows, kept_mb, batch):
     report = EntryTask.serving
@@ -279,7 +280,7 @@ def test_the_measured_peak_corrects_the_estimate(monkeypatch, peak_mb, rows, kep
         EntryTask, "serving", lambda task: replace(report(task), memory=MeasuredMemory(1, peak_mb * MB, rows))
     )
     world = ServingWorld(1)
-    changed(world, "node-1", memory_free_bytes=900 * MB, memory_bytes=1000 * MB)
+    changed(world, "node-1", memory_free_bytes=550 * MB, memory_bytes=1000 * MB)
     world.serve(world.add_model(memory=PARTS)).wait(30)
     desired = world.nodes["node-1"].core.jobs["s"].desired
     assert (round(desired.memory_bytes / MB), desired.deployment.max_batch or 32, world.answering_versions()) == (
@@ -303,7 +304,18 @@ def test_the_agent_enforces_its_own_memory_limit():
     limited(world, "node-1", memory_mb=200)
     world.serve().submit(serving_job(world.add_model(b"other", "n"), "t"))
     world.wait_until(lambda: "waits for memory: needs 110 MB, 90 of 200" in world.servers("t")["node-1"].note)
+    assert world.servers("t")["node-1"].state == "starting", "the memory of a worker that is exiting comes soon"
+    world.wait(20.0)
     assert world.servers("t")["node-1"].state == "refused"
+
+
+def test_a_slow_check_of_the_files_is_no_refusal(monkeypatch):
+    monkeypatch.setattr(FileCache, "start_blocker", lambda cache, job: ("checking its files", False))
+    world = ServingWorld(1)
+    world.submit(serving_job(world.add_model()))
+    world.wait(60.0)
+    server = world.servers()["node-1"]
+    assert (server.state, server.note) == ("starting", "checking its files")
 
 
 def test_a_serving_job_can_be_paused_resumed_stopped_and_removed():

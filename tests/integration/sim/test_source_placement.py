@@ -9,7 +9,7 @@ from fog_common.telemetry.exposition import render
 from fog_common.wire.api.requests import ReadJob, ReadNode
 from fog_common.wire.serving.sources import MAX_SOURCES
 from fog_coordinator.api.prometheus import MetricsExporter
-from fog_coordinator.state.serving.served import DECODER_BYTES
+from fog_coordinator.state.serving.memory import DECODER_BYTES, SOURCE_BYTES
 from support import loops
 from support.fed_fleet import TABLE_MODEL, FedWorld, equip, live_source
 from support.prometheus import promtool
@@ -99,7 +99,7 @@ def test_memory_is_reserved_for_each_camera_that_the_job_reads(world):
     world.serve_sources("belt", "door")
     without_decoder = reserved_bytes(world, "node-3")
     assert reserved_bytes(world, "node-1") == without_decoder + DECODER_BYTES
-    assert reserved_bytes(world, "node-2") == without_decoder + 2 * DECODER_BYTES
+    assert reserved_bytes(world, "node-2") == without_decoder + SOURCE_BYTES + 2 * DECODER_BYTES
     equip(world, "node-3", belt="video")
     assert reserved_bytes(world, "node-3") == without_decoder + DECODER_BYTES
 

@@ -296,6 +296,8 @@ class WorkerState(Struct, frozen=True):
     """What the user should know although the job continues. These texts are only displayed."""
     sources: Annotated[tuple[SourceState, ...], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
     """The cameras and sensors that feed the job's model on this node."""
+    has_own_process: bool | UnsetType = UNSET
+    """Set by a serving worker outside the shared process, for which `DesiredJob.shared_memory` saves nothing."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):

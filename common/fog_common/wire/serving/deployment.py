@@ -449,7 +449,8 @@ class Release(Struct, frozen=True):
 class Deployment(Struct, frozen=True):
     """The desired state of a serving node.
 
-    The version that is answering requests continues to do so until `active` is loaded and has passed its self-test.
+    The version that is answering requests continues to do so until `active` is loaded and has passed its self-test,
+    unless the node `swaps_in_place`.
     """
 
     model: Id
@@ -480,6 +481,8 @@ class Deployment(Struct, frozen=True):
     """The node evaluates `active` and `standby` on its labelled, held-out rows."""
     drift_acceptance: DriftAcceptance | UnsetType = UNSET
     """Set when an operator has said that what the node sees now is normal."""
+    swaps_in_place: bool | UnsetType = UNSET
+    """The node has memory for only one version. It drops that before it loads another, and requests wait meanwhile."""
 
     @property
     def releases(self) -> tuple[Release, ...]:
@@ -554,3 +557,5 @@ class ServingState(Struct, frozen=True):
     """The measured memory, which the worker adds too."""
     monitor: MonitorState | UnsetType = UNSET
     """The state of drift detection and of the requests that are stored for retraining, which the worker adds too."""
+    stored_standby: NonNegativeInt | UnsetType = UNSET
+    """On a node that swaps in place, the standby version, once its files have arrived."""

@@ -35,6 +35,7 @@ from fog_common.wire.data.inputs import Inputs, Moments
 from fog_common.wire.files.modules import ShippedModule, pinned_module
 from fog_common.wire.security.privacy import LineageAccount, RdpCurve
 from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, StoredFile
+from fog_common.wire.serving.shared_memory import MemoryNeed
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
     MAX_ITEMS,
@@ -61,7 +62,8 @@ from fog_coordinator.state.counters import EnergyReading
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.jobs.assignments import Assignment, AssignmentIndex
 from fog_coordinator.state.jobs.usage import MAX_METERS_PER_NODE, SentMeter, TrafficMeters
-from fog_coordinator.state.serving.served import DECODER_BYTES, NodeMemory, ServingJobState
+from fog_coordinator.state.serving.memory import INTERPRETER, NodeMemory, process_need
+from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.core.registry import METHODS
@@ -339,30 +341,53 @@ class Job(Struct, dict=True):
         model = registered_model(file)
         self.pinned_model = (model.name, model.version) if model is not None else None
 
-    def serving_bytes(self, node: str = "", memory: NodeMemory | None = None) -> int:
-        """Return the memory that a serving worker needs, with room for two versions of the model during a switch.
+    def serving_need(
+        self, node: str = "", memory: NodeMemory | None = None, candidate: ServedVersion | None = None
+    ) -> MemoryNeed:
+        """Return the memory that serving needs on a node. No part is shared if the job needs a process of its own.
 
-        If the model is cut (split across nodes), only the blocks on `node` count, and a task with a slot is an entry,
-        which takes the requests. `memory` overrides what is recorded for the node.
+        If the model is cut, only the blocks on `node` count, with room for a second version. `memory` overrides what is
+        recorded for the node, and `candidate` is a version that is about to be rolled out.
         """
-        if (declared_mb := self.spec["resources"]["memory_mb"]) is not None:
-            return int(declared_mb) * 1_000_000
-        if self.serving is None:
-            return SERVING_WORKER_BYTES
-        node_memory = memory or self.serving.memory.get(node, NodeMemory())
-        process_bytes = SERVING_WORKER_BYTES + node_memory.cameras * DECODER_BYTES
-        if not self.serving.is_cut:
-            return process_bytes + self.serving.full_model_bytes(node_memory, self.max_batch)
-        if not (assignments := self.assignment_index.on_node(node)):
-            return process_bytes
-        one_version_bytes = self.serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0)
-        return process_bytes + 2 * one_version_bytes
+        declared_bytes = int(self.spec["resources"]["memory_mb"] or 0) * 1_000_000
+        if (serving := self.serving) is None:
+            return MemoryNeed(declared_bytes or SERVING_WORKER_BYTES)
+        memory = memory or self.node_memory(node)
+        versions = [*serving.held_versions(node), *filter(None, [candidate])]
+        process, model = process_need(memory), MemoryNeed(0)
+        if not serving.is_cut:
+            model = serving.model_need(versions, memory, self.max_batch)
+        elif assignments := self.assignment_index.on_node(node):
+            model = MemoryNeed(2 * serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0))
+        alone_bytes = declared_bytes or max(0, process.alone_bytes + model.alone_bytes)
+        if not serving.may_share_process(versions, memory):
+            return MemoryNeed(alone_bytes)
+        parts = {INTERPRETER: 0} if declared_bytes else {**process.shared, **model.shared}
+        return MemoryNeed(alone_bytes, {name: min(MAX_SAFE_INTEGER, size) for name, size in parts.items()})
+
+    def serving_bytes(self, node: str = "", memory: NodeMemory | None = None) -> int:
+        """Return what serving needs on a node that runs no other job."""
+        return self.serving_need(node, memory).alone_bytes
 
     def shared_memory(self, node: str) -> dict[str, int]:
-        """Return the parts of `serving_bytes` that the job shares. There are none if it needs a process of its own."""
-        if self.serving is None or not self.serving.may_share_process(self.serving.memory.get(node, NodeMemory())):
+        """Return the node's `DesiredJob.shared_memory`, which is empty if the job needs a process of its own.
+
+        A node stays in the shared process until it is sent a version that may not run there, so that a rollout which
+        fails on its canaries restarts no other worker.
+        """
+        if (serving := self.serving) is None:
             return {}
-        return {"interpreter": SERVING_WORKER_BYTES}
+        sent_versions = [served for served in serving.all_versions if served.version in serving.versions_of(node)]
+        if not serving.may_share_process(sent_versions, self.node_memory(node)):
+            return {}
+        return dict(self.serving_need(node).shared) or {INTERPRETER: 0}
+
+    def node_memory(self, node: str) -> NodeMemory:
+        return NodeMemory() if self.serving is None else self.serving.memory.get(node, NodeMemory())
+
+    def can_swap(self, memory: NodeMemory) -> bool:
+        """Whether a node reserves a second version only in a rollout. A declared `memory_mb` has to include it."""
+        return self.serving is not None and self.serving.can_swap(memory) and not self.spec["resources"]["memory_mb"]
 
     @property
     def report(self) -> ModelReport | None:

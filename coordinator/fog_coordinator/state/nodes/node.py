@@ -29,6 +29,7 @@ from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.control.messages import Profile, WorkerState
 from fog_common.wire.facts import NodeFacts
 from fog_common.wire.security.privacy import PrivacyLedgerStates
+from fog_common.wire.serving.shared_memory import MemoryNeed, joint_bytes
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS, Finite, NonNegativeFloat
 from fog_common.wire.versions import version_mismatch
@@ -128,7 +129,9 @@ class Node(Struct):
     workers: dict[str, WorkerState] = {}
     """The state of each job's worker process on the node, from the last heartbeat."""
     reserved_bytes: dict[str, int] = field(default={}, name="reserved")
-    """The memory that is reserved for each serving job on this node."""
+    """What each serving job on this node would need alone."""
+    shared_parts: dict[str, dict[str, int]] = {}
+    """By job, the parts of `reserved_bytes` that count only once in the node's shared process."""
     confirmed_desired_number: int = field(default=0, name="desired_heard")
     """The number of the last Desired that the node has applied."""
     desired_number: int = field(default=0, name="number")
@@ -195,15 +198,40 @@ class Node(Struct):
         free = int(reported_bytes) if 0 < reported_bytes < float("inf") else self.profile.memory_free_bytes
         if not free:
             return None
-        free -= sum(self.unused_reserved_bytes(job, needed_bytes) for job, needed_bytes in self.reserved_bytes.items())
+        needs = self._serving_needs()
+        sharing = {job: need for job, need in needs.items() if need.shared}
+        free -= sum(self.unused_reserved_bytes(job, needs[job].alone_bytes) for job in needs.keys() - sharing)
+        free -= max(0, joint_bytes(sharing.values()) - sum(map(self._used_bytes, sharing)))
         if self.profile.memory_bytes:
-            free = min(free, self.profile.memory_bytes - sum(self.reserved_bytes.values()))
+            free = min(free, self.profile.memory_bytes - joint_bytes(needs.values()))
         return max(1, free)  # in a profile, 0 would mean unknown
+
+    @property
+    def serving_bytes(self) -> int:
+        """The memory that is reserved for all serving jobs together."""
+        return joint_bytes(self._serving_needs().values())
+
+    def added_bytes(self, job: str, need: MemoryNeed) -> int:
+        """Return by how much `serving_bytes` would grow if this were the job's need."""
+        return joint_bytes((self._serving_needs() | {job: self._as_it_runs(job, need)}).values()) - self.serving_bytes
+
+    def _serving_needs(self) -> dict[str, MemoryNeed]:
+        return {
+            job: self._as_it_runs(job, MemoryNeed(size_bytes, self.shared_parts.get(job, {})))
+            for job, size_bytes in self.reserved_bytes.items()
+        }
+
+    def _as_it_runs(self, job: str, need: MemoryNeed) -> MemoryNeed:
+        """A job that may share can still have a process of its own, as after crashes. It then shares nothing."""
+        return MemoryNeed(need.alone_bytes) if job in self.workers and self.workers[job].has_own_process else need
 
     def unused_reserved_bytes(self, job: str, needed_bytes: int) -> int:
         """Return how many of the bytes that a job needs here its worker has not allocated yet."""
-        used_bytes = self.workers[job].gauges.get("rss_bytes", 0.0) if job in self.workers else 0.0
-        return max(0, needed_bytes - max(0, int(used_bytes)))
+        return max(0, needed_bytes - self._used_bytes(job))
+
+    def _used_bytes(self, job: str) -> int:
+        """The workers in the shared process each report a part of its memory."""
+        return max(0, int(self.workers[job].gauges.get("rss_bytes", 0.0))) if job in self.workers else 0
 
     @property
     def facts(self) -> NodeFacts:

@@ -32,6 +32,9 @@ These rules always hold:
   A version that passes, but is clearly worse on some node, always waits for an operator.
 - With the gate on faults (`rollout_faults`), all nodes are canaries. If machines are held back, the rollout returns to
   `exporting` with another version.
+- A node without room for both versions *swaps in place*. It is no canary, only fetches the files in `loading`, and
+  drops the old version in `switching`. If no node has room, the default gates are left out, which the status says. Any
+  gate that a user has chosen, and any confirmed fault that stays untested, waits for an operator.
 
 The rollout is stored with its job in the coordinator's database, so it continues after a crash of the coordinator.
 """
@@ -120,6 +123,7 @@ class NodeReport(NamedTuple):
     counts_copies: bool = False
     """Whether its agent is so old that it counts each copy of an input as a labelled example."""
     reports_alarms: bool = False
+    swaps_in_place: bool = False
 
 
 class VersionAssignment(NamedTuple):
@@ -215,6 +219,12 @@ class Rollout(Struct):
     """The faults without whose tests a person has gone on. The next rollout inherits them."""
     spared: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     """The nodes that keep their version, because the new one would cost them traffic and change nothing for them."""
+    swapping_nodes: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    """The nodes that swap in place."""
+    has_chosen_gates: bool = False
+    """Whether a user has asked for canaries or for a gate's limit, so that they are not left out for lack of memory."""
+    lacks_canary: bool = False
+    """Whether no node had room to compare the versions, at the last step of the canary phase."""
 
     @property
     def stuck_nodes(self) -> dict[str, str]:
@@ -242,7 +252,12 @@ class Rollout(Struct):
     @property
     def stalled(self) -> bool:
         """Whether the rollout cannot go on by itself, so that an operator should look at it."""
-        return self.quiet_s >= 2 * CANARY_IDLE_AFTER_S or self.awaits_promotion or self.awaits_fault_decision
+        awaits_person = self.awaits_promotion or self.awaits_fault_decision or self.awaits_room
+        return self.quiet_s >= 2 * CANARY_IDLE_AFTER_S or awaits_person
+
+    @property
+    def awaits_room(self) -> bool:
+        return self.phase == "canary" and self.lacks_canary
 
     @property
     def awaits_promotion(self) -> bool:
@@ -398,6 +413,8 @@ class Rollout(Struct):
             for node, transition in self.lagging.items()
             if node in reports and (transition.reason or not self._has_reached_target(node, reports[node]))
         }
+        if self.phase in FORWARD_PHASES[1:]:
+            self.swapping_nodes = tuple(sorted(node for node, report in reports.items() if report.swaps_in_place))
         hung = []
         for node, transition in (*self.transitions.items(), *self.lagging.items()):
             if self._check_node(node, transition, reports[node], elapsed_s):
@@ -420,7 +437,10 @@ class Rollout(Struct):
             )
         elif self.phase == "canary" and reports and all(map(self._is_stuck_with_new, reports)):
             self._enter_phase("loading")  # no node has another version to compare it with
+        elif self.phase == "canary" and self._has_no_room_to_compare(reports):
+            self._go_on_without_canary(faults or {})
         elif self.phase == "canary":
+            self.lacks_canary = False
             self._choose_canaries(elapsed_s, now - self.started_at, reports)
             if self.fault_gate:
                 self._apply_fault_gate(self.fault_gate, reports, faults or {})
@@ -437,6 +457,22 @@ class Rollout(Struct):
         return hung
 
     # -- internals -------------------------------------------------------------------------
+
+    def _has_no_room_to_compare(self, reports: Mapping[str, NodeReport]) -> bool:
+        return bool(self.swapping_nodes) and all(
+            report.swaps_in_place or self._is_stuck_with_new(node) for node, report in reports.items()
+        )
+
+    def _go_on_without_canary(self, faults: ConfirmedFaults) -> None:
+        self.transitions = {}
+        if self.fault_gate:
+            self.lacks_canary = not self.fault_gate.follow({}, faults, {*self.waived_alarms})
+            may_go_on = not self.lacks_canary
+        else:
+            self.lacks_canary = not self.label_gate_passed
+            may_go_on = not (self.policy.labels or self.has_chosen_gates)
+        if may_go_on:
+            self._enter_phase("loading")
 
     def _try_to_finish_rollback(self, reports: Mapping[str, NodeReport]) -> None:
         """End the rollback once it waits only for failed nodes. Those that answer with the new version become stuck."""
@@ -508,7 +544,7 @@ class Rollout(Struct):
             return state.active_version == transition.fallback and self.new_version not in in_memory
         if self.phase == "switching":
             return state.active_version == self.new_version
-        return self.new_version in state.loaded_versions
+        return self.new_version in (*state.loaded_versions, state.stored_standby)
 
     def _all_reached_target(self, reports: Mapping[str, NodeReport]) -> bool:
         return any(reports[node].available for node in self.transitions) and not self.awaited_nodes(reports)
@@ -627,7 +663,11 @@ class Rollout(Struct):
 
     def _choose_canaries(self, elapsed_s: float, age_s: float, reports: Mapping[str, NodeReport]) -> None:
         """Replace the canaries that are lost or get no requests, and add more until there are enough."""
-        candidates = [node for node in self._candidates(reports) if not self._is_stuck_with_new(node)]
+        candidates = [
+            node
+            for node in self._candidates(reports)
+            if not (reports[node].swaps_in_place or self._is_stuck_with_new(node))
+        ]
         lost = set(self._find_lost_canaries(reports))
         busy_candidates = sum(reports[node].recent_requests > 0 for node in candidates)
         for node, transition in list(self.transitions.items()):
@@ -776,7 +816,9 @@ class Rollout(Struct):
 
     def _canary_count(self, reports: Mapping[str, NodeReport]) -> int:
         """Return how many canaries there should be. `policy.canary` is their fraction of the available nodes."""
-        return self._canaries_among(sum(report.available for report in reports.values()))
+        available = [report for report in reports.values() if report.available]
+        with_room = sum(not report.swaps_in_place for report in available)
+        return min(self._canaries_among(len(available)), max(1, with_room))
 
     def _canaries_among(self, node_count: int) -> int:
         # Rounding first keeps a floating-point error from adding a canary.

@@ -7,7 +7,8 @@ compute its later blocks.
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from collections.abc import Sequence
+from typing import Annotated
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
@@ -15,13 +16,12 @@ from fog_common.ids import Id
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import EarlyExit, Export, Release
 from fog_common.wire.serving.monitoring import DriftAcceptance
+from fog_common.wire.serving.shared_memory import MemoryNeed
 from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativeInt, ShortStr
+from fog_coordinator.state.serving.memory import NodeMemory, need_of_all, need_of_any, two_sessions_bytes
 from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.splits import SplitState
 from fog_learning.serving.inference.split_settings import blocks_memory_bytes
-
-DECODER_BYTES: Final = 120_000_000
-"""The memory of the process that decodes one camera."""
 
 
 class ServedVersion(Struct, frozen=True):
@@ -47,20 +47,6 @@ class ServedVersion(Struct, frozen=True):
     def release(self, node: str) -> Release:
         """Return the version as one node receives it, without the scaling of any other node."""
         return Release(self.version, self.export, self.scales.get(node), exits=self.exits)
-
-
-class NodeMemory(Struct, frozen=True):
-    """How a node that takes requests deviates from the job's batch size and from the estimate of its memory."""
-
-    max_batch: NonNegativeInt = 0
-    """The node's largest batch, or 0 if it uses the job's."""
-    version: NonNegativeInt = 0
-    extra_bytes: Finite = 0.0
-    """By how much the worker's peak memory with `version` exceeded the estimate. It is negative if it stayed below."""
-    cameras: NonNegativeInt = 0
-    """How many of the job's cameras the node reads, each in a decoder process."""
-    adopted_shared: bool = False
-    """The table that was adopted from the node let the job run in the shared process."""
 
 
 class SentAcceptance(Struct, frozen=True):
@@ -115,31 +101,41 @@ class ServingJobState(Struct):
     def is_cut(self) -> bool:
         return self.split_state is not None and self.split_state.plan.is_cut
 
-    def may_share_process(self, memory: NodeMemory) -> bool:
-        """Whether the job may run in a node's shared process.
+    def may_share_process(self, versions: Sequence[ServedVersion], memory: NodeMemory) -> bool:
+        """Whether the job may run in a node's shared process while that node holds `versions`.
 
         For a version that the registry has lost, a node's own word counts, but only for that node.
         """
-        return not self.is_cut and all(
-            memory.adopted_shared if served.is_built_in is UNSET else served.is_built_in for served in self.all_versions
+        return not (self.is_cut or memory.has_old_agent) and all(
+            memory.adopted_shared if served.is_built_in is UNSET else served.is_built_in for served in versions
         )
 
-    def full_model_bytes(self, memory: NodeMemory, max_batch: int) -> int:
-        """Return the memory for the largest full version while it answers, plus another that is loaded beside it."""
-        batch_size = memory.max_batch or max_batch
+    def can_swap(self, memory: NodeMemory) -> bool:
+        """Whether a node could swap in place. One that cannot always keeps room for a second version."""
+        return self.split_state is None and not memory.has_old_agent
 
-        def two_sessions_bytes(served: ServedVersion) -> int:
-            # An ONNX Runtime session may need more memory while it loads than while it answers.
-            peak = served.export.session_bytes(batch_size)
-            estimate = served.export.memory
-            extra = int(memory.extra_bytes) if served.version == memory.version else 0
-            # `held_bytes` stay in use after loading, and each row of a batch adds `row_bytes`.
-            loaded_bytes = min(peak, estimate.held_bytes + batch_size * estimate.row_bytes) if estimate else peak
-            loading_session_bytes = peak + extra
-            answering_session_bytes = min(loaded_bytes + max(0, extra), loading_session_bytes)
-            return max(0, loading_session_bytes + answering_session_bytes)
+    def held_versions(self, node: str) -> list[ServedVersion]:
+        """Return the versions that the node has, or is to get in the rollout that is under way."""
+        numbers = {*self.versions_of(node)}
+        if self.rollout is not None and not self.rollout.settled:
+            numbers.add(self.rollout.new_version)
+        return [served for served in self.all_versions if served.version in numbers] or [self.active]
 
-        return max(map(two_sessions_bytes, self.all_versions))
+    def model_need(self, versions: Sequence[ServedVersion], memory: NodeMemory, max_batch: int) -> MemoryNeed:
+        """Return the memory for the sessions on a node that holds `versions` of a model that is not cut."""
+        rows, extra_bytes = memory.batch(max_batch), int(memory.extra_bytes)
+        if not self.can_swap(memory):
+            return MemoryNeed(
+                max(
+                    two_sessions_bytes(served.export, rows, extra_bytes if served.version == memory.version else 0)
+                    for served in self.all_versions
+                )
+            )
+        need = (need_of_any if memory.swaps_in_place else need_of_all)([served.export for served in versions], rows)
+        # A measured excess is expected of every version, and a saving only of the one that was measured.
+        if [served.version for served in versions] != [memory.version]:
+            extra_bytes = max(0, extra_bytes) * (1 if memory.swaps_in_place else len(versions))
+        return need._replace(alone_bytes=need.alone_bytes + extra_bytes)
 
     def versions_of(self, node: str) -> tuple[int, ...]:
         """Return the versions that the entry on a node is told to load: the one that answers, and any on standby."""

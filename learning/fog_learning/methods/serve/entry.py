@@ -60,6 +60,8 @@ The queue lets a burst of requests be compared too, although the time budget del
 """
 LATENCY_WINDOW: Final = 1000
 """The 95th percentiles of latency are computed over this many of the newest shadowed requests."""
+SWAP_PAUSE_S: Final = 0.2
+"""The time for the worker to free a dropped version, before a node that swaps in place loads the next."""
 
 
 class ShadowComparison(Struct):
@@ -227,6 +229,8 @@ class EntryTask(Machine, kw_only=True):
     - One batch runs at a time, and the requests that arrive meanwhile form the next.
     - Loading and shadowing run concurrently with batches, so no batch waits for them.
     - A request keeps the version that admitted it, even if the node switches versions meanwhile.
+    - In a swap in place, the old version answers the requests that it has admitted and is then freed. Later requests
+      wait in the queue, and are admitted again by whichever version is loaded in the end.
 
     The task writes no checkpoints. After a crash, its queue and cache are lost, and it loads the model again.
     """
@@ -253,6 +257,10 @@ class EntryTask(Machine, kw_only=True):
     """
     is_draining_version: bool = field(default=False, name="retiring")
     """Whether requests or an op may still be using a version that has been dropped."""
+    is_swapping: bool = False
+    """Whether the queue may hold requests that an unloaded version has admitted."""
+    load_at: float | None = None
+    """When the pause before a load ends, on a node that swaps in place."""
     timer_at: float | None = field(default=None, name="alarm")
     counters: dict[str, float] = field(default_factory=dict)
     request_sample: RequestSample = field(default_factory=RequestSample, name="answered")
@@ -277,9 +285,11 @@ class EntryTask(Machine, kw_only=True):
         """Return the state that is reported to the coordinator."""
         versions = self.versions
         failed = {version: reason for version, (_, reason) in versions.failed.items()}
+        standby = versions.deployment.standby if versions.deployment and versions.swaps_in_place else None
         return ServingState(
-            active_version=versions.default_version,
-            loaded_versions=tuple(sorted(versions.loaded)),
+            active_version=0 if versions.unloaded else versions.default_version,
+            loaded_versions=() if versions.unloaded else tuple(sorted(versions.loaded)),
+            stored_standby=standby.version if standby and standby.is_stored else UNSET,
             loading_version=versions.loading[0].version if versions.loading else 0,
             failed_versions=failed,
             attempt=versions.attempt,
@@ -306,7 +316,8 @@ class EntryTask(Machine, kw_only=True):
                 return self._admit(sender, request, now)
             case TimerFired():
                 self.timer_at = None
-                return [*self._expire(now), *self._interrupt_abandoned_batch()]
+                commands = [*self._expire(now), *self._interrupt_abandoned_batch()]
+                return commands if self.load_at is None else commands + self._on_versions_changed(now)
             case Deployed(deployment):  # the coordinator says which versions to serve
                 self.versions.deploy(deployment)
                 return self._on_versions_changed(now)
@@ -425,9 +436,9 @@ class EntryTask(Machine, kw_only=True):
     def _first_runnable_index(self, now: float) -> int | None:
         """Return the index of the oldest queued request that can be computed now, or None.
 
-        Here that is always the first. A subclass may hold requests back.
+        Here that is the first, unless it waits for a swap. A subclass may hold requests back.
         """
-        return 0
+        return None if self.queue.waiting[0].running_version.session is None else 0
 
     def _max_rows(self, first_index: int) -> int:
         """Return the row limit of a batch that begins with the request at this index."""
@@ -621,15 +632,25 @@ class EntryTask(Machine, kw_only=True):
         """Update the shadow comparison, announce the versions that are served now, and start the next load."""
         if self.shadow.attempt != self.versions.attempt:
             self.shadow = ShadowComparison(self.versions.attempt)
+        self.versions.make_room()
         self.shadow.set_versions(self.versions.shadow_pair)
+        commands = [self._served_versions(), *self._end_swap()]
         self.is_draining_version = self._holds_dropped_version()
+        if self.versions.swaps_in_place and self.versions.next_release is not None and not self.versions.loading:
+            if self.is_draining_version:
+                self.load_at = None
+                return commands
+            self.load_at = self.load_at or now + SWAP_PAUSE_S
+            if now < self.load_at:
+                return commands + self._set_timer(self.load_at)
+        self.load_at = None
         if (release := self.versions.begin_load()) is None:
-            return [self._served_versions()]
+            return commands
         # The cost of loading is estimated as one pass through memory over the file of the unsplit model.
         # `run_bytes` limits the memory for running a model whose inputs can have any size.
         flops = WEIGHT_PASS_FLOPS * release.export.whole.size_bytes
         return [
-            self._served_versions(),
+            *commands,
             RunOpWithArgument(
                 "load",
                 {},
@@ -639,6 +660,16 @@ class EntryTask(Machine, kw_only=True):
                 concurrent=True,
             ),
         ]
+
+    def _end_swap(self) -> list[Command]:
+        """Admit again the requests that have waited for a swap, if that is over. They keep their deadlines."""
+        was_swapping, self.is_swapping = self.is_swapping, self.versions.unloaded is not None
+        if self.is_swapping or not was_swapping:
+            return []
+        commands = []
+        for held in self.queue.remove(lambda admitted: admitted.running_version.session is None):
+            commands += self._admit(held.caller.reply_to, held.request, held.arrived_at, held.caller.device)
+        return commands
 
     def _holds_dropped_version(self) -> bool:
         """Whether a request uses a version that is no longer loaded, or a shadow op is running, which might use one."""

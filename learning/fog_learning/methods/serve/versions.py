@@ -13,6 +13,7 @@ from collections.abc import Mapping
 import msgspec
 from blake3 import blake3
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from fog_common.runtime.machine import Ref
 from fog_common.wire.serving.deployment import Deployment, Export, Release
@@ -27,7 +28,7 @@ class RunningVersion(Struct, frozen=True, gc=False):
 
     version: int
     session: Ref | None
-    """The inference session of the full model, or None if the node has only some of its blocks (groups of layers)."""
+    """The inference session of the full model, or None if the node has only some of its blocks, or has unloaded it."""
     supports_batching: bool = field(name="batches")
     flops: float
     """The FLOPs needed for one row, or 0 if they are unknown."""
@@ -46,6 +47,10 @@ class NodeVersions(Struct):
     """For each version that could not be loaded, its release and the reason."""
     loading: tuple[Release, int] | None = None
     """The release that is being loaded, and the attempt for which the load began."""
+    unloaded: Release | None = None
+    """During a swap in place, the release that has made room. It stays in `loaded` without a session, and so goes on
+    admitting requests.
+    """
 
     @property
     def attempt(self) -> int:
@@ -61,7 +66,27 @@ class NodeVersions(Struct):
 
     @property
     def loading_finished(self) -> bool:
+        if self.deployment is not None and self.swaps_in_place:
+            return self._was_load_attempted(self.deployment.active) and self.next_release is None
         return self.deployment is not None and all(map(self._was_load_attempted, self.desired_releases))
+
+    @property
+    def swaps_in_place(self) -> bool:
+        return self.unloaded is not None or bool(self.deployment and self.deployment.swaps_in_place)
+
+    @property
+    def next_release(self) -> Release | None:
+        """The release that is to be loaded next, or is being loaded."""
+        releases = self.desired_releases
+        if self.deployment is not None and self.swaps_in_place:
+            # Only the best release that works is loaded. If none of the deployment does, the unloaded one returns.
+            releases = releases if self.deployment.falls_back else releases[:1]
+            releases = [
+                release
+                for release in (*releases, *filter(None, [self.unloaded]))
+                if release.version not in self.failed and (release.is_stored or self._was_load_attempted(release))
+            ][:1]
+        return next((each for each in releases if each.is_stored and not self._was_load_attempted(each)), None)
 
     @property
     def shadow_pair(self) -> tuple[RunningVersion, RunningVersion] | None:
@@ -85,27 +110,34 @@ class NodeVersions(Struct):
         }
         self._choose_default_version()
 
+    def make_room(self) -> None:
+        """On a node that swaps in place, unload the version that answers if another is due."""
+        if self.swaps_in_place and self.unloaded is None and self.default_version and self.next_release is not None:
+            self.unloaded, running_version = self.loaded[self.default_version]
+            self.loaded = {self.default_version: (self.unloaded, replace(running_version, session=None))}
+
     def begin_load(self) -> Release | None:
         """Return the release to load now, if any, and mark it as loading. Only one is loaded at a time."""
-        if self.loading:
+        if self.loading or (release := self.next_release) is None:
             return None
-        for release in self.desired_releases:
-            if release.is_stored and not self._was_load_attempted(release):
-                self.loading = release, self.attempt
-                return release
-        return None
+        self.loading = release, self.attempt
+        return release
 
     def end_load(self, reason: str, session: Ref | None) -> None:
         """Record the result of the load. If `session` is None, it has failed, and `reason` says why."""
         assert self.loading is not None
         release, attempt = self.loading
         self.loading = None
-        if not self._is_desired(release):
+        if not self._is_desired(release) and release != self.unloaded:
             return
         if session is not None:
+            if self.unloaded is not None:
+                self.unloaded, self.loaded, self.default_version = None, {}, release.version
             self.loaded[release.version] = release, _running_version(release, session)
         elif attempt == self.attempt:
             self.failed[release.version] = release, reason
+            if self.unloaded is not None and self.next_release is None:  # not even that one loads
+                self.unloaded, self.loaded, self.default_version = None, {}, 0
         self._choose_default_version()
 
     def set_from_blocks(
@@ -133,7 +165,7 @@ class NodeVersions(Struct):
     def _was_load_attempted(self, release: Release) -> bool:
         if release.version in self.failed:
             return True
-        if release.version not in self.loaded:
+        if release.version not in self.loaded or self.unloaded is not None:
             return False
         loaded_release, _ = self.loaded[release.version]
         return gives_same_inference_sessions(loaded_release, release)
