@@ -92,12 +92,12 @@ class SoakFleet(ShapedFleet):
         self.shapers[node].link = LINKS[node] if is_up else replace(LINKS[node], loss=1.0)
 
     def workers(self, node: str) -> tuple[dict[str, psutil.Process], list[psutil.Process]]:
-        """Return a node's serving workers by their source, and the other children of its agent."""
+        """Return a node's serving processes by their sources, and the other children of its agent."""
         serving, others = {}, []
         with contextlib.suppress(psutil.NoSuchProcess):
             for child in psutil.Process(self.daemon(node).pid).children():
-                if source := _source_of(child):
-                    serving[source] = child
+                if sources := _sources_of(child):
+                    serving[sources] = child
                 else:
                     others.append(child)
         return serving, others
@@ -108,13 +108,14 @@ class SoakFleet(ShapedFleet):
         self.deployment.start(name, name, *prefix, *AS_USER, str(find_mosquitto()), "-c", config)
 
 
-def _source_of(process: psutil.Process) -> str | None:
-    """Tell a serving worker by the port on which it listens. psutil would look in the wrong network namespace."""
+def _sources_of(process: psutil.Process) -> str:
+    """Tell what a process serves by the ports on which it listens. psutil would look in the wrong network namespace."""
+    sources = set()
     with contextlib.suppress(OSError):
         open_files = {path.readlink().name for path in Path(f"/proc/{process.pid}/fd").iterdir()}
         for line in Path(f"/proc/{process.pid}/net/tcp").read_text().splitlines()[1:]:
             _, address, _, state, *_, inode = line.split()[:10]
             if state == _TCP_LISTEN and f"socket:[{inode}]" in open_files:
                 port = int(address.rpartition(":")[2], 16)
-                return "camera" if port == CAMERA_HTTP_PORT else "sensor"
-    return None
+                sources.add("camera" if port == CAMERA_HTTP_PORT else "sensor")
+    return " and ".join(sorted(sources))
