@@ -22,6 +22,7 @@ from typing import Final
 
 from bench.small_node import inputs, meters
 from bench.small_node.fleet import ALARM_POLICY, NODE, Message, Site, running_site, sensor
+from foglearn.fleet.local_fleet import CLOUD_NODE
 
 MACHINES_PER_MODEL: Final = 50
 MODELS: Final = ("gate", "north", "south")
@@ -42,6 +43,7 @@ def start_hall(site: Site, memory_mb: int, learn_s: int) -> None:
         log = {machine: rows[:rows_used] for machine, rows in south.items()}
         site.fogctl("model", "push", inputs.sensor_model(site.folder, f"south-v{version}", log), "--name", "south")
         site.fogctl("model", "push", inputs.photo_model(version), "--name", "gate")
+    site.start_agent(CLOUD_NODE)  # it aggregates
     site.add_node(NODE, sources, memory_mb=memory_mb, policy=ALARM_POLICY | {"record": {"sources": ["north"]}})
     site.replay({f"hall/{machine.partition('-')[0]}/{machine}": rows for machine, rows in (north | south).items()})
     for model in ("gate", "south"):
@@ -62,11 +64,9 @@ def refit(site: Site) -> None:
     changed_rows = [{name: 1.5 * value for name, value in row.items()} for row in site.machines[topic]]
     site.machines = {**site.machines, topic: changed_rows}
     time.sleep(30)
+    wanted = (f"{site.site_of(NODE)}/{CHANGED_MACHINE}", "anomaly", None)
     alarm, *_ = site.wait_for(
-        f"alarm of {CHANGED_MACHINE}",
-        lambda: [
-            a for a in site.api.alarms.list() if (a.machine, a.kind, a.ended_at) == (CHANGED_MACHINE, "anomaly", None)
-        ],
+        "alarm", lambda: [each for each in site.api.alarms.list() if (each.machine, each.kind, each.ended_at) == wanted]
     )
     site.fogctl("alarms", "close", alarm.number, "--normal")
     site.wait_for("learned verdict", lambda: site.api.alarms.show(alarm.number).effect == "learned")
@@ -160,6 +160,7 @@ def main() -> None:
     parser.add_argument("--memory-mb", type=int, default=600, help="the node's `memory_mb`; 0 is no limit")
     options = parser.parse_args()
     with running_site() as site:
+        print(f"the fleet is in {site.folder}", flush=True)
         start_hall(site, options.memory_mb, learn_s=max(60, round(5 * options.minutes)))
         print("the learning period is over", flush=True)
         if not run(site, options.minutes):
