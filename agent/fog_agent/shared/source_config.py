@@ -170,6 +170,10 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """Whether a camera or a video gives only the best frame of each thing that passes through its region. Each of them
     is then an event, and they are counted.
     """
+    skip_unchanged: bool | None = None
+    """Whether a frame that looks like the last one that the model has seen gets that answer again, for up to 10 seconds.
+    `null` means yes, except for a model that finds anomalies. A part is never skipped.
+    """
 
     def __post_init__(self) -> None:
         if sum(bool(getattr(self, kind)) for kind in SOURCE_KINDS) != 1:
@@ -188,9 +192,12 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
             ("region", self.traits.gives == "photos"),
             ("rate", self.traits.is_video),
             ("parts", self.traits.is_video),
+            ("skip_unchanged", self.traits.is_video),
         ):
             if getattr(self, key) and not applies:
                 raise ValueError(f"{key}: it does not apply to a source with `{self.kind}`; leave it out")
+        if self.parts and self.skip_unchanged:
+            raise ValueError("skip_unchanged: with `parts`, the model judges every part; leave it out")
         if self.tls_ca and not self.address.startswith(("rtsps://", "https://")):
             raise ValueError("tls_ca: it applies only to a camera whose address begins with rtsps:// or https://")
         if not self.machine.isprintable() or self.machine != self.machine.strip() or MACHINE_LEVEL in self.machine:

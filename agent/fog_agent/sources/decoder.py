@@ -1,7 +1,7 @@
-"""The program that decodes one camera. A `Camera` starts it with a socket as its standard input.
+"""The program that decodes one camera. A `SharedDecoder` starts it with a socket as its standard input.
 
-The main thread decodes and reports. Two more convert a frame whenever the camera asks for one, so that a request
-for the whole picture is answered while another waits for a part.
+The main thread decodes and reports. Each open request has a thread of its own, so that none waits behind one that
+waits for a frame.
 """
 
 from __future__ import annotations
@@ -9,10 +9,16 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
+from functools import lru_cache, partial
 from io import BufferedIOBase
+from typing import Final
+
+from msgspec.structs import replace
 
 from fog_agent.sources.decoder_messages import (
     Crashed,
@@ -26,10 +32,14 @@ from fog_agent.sources.decoder_messages import (
     send_message,
 )
 from fog_agent.sources.frame_converter import FrameConverter
-from fog_agent.sources.frame_reader import ArrivedFrame, FrameReader
-from fog_agent.sources.image_rows import jpeg_bytes, preview_jpeg
+from fog_agent.sources.frame_reader import FrameReader
+from fog_agent.sources.frame_views import FrameView
+from fog_agent.sources.image_rows import preview_jpeg
+from fog_common.wire.data.media import ImageInput
+from fog_learning.data.images.pixels import Region
 
-_receiving = threading.Lock()
+MAX_VIEWS: Final = 8
+
 _converting = threading.Lock()
 """PyAV changes a frame's colour tags while it converts it."""
 
@@ -48,37 +58,39 @@ def main() -> None:
     reader = FrameReader(
         settings.kind, settings.address, settings.rate, send, settings.tls_ca, settings.size, settings.parts
     )
-    arguments = (requests, send, reader, FrameConverter(settings.region))
-    for _ in range(2):
-        threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()
-    with _ending_the_process(send):
+    arguments = (requests, send, reader, settings.region)
+    threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()
+    with _ending_on_error(send):
         reader.run()
 
 
 @contextlib.contextmanager
-def _ending_the_process(send: Callable[[Message], None]) -> Iterator[None]:
+def _ending_on_error(send: Callable[[Message], None]) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        send(Crashed(type(error).__name__))
-    finally:
-        os._exit(1)  # the parent has gone, or will start a new decoder
+        try:
+            send(Crashed(type(error).__name__))
+        finally:
+            os._exit(1)  # the parent has gone, or will start a new decoder
 
 
 def _answer_requests(
-    requests: BufferedIOBase,
-    send: Callable[[Message], None],
-    reader: FrameReader,
-    converter: FrameConverter,
+    requests: BufferedIOBase, send: Callable[[Message], None], reader: FrameReader, region: Region
 ) -> None:
-    with _ending_the_process(send):
-        while True:
-            with _receiving:
-                request = receive_message(requests)
+    view_for = lru_cache(MAX_VIEWS)(partial(FrameView, region))
+
+    def answer(request: Message) -> None:
+        with _ending_on_error(send):
             if isinstance(request, TakeWhole):
-                send(WholePicture(_whole_picture(reader, request.max_side)))
+                send(WholePicture(_whole_picture(reader, request.max_side), request.ticket))
             elif isinstance(request, Take):
-                send(_take(request, reader, converter))
+                send(replace(_take(request, reader, view_for), ticket=request.ticket))
+
+    threads = ThreadPoolExecutor(sys.maxsize)  # it starts one only if all are busy
+    with _ending_on_error(send):
+        while True:
+            threads.submit(answer, receive_message(requests))
 
 
 def _whole_picture(reader: FrameReader, max_side: int) -> bytes | None:
@@ -89,21 +101,15 @@ def _whole_picture(reader: FrameReader, max_side: int) -> bytes | None:
     return preview_jpeg(image, max_side)
 
 
-def _take(request: Take, reader: FrameReader, converter: FrameConverter) -> Taken:
-    arrived = reader.frames.take(request.timeout_s)
-    with _converting:
-        return Taken() if arrived is None else _convert(request, arrived, converter)
-
-
-def _convert(request: Take, arrived: ArrivedFrame, converter: FrameConverter) -> Taken:
-    problem = "" if arrived.part else converter.problem(arrived.frame)
+def _take(request: Take, reader: FrameReader, view_for: Callable[[ImageInput | None], FrameView]) -> Taken:
     image_input = request.declared_image or request.image
-    if image_input is not None:
-        content = converter.pixels(arrived.frame, image_input).tobytes()
-        seen, size = converter.framing(arrived.frame, image_input)
-        return Taken(content, arrived.time, arrived.arrived_at, size, seen, problem, arrived.part)
-    image = converter.image(arrived.frame)
-    return Taken(jpeg_bytes(image), arrived.time, arrived.arrived_at, image.size, problem=problem, part=arrived.part)
+    reader.frames.release(request.all_after)
+    if (arrived := reader.frames.take(request.timeout_s, request.after, image_input)) is None:
+        return Taken()
+    with _converting:
+        view = view_for(image_input)
+        taken = view.converted_if_changed(arrived) if request.skips else view.converted(arrived)
+    return replace(taken, content=b"") if taken.converted_at == request.converted_at else taken
 
 
 if __name__ == "__main__":

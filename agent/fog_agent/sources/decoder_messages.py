@@ -1,4 +1,4 @@
-"""The messages between a `Camera` and its decoder process, which travel over a socket pair."""
+"""The messages between a `SharedDecoder` and its process, which travel over a socket pair."""
 
 from __future__ import annotations
 
@@ -17,6 +17,9 @@ OPEN_TIMEOUT_S: Final = 5.0
 """PyAV allows this time twice, for connecting and for the first packet."""
 MAX_REPORT_GAP_S: Final = 2 * OPEN_TIMEOUT_S + 2
 """A decoder that has not reported for this long hangs."""
+MAX_WAITING_PARTS: Final = 32
+"""In full HD, their frames take 100 MB."""
+PARTS_DROPPED: Final = "parts came faster than they were taken, so some got no answer"
 _LENGTH_BYTES: Final = 4
 
 
@@ -47,15 +50,25 @@ class Open(Struct, frozen=True, tag=True):
 
 
 class Take(Struct, frozen=True, tag=True):
-    """Asks for the newest frame, fitted to whichever image input is given, or as a JPEG file if none is."""
+    """Asks for a frame, fitted to whichever image input is given, or as a JPEG file if none is."""
 
     timeout_s: float
     image: ImageInput | None = None
     declared_image: DeclaredImage | None = None
+    skips: bool = False
+    """An unchanged frame may have the pixels of an earlier one."""
+    converted_at: float | None = None
+    """That of the pixels which the taker holds, and which need not be sent again."""
+    after: int = 0
+    """The number of the last frame or part that this taker has had."""
+    all_after: int = 0
+    """The least such number of all takers."""
+    ticket: int = 0
+    """The reply has the same."""
 
 
 class Taken(Struct, frozen=True, tag=True):
-    """The reply to `Take`. Its `content` is empty if no frame came in time."""
+    """The reply to `Take`. Its `number` is 0 if no frame came in time."""
 
     content: bytes = b""
     time: float = 0.0
@@ -67,17 +80,23 @@ class Taken(Struct, frozen=True, tag=True):
     """The part of the whole frame that fitted pixels show."""
     problem: str = ""
     """Why the frame shows nothing, if so."""
-    part: int = 0
+    number: int = 0
+    """It counts the parts, or else the frames that have been due."""
+    converted_at: float = 0.0
+    """When the frame arrived of which the pixels were made."""
+    ticket: int = 0
 
 
 class TakeWhole(Struct, frozen=True, tag=True):
-    """Asks for a `WholePicture`. One of these and one `Take` may be open at a time."""
+    """Asks for a `WholePicture`."""
 
     max_side: int
+    ticket: int = 0
 
 
 class WholePicture(Struct, frozen=True, tag=True):
     jpeg: bytes | None
+    ticket: int
 
 
 class Report(Struct, tag=True):
@@ -88,7 +107,6 @@ class Report(Struct, tag=True):
     live_until: float = 0.0
     """When the input counts as silent unless another frame comes, by `time.monotonic`. It is 0 before the first."""
     received: int = 0
-    dropped: int = 0
     faults: dict[str, int] = {}
     last_fault: str = ""
     parts: int = 0

@@ -8,13 +8,13 @@ import statistics
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from typing import Final, NamedTuple
 
 import av
 from av.container import InputContainer
 
-from fog_agent.sources.decoder_messages import PartSettings, Report, VideoKind
+from fog_agent.sources.decoder_messages import MAX_WAITING_PARTS, PartSettings, Report, VideoKind
 from fog_agent.sources.part_frames import PartFinder
 from fog_agent.sources.video_input import (
     HTTP_STREAM_FORMATS,
@@ -43,8 +43,7 @@ MIN_WAITING_SHARE: Final = 0.1
 """A decoder is falling behind the camera if it has waited for packets less than this share of `MAX_BUSY_S`. Short waits
 prove nothing, since they may have been for the CPU.
 """
-MAX_WAITING_PARTS: Final = 32
-"""In full HD, their frames take 100 MB."""
+MAX_SHARED_AGE_S: Final = 10.0
 _MAX_JITTER_S: Final = 0.1
 
 
@@ -52,63 +51,81 @@ class ArrivedFrame(NamedTuple):
     frame: av.VideoFrame
     time: float
     arrived_at: float
-    part: int = 0
+    number: int = 0
+    """It counts the parts, or else the frames that have been due."""
+    is_part: bool = False
 
 
 class NewestFrame:
-    """Holds the newest frame, and gives out at most `rate` frames a second. One thread puts, and another takes."""
+    """Holds the newest frame, and gives each taker at most `rate` frames a second. One thread puts, and any may take."""
 
     def __init__(self, rate: float) -> None:
         self._period_s = 1 / rate
         self._changed = threading.Condition()
         self._newest: ArrivedFrame | None = None
         self._next_due_at = -math.inf
-        self._has_taker = False
+        self._due_count = 0
+        self._last_taken: dict[Hashable, ArrivedFrame] = {}
 
-    def put(self, arrived: ArrivedFrame) -> bool:
-        """Keep the frame. Return whether one that was due has been dropped, because the taker is too slow."""
+    def put(self, arrived: ArrivedFrame) -> None:
         with self._changed:
-            is_due = arrived.arrived_at >= self._next_due_at
-            was_waiting = self._newest is not None
-            if is_due or was_waiting:
-                self._newest = arrived
-            if is_due:
+            if arrived.arrived_at >= self._next_due_at:
                 # The next frame may be a little early, or a camera that sends at exactly the rate would lose frames.
                 earliest = arrived.arrived_at + self._period_s - min(self._period_s / 2, _MAX_JITTER_S)
                 self._next_due_at = max(self._next_due_at + self._period_s, earliest)
-                self._changed.notify()
-            return is_due and was_waiting and self._has_taker
+                self._due_count += 1
+                self._changed.notify_all()
+                oldest = arrived.arrived_at - MAX_SHARED_AGE_S
+                self._last_taken = {key: each for key, each in self._last_taken.items() if each.arrived_at > oldest}
+            self._newest = arrived._replace(number=self._due_count)
 
-    def take(self, timeout_s: float) -> ArrivedFrame | None:
+    def take(self, timeout_s: float, after: int, group: Hashable = None) -> ArrivedFrame | None:
+        """Wait for a frame whose number is above `after`, which is 0 for a new taker.
+
+        A taker gets the frame that another of its `group` has taken last, unless it has had that. Slow models thus fall
+        into step, and can share their work.
+        """
         with self._changed:
-            self._has_taker = True
-            self._changed.wait_for(lambda: self._newest is not None, timeout_s)
-            arrived, self._newest = self._newest, None
-            return arrived
+            if not self._changed.wait_for(lambda: self._newest and self._due_count > after, timeout_s):
+                return None
+            assert self._newest is not None
+            last = self._last_taken.get(group)
+            if last is None or last.number <= (after or self._due_count - 1):
+                last = self._last_taken[group] = self._newest
+            return last
+
+    def release(self, number: int) -> None:
+        """Nothing piles up here."""
 
     def clear(self) -> None:
         with self._changed:
-            self._newest = None
+            self._newest, self._last_taken = None, {}
 
 
 class WaitingParts:
-    """Holds the frames of parts until they are taken, oldest first. One thread puts, and another takes."""
+    """Holds the frames of the newest parts until they are released. One thread puts, and any may take."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._parts: deque[ArrivedFrame] = deque(maxlen=MAX_WAITING_PARTS)
 
-    def put(self, arrived: ArrivedFrame) -> bool:
-        """Keep the frame. Return whether the oldest has been dropped for it."""
+    def put(self, arrived: ArrivedFrame) -> None:
         with self._changed:
-            was_full = len(self._parts) == MAX_WAITING_PARTS
             self._parts.append(arrived)
-            self._changed.notify()
-            return was_full
+            self._changed.notify_all()
 
-    def take(self, timeout_s: float) -> ArrivedFrame | None:
+    def take(self, timeout_s: float, after: int, group: Hashable = None) -> ArrivedFrame | None:
+        """Wait for the oldest part whose number is above `after`."""
         with self._changed:
-            return self._parts.popleft() if self._changed.wait_for(lambda: self._parts, timeout_s) else None
+            return self._changed.wait_for(
+                lambda: next((each for each in self._parts if each.number > after), None), timeout_s
+            )
+
+    def release(self, number: int) -> None:
+        """Forget the parts up to this one, which every taker has had."""
+        with self._changed:
+            while self._parts and self._parts[0].number <= number:
+                self._parts.popleft()
 
     def clear(self) -> None:
         """Keep all, since a part needs its verdict even if the camera has failed since."""
@@ -289,7 +306,7 @@ class FrameReader:
         if self._finder:
             self._keep_part(part)
         elif age_s < self._silence_limit_s():
-            self._report.dropped += self.frames.put(arrived)
+            self.frames.put(arrived)
         self._report_if_due(now)
 
     def _keep_part(self, best: ArrivedFrame | None) -> None:
@@ -298,9 +315,7 @@ class FrameReader:
         self._part_count += 1
         self._report.parts += 1
         self._send_report()  # so that the next decoder does not use this number again
-        if self.frames.put(best._replace(part=self._part_count)):
-            self._report.dropped += 1
-            self._count("part_dropped", "parts came faster than they were taken, so some got no answer")
+        self.frames.put(best._replace(number=self._part_count, is_part=True))
 
     def _silence_limit_s(self) -> float:
         return max(MIN_SILENCE_S, SILENT_INTERVALS * statistics.median_high(self._intervals))

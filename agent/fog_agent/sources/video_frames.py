@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.camera import require_pyav, video_kind
-from fog_agent.sources.decoder_messages import PartSettings, Report, VideoKind
+from fog_agent.sources.decoder_messages import PARTS_DROPPED, PartSettings, Report, VideoKind
 from fog_agent.sources.image_rows import WHOLE_IMAGE, model_row
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Signature
@@ -139,7 +139,7 @@ def _live_frames(
         nonlocal problem, first_at
         if parts and report.received:
             first_at = first_at or time.monotonic()
-        if parts and report.faults.keys() & {"no_gap", "no_picture", "part_dropped"}:
+        if parts and report.faults.keys() & {"no_gap", "no_picture"}:
             log.warning("%s: %s", shown, report.last_fault)
         if report.problem and not problem and first_at is not None:
             log.warning("%s: %s", shown, report.problem)
@@ -149,13 +149,17 @@ def _live_frames(
     reader = FrameReader(kind, address, rate or _ANY_RATE, on_report, parts=settings)
     thread = threading.Thread(target=reader.run, name="camera", daemon=True)
     thread.start()
+    number = 0
     try:
         while thread.is_alive():
-            arrived = reader.frames.take(_POLL_S)
+            reader.frames.release(number)
+            arrived = reader.frames.take(_POLL_S, number)
             if first_at is not None and (arrived.arrived_at if arrived else time.monotonic()) >= first_at + duration_s:
                 return
             if arrived is not None:
-                first_at = first_at or arrived.arrived_at
+                if parts and arrived.number > number + 1:
+                    log.warning("%s: %s", shown, PARTS_DROPPED)
+                first_at, number = first_at or arrived.arrived_at, arrived.number
                 yield arrived.arrived_at - first_at, arrived.frame
             elif problem and first_at is None:
                 raise ConfigError(f"{shown}: {problem}")

@@ -14,11 +14,12 @@ import os
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_agent.shared import hardware_probes
 from fog_agent.shared.frozen_base import unneeded_base_digest
 from fog_agent.shared.pipe_frames import EXIT_NEEDS_FULL_WORKER, WorkerSetup
 from fog_agent.shared.policy import roles_on
@@ -42,6 +43,9 @@ from fog_learning.models import is_factory_allowed
 from fog_learning.models.user_code import trust_module
 
 log = logging.getLogger(__name__)
+
+MAX_CAMERA_THREADS: Final = 8
+"""More hardly speed up a single frame, and systemd limits the threads of the service."""
 
 
 def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
@@ -118,8 +122,15 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     # A serving job runs in onnxruntime sessions, or in tests in their stand-ins.
     if method_of(job).serves:
         name = "onnx" if setup.backend == "torch" else "standin_sessions"
+        threads = serving_threads(setup, job, hardware_probes.cores(), hardware_probes.cpu_quota())
         return open_backend(
-            name, job, local_slots, slot_count, providers=setup.providers, memory_bytes=setup.memory_bytes
+            name,
+            job,
+            local_slots,
+            slot_count,
+            providers=setup.providers,
+            memory_bytes=setup.memory_bytes,
+            threads=threads,
         )
     if method_of(job).gives_exports:  # the job converts a model to ONNX
         options |= _learner_options(setup, job, desired)
@@ -176,6 +187,18 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         if numpy_backend.knows_model or find_spec("torch") is None:
             return numpy_backend
     return open_backend(setup.backend, job, local_slots, slot_count, **options)
+
+
+def serving_threads(setup: WorkerSetup, job: JobFile, cores: int, cpu_quota: float | None) -> int:
+    """A camera's model leaves one core for the decoder and the rest.
+
+    A node with `duty` is meant to be mostly idle, and one with `shares_machine` measures an op by its thread's CPU time.
+    """
+    sources = (setup.sources.get(name) for name in job.method.get("sources", ()))
+    takes_photos = any(source and source.traits.gives == "photos" for source in sources)
+    if job.resources.chosen_threads or not takes_photos or setup.shares_machine or setup.duty < 1:
+        return job.resources.threads
+    return max(1, min(int(min(cores, cpu_quota or cores)) - 1, MAX_CAMERA_THREADS))
 
 
 def _frozen_base_options(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> dict[str, Any]:
@@ -251,17 +274,17 @@ def _unpack_project(setup: WorkerSetup, project: ShippedProject, name: str) -> P
     return folder
 
 
-def with_providers(state: WorkerState, backend: Backend) -> WorkerState:
+def with_providers(state: WorkerState, backend: Backend, shares_process: bool = False) -> WorkerState:
     """Add the ONNX execution provider and the measured memory to each reported task that serves a loaded model.
 
-    The process's peak memory describes a model version only if no other version was ever opened. It is reported with
-    `peak_rows`, the size of the largest batch so far.
+    The process's peak memory describes a model version only if no other version was ever opened, and no other job
+    `shares_process`. It is reported with `peak_rows`, the size of the largest batch so far.
     """
     if (providers := getattr(backend, "providers", None)) is None:
         return state
 
     opened_versions = getattr(backend, "opened_versions", [])
-    peak_bytes = _peak_rss_bytes() if len(opened_versions) == 1 else 0
+    peak_bytes = _peak_rss_bytes() if len(opened_versions) == 1 and not shares_process else 0
     memory = MeasuredMemory(opened_versions[0], peak_bytes, getattr(backend, "peak_rows", 0)) if peak_bytes else UNSET
 
     def with_provider_state(task: TaskState) -> TaskState:

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from fog_agent.worker.op_queue import OpErrored, OpQueue, OpSucceeded
 from fog_common.runtime.effects import Compute
+from fog_learning.serving.inference.op_table import REUSED_METRIC
 
 MAX_INLINE_S: Final = 0.00075
 """An op runs inline only if it is expected to take at most this many seconds."""
@@ -92,7 +93,7 @@ class OpExecutor:
 
     def _execute(self, compute: Compute, inline_runner: InlineRunner | None) -> None:
         outcome = self._run(compute)
-        if isinstance(outcome, OpSucceeded) and (flops := _flops(compute)):
+        if isinstance(outcome, OpSucceeded) and REUSED_METRIC not in outcome.metrics and (flops := _flops(compute)):
             # The estimate falls at once but rises slowly. Otherwise the fixed cost of one small op would make a full
             # batch seem too long to run inline.
             upper_bound = 1.1 * self._seconds_per_flop if compute.refs == self._timed_refs else math.inf

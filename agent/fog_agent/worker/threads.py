@@ -34,7 +34,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_agent.shared import hardware_probes, pipe, withheld_errors
@@ -670,7 +670,8 @@ class Worker:
             report = StateReport(replace(report.state, has_own_process=True), report.urgent)
         if self._prepared is not None:
             # Add the ONNX execution provider and the memory of each served model.
-            report = StateReport(with_providers(report.state, self._prepared.backend), report.urgent)
+            shares_process = self.core.desired is not None and self.core.desired.shared_memory is not UNSET
+            report = StateReport(with_providers(report.state, self._prepared.backend, shares_process), report.urgent)
         if self.monitor is not None:
             report = StateReport(self.monitor.add_to_report(report.state, self._link_limits.metered), report.urgent)
         if self._feeds is not None:

@@ -78,6 +78,8 @@ def source_notes(source: SourceState) -> Iterator[str]:
         yield f"{source.name} warns: {source.problem}"
     if source.counts is not UNSET:
         yield f"{source.name} sees {_counts_text(source.counts)}"
+    if source.skipped and source.answers:
+        yield f"{source.name} was unchanged in {min(1, source.skipped / source.answers):.0%} of its answered frames"
     if any(source.faults.values()):
         yield f"{source.name} {_faults_text(source)}"
     if source.events is not None and (delivery := ", ".join(_delivery_facts(source.events))):

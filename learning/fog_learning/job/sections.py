@@ -22,8 +22,8 @@ from math import ceil
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType
-from msgspec.structs import astuple, replace
+from msgspec import UNSET, Meta, Struct, UnsetType, field
+from msgspec.structs import astuple, force_setattr, replace
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import ColumnKind
@@ -539,8 +539,14 @@ class Resources(Struct, frozen=True, forbid_unknown_fields=True):
 
     memory_mb: Count | None = None
     """The memory of one worker, in MB. If it is left out, it is estimated from the model."""
-    threads: Annotated[int, Meta(ge=1, le=1024)] = 1
-    """The number of threads with which a worker computes."""
+    chosen_threads: Annotated[int, Meta(ge=1, le=1024)] | UnsetType = field(default=UNSET, name="threads")
+    """The number of threads with which a worker computes. If it is left out, that is 1, but a model that is served from
+    a camera or a folder of photos uses all of its node's cores but one, and at most 8.
+    """
+
+    @property
+    def threads(self) -> int:
+        return self.chosen_threads or 1
 
 
 class Checkpointing(Struct, frozen=True, forbid_unknown_fields=True):
@@ -766,6 +772,10 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """Makes the root of `fedavg` or `fog` compute each node's share of the gain in each round, which `fogctl job
     contributions` shows. Give a rule, such as `shapley`, or a section with `by` and its parameters.
     """
+
+    def __post_init__(self) -> None:
+        if not self.method.get("sources"):  # otherwise each node chooses, by its cameras and its cores
+            force_setattr(self, "resources", replace(self.resources, chosen_threads=self.resources.threads))
 
     @property
     def specified_topology(self) -> Topology:

@@ -15,10 +15,11 @@ LOG_LEVEL_FATAL: Final = 4
 """The runtime logs only at this level, because its error messages may quote inputs."""
 
 
-def session_options(threads: int, memory_bytes: int = 0) -> Any:
+def session_options(threads: int, memory_bytes: int = 0, weights_folder: str = os.devnull) -> Any:
     """Return the options for a session that reads no other file and logs nothing.
 
-    `memory_bytes` limits the memory of its tensors, and 0 means no limit.
+    `memory_bytes` limits the memory of its tensors, and 0 means no limit. Give a `weights_folder` only for a model
+    that is known to name no foreign file.
     """
     onnxruntime.set_default_logger_severity(LOG_LEVEL_FATAL)
     options = onnxruntime.SessionOptions()
@@ -29,7 +30,7 @@ def session_options(threads: int, memory_bytes: int = 0) -> Any:
     options.add_session_config_entry("session.intra_op.allow_spinning", "0")
     options.add_session_config_entry("session.load_model_format", "ONNX")
     # A model may name other files that hold its weights. No file can be found under the null device.
-    options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)
+    options.add_session_config_entry("session.model_external_initializers_file_folder_path", weights_folder)
     if memory_bytes:
         cpu = onnxruntime.OrtMemoryInfo(
             "Cpu", onnxruntime.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, onnxruntime.OrtMemType.DEFAULT

@@ -16,11 +16,12 @@ from msgspec.structs import replace
 
 import foglearn
 from fog_common.errors import ConfigError
+from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import BadFile, MemoryFileStore
 from fog_common.wire.serving.deployment import ProviderState, Release
 from fog_learning.core.model_card import read_card
 from fog_learning.job.pretrained import frozen_base_of, pretrained_of
-from fog_learning.models.pretrained import base_session
+from fog_learning.models.pretrained import base_session, graph_parts
 from fog_learning.models.pretrained.base_file import base_cache, find_base, read_description, store_base
 from fog_learning.models.pretrained.base_session import BaseSession
 from fog_learning.models.pretrained.frozen_graph import pack_frozen_base
@@ -28,11 +29,14 @@ from fog_learning.models.pretrained.network import load_backbone
 from fog_learning.serving.export import base_graph
 from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.source import export_source, verify_node_export
+from fog_learning.serving.inference.arrays import array_tensor
+from fog_learning.serving.inference.held_inputs import HeldInputs
 from fog_learning.serving.providers.choice import ProviderSelector
 from fog_learning.serving.providers.process import ProviderLimits
-from fog_learning.serving.runtime import base_providers
+from fog_learning.serving.runtime import base_providers, shared_base
 from fog_learning.serving.runtime.base_providers import accelerate_base
 from fog_learning.serving.runtime.model_ops import _read_model
+from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.training.backends.base_features import BaseHost
 from fog_learning.training.backends.sums import SumsBackend
 from fog_learning.training.captured import CAPTURED_DATASET_NAME, write_captured
@@ -40,6 +44,7 @@ from fog_learning.validation.job_reader import job_from
 from foglearn.pretrained import with_pretrained_base
 from support.pretrained import checkpoint, write_photos, write_texts
 from support.providers import InProcessProvider
+from support.serving import serving_job
 
 
 @pytest.fixture(scope="module")
@@ -379,3 +384,99 @@ def test_a_node_is_not_trusted_with_the_export(result):
     export = replace(export_source(result.read_bytes()).export, precision="int8")
     with pytest.raises(ConfigError, match="only the coordinator exports"):
         verify_node_export(export, MemoryFileStore(), result.read_bytes())
+
+
+# -- one base for several heads ----------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def exports(home, result, tmp_path_factory):
+    """The first two have one base, of which they take different features."""
+    others = [job(home / "vit", "kmeans"), job(home / "bert")]
+    results = [foglearn.simulate(each, nodes=1).result().save(tmp_path_factory.mktemp("result")) for each in others]
+    return [export_source(each.read_bytes()) for each in (result, *results)]
+
+
+def stored(folder, *exports):
+    store = FolderFileStore(folder)
+    for files in exports:
+        for file in files.export.node_files:
+            store.put(files.contents[file.digest])
+    return store
+
+
+def loaded(store, export):
+    backend = OnnxBackend(job_from(serving_job()), {}, 1)
+    inputs = {"argument": Release(1, export), "files": store}
+    outputs, _ = backend.run("load", "entry", inputs, {"max_batch": 32, "run_bytes": 1 << 28})
+    return outputs.get("session") or outputs["result"]
+
+
+@pytest.fixture
+def base_runs(monkeypatch):
+    """Has the rows of each run of a base. Even the small weights of these bases are read from their stored file."""
+    rows, compute = [], shared_base.SharedBase._compute
+    monkeypatch.setattr(graph_parts, "MIN_EXTERNAL_BYTES", 1024)
+    monkeypatch.setattr(
+        shared_base.SharedBase, "_compute", lambda base, x, options: rows.append(len(x)) or compute(base, x, options)
+    )
+    return rows
+
+
+def test_heads_answer_as_their_whole_files_and_compute_a_photo_once(home, exports, tmp_path, base_runs):
+    store = stored(tmp_path, *exports)
+    sessions = [loaded(store, files.export) for files in exports]
+    assert len(shared_base._bases) == 2 and sessions[2].tokenizer
+    base_runs.clear()
+    for session, files, kind in zip(sessions, exports, ("vit", "vit", "bert"), strict=True):
+        feed = {"input": examples_for(pinned(home / kind))}
+        for actual, expected in zip(session.run(feed), ProbeSession(files.full_model_bytes).run(feed), strict=True):
+            np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-4)
+    assert base_runs == [1, 1, 1, 1, 4]
+    assert sessions[0].seconds({"input": examples_for(pinned(home / "vit"))}) > 0
+    assert len(base_runs) == 9
+    del session, sessions[0]
+    assert len(shared_base._bases) == 2
+    sessions.clear()
+    assert not shared_base._bases
+
+
+def test_an_interrupted_head_costs_the_other_nothing(home, exports, tmp_path):
+    store = stored(tmp_path, *exports)
+    first, second = (loaded(store, files.export) for files in exports[:2])
+    feed = {"input": examples_for(pinned(home / "vit"), 1)}
+    options = first.begin_batch(1)
+    first.interrupt(1)
+    with pytest.raises(Exception, match="terminate"):
+        first.run(feed, options)
+    assert second.run(feed)[0] == pytest.approx(ProbeSession(exports[1].full_model_bytes).run(feed)[0], rel=1e-4)
+
+
+def test_wrong_parts_do_not_load_and_leave_no_base_behind(exports, tmp_path):
+    store, export = stored(tmp_path, *exports), exports[0].export
+    assert "do not make up the file" in loaded(store, replace(export, whole=exports[1].export.whole))
+    assert not shared_base._bases
+    for file in export.node_files:
+        store.append(file.digest, b"x")
+        assert "is damaged" in loaded(store, export)
+
+
+def test_held_inputs_are_computed_once_by_each_version(home, exports, tmp_path, base_runs):
+    store, export = stored(tmp_path, exports[0]), exports[0].export
+    backend = OnnxBackend(job_from(serving_job()), {}, 1)
+
+    def infer(session, *requests):
+        base_runs.clear()
+        outputs, _ = backend.run("infer", "entry", {"session": session, "argument": requests}, {"batch": 1})
+        return outputs["result"], sum(base_runs)
+
+    photos = examples_for(pinned(home / "vit"), 2)
+    still, other, copy = ((array_tensor(export.signature.inputs[0], photos[[row]]),) for row in (0, 1, 0))
+    held, session = HeldInputs(still), loaded(store, export)
+    (answer,), runs = infer(session, held.inputs)
+    assert runs == 1
+    (other_answer, repeated), runs = infer(session, other, held.inputs)
+    assert runs == 1 and repeated is answer and other_answer != answer
+    assert infer(session, copy) == ([answer], 1)
+    del session
+    assert infer(loaded(store, export), held.inputs) == ([answer], 1)

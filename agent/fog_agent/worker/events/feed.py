@@ -162,6 +162,8 @@ class Feed:
         health = self._health()
         if self._reports_alarms:
             health = self._alarm_run.added_to(health)
+        if not self._reports_counts:  # it tells when something moves
+            health = replace(health, skipped=UNSET)
         counts = self._counts if self._reports_counts and health.state == "live" else None
         return SourceState(
             **asdict(health) | {"machines": len(health.machines) if isinstance(health, SensorHealth) else UNSET},

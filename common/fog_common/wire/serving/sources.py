@@ -76,6 +76,8 @@ class SourceHealth(Struct, frozen=True, kw_only=True):
     """How often each kind of fault has occurred, such as `broken_json` or `reconnected`."""
     last_fault: Problem = ""
     """The latest fault in words. It names topics and fields, but quotes no values."""
+    skipped: NonNegativeInt | UnsetType = UNSET
+    """The frames that had not changed, and so got the previous answer again. It is absent while there are none."""
 
 
 class EventDelivery(Struct, frozen=True, kw_only=True):

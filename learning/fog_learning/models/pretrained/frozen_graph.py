@@ -9,6 +9,7 @@ head. Both therefore use the same stored file.
 from __future__ import annotations
 
 import mmap
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -24,8 +25,7 @@ from fog_learning.models.pretrained.graph_screening import screen_graph
 GRAPH_TENSOR: Final = "foglearn.graph.1"
 GRAPH_INPUT: Final = "input"
 """The graph's input, which takes pixels from 0 to 255 or token ids, as float32."""
-_MODEL_GRAPH_FIELD, _GRAPH_OUTPUT_FIELD, _VALUE_NAME_FIELD = 7, 12, 1
-"""The numbers of these fields in onnx.proto."""
+WRONG_PARTS: Final = "the base and the head do not make up the file that the coordinator has checked"
 
 
 def pack_frozen_base(description: BaseDescription, graph: bytes) -> bytearray:
@@ -43,12 +43,20 @@ def matching_graph(description: BaseDescription, section: Pretrained) -> GraphDe
     raise ConfigError(f"model.base does not describe the file of {section.source}; submit the job file again")
 
 
+def find_graph(base: Buffer) -> tuple[memoryview, int]:
+    """Return the graph in a frozen base's file, and its offset there. Raise ConfigError for another file."""
+    offset = len(base)
+    with suppress(WireError):
+        for tensor in reversed(tensors.unpack(base)):
+            offset -= len(tensor.buffer)
+            if tensor.name == GRAPH_TENSOR:
+                return memoryview(tensor.buffer), offset
+    raise ConfigError("the base's file has no ONNX graph that this version of foglearn can read")
+
+
 def complete_graph(base: Buffer, ending: bytes) -> bytes:
     """Return the ONNX model that a frozen base's file and `ending` make up. Raise ConfigError for another file."""
-    try:
-        graph = {tensor.name: tensor.buffer for tensor in tensors.unpack(base)}[GRAPH_TENSOR]
-    except (KeyError, WireError):
-        raise ConfigError("the base's file has no ONNX graph that this version of foglearn can read") from None
+    graph, _ = find_graph(base)
     return b"".join((graph, ending))
 
 
@@ -58,12 +66,3 @@ def read_complete_graph(file: Path, ending: bytes) -> bytes:
         model = complete_graph(memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ)), ending)
     screen_graph(model)
     return model
-
-
-def output_ending(name: str) -> bytes:
-    """Return the bytes that make this tensor the output of a graph. Its name must be shorter than 120 bytes."""
-    content = name.encode()
-    for field in (_VALUE_NAME_FIELD, _GRAPH_OUTPUT_FIELD, _MODEL_GRAPH_FIELD):
-        tag = field << 3 | 2  # 2 says that a length follows
-        content = bytes((tag, len(content))) + content
-    return content

@@ -8,7 +8,7 @@ operators in one flat graph, whose weights are in the file.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from fog_common.errors import ConfigError
 
@@ -37,13 +37,22 @@ _FIXED_BYTES: Final = {1: 8, 5: 4}
 _DAMAGED: Final = "its graph is not valid ONNX"
 
 
-def screen_graph(model: bytes) -> None:
+class Field(NamedTuple):
+    number: int
+    content: memoryview | None
+    """That of a string or a message."""
+    encoded: memoryview
+
+
+def screen_graph(model: bytes | memoryview) -> None:
     """Raise ConfigError unless the ONNX model has only what the graph of a base may have."""
     _screen_message("model", memoryview(model))
 
 
 def _screen_message(kind: str, message: memoryview) -> None:
-    for number, content in _fields_with_length(message):
+    for number, content, _ in fields_of(message):
+        if content is None:
+            continue
         is_standard_domain = (kind, number) == ("node", 7) and not content
         if (refused := _REFUSED_FIELDS.get((kind, number))) and not is_standard_domain:
             raise ConfigError(f"its graph has {refused}, which a node does not run in a base; choose another source")
@@ -51,10 +60,11 @@ def _screen_message(kind: str, message: memoryview) -> None:
             _screen_message(nested_kind, content)
 
 
-def _fields_with_length(message: memoryview) -> Iterator[tuple[int, memoryview]]:
-    """Yield the number and the content of each field that is a string or a message."""
+def fields_of(message: memoryview) -> Iterator[Field]:
+    """Yield the fields of a protobuf message. Raise ConfigError if it is damaged."""
     position = 0
     while position < len(message):
+        first, content = position, None
         tag, position = _read_varint(message, position)
         number, wire_type = divmod(tag, 8)
         if wire_type == _VARINT:
@@ -64,9 +74,10 @@ def _fields_with_length(message: memoryview) -> Iterator[tuple[int, memoryview]]
         elif wire_type == _WITH_LENGTH and tag < 1 << 32:  # protobuf would cut a longer tag to that of another field
             length, start = _read_varint(message, position)
             position = start + length
-            yield number, message[start:position]
+            content = message[start:position]
         else:
             raise ConfigError(_DAMAGED)
+        yield Field(number, content, message[first:position])
     if position > len(message):
         raise ConfigError(_DAMAGED)
 

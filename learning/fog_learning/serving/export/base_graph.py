@@ -19,7 +19,8 @@ from fog_common.errors import ConfigError
 from fog_common.wire.data.media import PADDING_TOKEN
 from fog_learning.job.pretrained import MAX_PATCHES_PER_SIDE, PATCHES_OUTPUT, POOLED_OUTPUT
 from fog_learning.models.pretrained.base_file import BaseDescription, BaseForm, GraphDescription
-from fog_learning.models.pretrained.frozen_graph import GRAPH_INPUT, output_ending, pack_frozen_base
+from fog_learning.models.pretrained.frozen_graph import GRAPH_INPUT, pack_frozen_base
+from fog_learning.models.pretrained.graph_parts import output_ending
 from fog_learning.models.pretrained.graph_screening import screen_graph
 from fog_learning.models.pretrained.network import Backbone
 from fog_learning.serving.export.graph import OPSET, GraphWriter, batched_value_info, strip_source_info

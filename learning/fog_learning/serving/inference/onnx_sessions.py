@@ -52,6 +52,13 @@ class CpuGraph:
         """Return an entry of the file's metadata, or an empty string if it is missing."""
         return str(self._session.get_modelmeta().custom_metadata_map.get(key, ""))
 
+    def input_shapes(self) -> dict[str, list[int]]:
+        """-1 marks an axis of any length."""
+        return {
+            each.name: [size if isinstance(size, int) else -1 for size in each.shape]
+            for each in self._session.get_inputs()
+        }
+
     def options(self) -> Terminable:
         """Return options for `run`, through which another thread can abort it by setting `terminate`."""
         options: Terminable = onnxruntime.RunOptions()
@@ -74,7 +81,10 @@ class CpuGraph:
         return arrays
 
     def seconds(self, outputs: list[str], feed: Feed) -> float:
-        """Return this thread's CPU time for one run, so that waiting for a core or for the GIL does not count."""
+        """Return this thread's CPU time for one run, so that waiting for a core or for the GIL does not count.
+
+        With several threads, that is this thread's part of the work.
+        """
         if self._modelled_s is not None:
             return self._modelled_s
         started_at = time.thread_time()

@@ -34,6 +34,8 @@ from fog_learning.serving.inference.messages import InferTensors
 from fog_learning.serving.inference.split_messages import PackedRows, RowOutcomes
 
 AgreeBy = Literal["auto", "class", "value"]
+REUSED_METRIC: Final = "reused"
+"""`infer` reports it if it may have reused other work, so that its time says nothing about that of the next batch."""
 
 
 class ShadowRequest(Struct, frozen=True):

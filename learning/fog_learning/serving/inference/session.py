@@ -106,6 +106,7 @@ class ModelSession:
     def __init__(self, graph: Runnable, release: Release, max_batch: int) -> None:
         """Run the self-test. Raises OpError or an error of the runtime if the version cannot run."""
         self.signature = signature = release.export.signature
+        self.has_base = bool(release.export.parts)
         self._graph = graph
         self._max_batch = max_batch
         self._output_names = [spec.name for spec in signature.outputs]

@@ -12,6 +12,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from fog_common.errors import OpError, WireError
+from fog_common.files.store import FileStore
 from fog_common.wire.serving.deployment import Export, Signature, StoredFile
 from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.op import resolve_function
@@ -33,16 +34,18 @@ class SessionBackend(BackendDefaults, ABC):
         simulated: bool = False,
         providers: Sequence[str] | None = (),
         memory_bytes: int = 0,
+        threads: int = 0,
         **options: Any,
     ) -> None:
         """Create the backend.
 
         With `simulated`, run times are modelled rather than measured, so that a run is reproducible. `providers` are
         the execution providers (accelerators) from the agent's configuration, or None to try all. A provider runs in a
-        child process, and `memory_bytes` limits the worker and that child together (0 for no limit). `slots`,
-        `roster_size` and the other `options` matter only to backends that train, and are ignored.
+        child process, and `memory_bytes` limits the worker and that child together (0 for no limit). `threads`
+        overrides `resources.threads`. `slots`, `roster_size` and the other `options` matter only to backends that train,
+        and are ignored.
         """
-        self._threads = job.resources.threads
+        self._threads = threads or job.resources.threads
         self._simulated = simulated
         limits = ProviderLimits(self._threads, memory_bytes)
         self.providers = ProviderSelector(
@@ -72,6 +75,13 @@ class SessionBackend(BackendDefaults, ABC):
         `run_bytes` limits the memory of its runs if it has free (dynamic) axes. May raise any exception if the file is
         broken or contradicts the signature.
         """
+
+    def open_on_base(self, store: FileStore, export: Export) -> Runnable | None:
+        """Load a model as a head on the process's session of its frozen base, or return None if that cannot be done.
+
+        Raises BadFile if one of its parts is damaged, and otherwise as `open` does.
+        """
+        return None
 
     def built_providers(self) -> list[str]:
         """Return the accelerators that the runtime was built with."""

@@ -9,6 +9,7 @@ A feed is the input arrays of one run by name, with one row for each example.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -23,6 +24,7 @@ from numpy.typing import NDArray
 
 from fog_common.files.store import BadFile, FileStore, load_file, stored_file
 from fog_common.system.headroom import memory_shortage
+from fog_common.system.heap import return_freed_memory
 from fog_common.wire.data.anomalies import ANOMALY_OUTPUT
 from fog_common.wire.serving.deployment import Export, Release, Signature
 from fog_common.wire.text import printable
@@ -31,15 +33,16 @@ from fog_learning.core.op import Arguments
 from fog_learning.data.errors import DataError
 from fog_learning.data.images.pixels import Framing
 from fog_learning.data.tokens import TextTokenizer
-from fog_learning.models.pretrained.frozen_graph import complete_graph
+from fog_learning.models.pretrained.frozen_graph import WRONG_PARTS, complete_graph
 from fog_learning.serving.inference.arrays import array_tensor, has_nan, values_problem
 from fog_learning.serving.inference.box_agreement import box_agreement
 from fog_learning.serving.inference.checks import ITEM_BYTES, request_problem
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector
+from fog_learning.serving.inference.held_inputs import held_inputs
 from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY, InputReview
 from fog_learning.serving.inference.media import media_rows
 from fog_learning.serving.inference.messages import InferRefusal, InferRequest, InferTensor, InferTensors, RunResult
-from fog_learning.serving.inference.op_table import ShadowRequest, ShadowResult
+from fog_learning.serving.inference.op_table import REUSED_METRIC, ShadowRequest, ShadowResult
 from fog_learning.serving.inference.photo_answers import Box, pack_boxes
 from fog_learning.serving.inference.session import BadRun, Feed, MediaFeed, ModelSession, Terminable, scale_feed
 from fog_learning.serving.providers.choice import GraphSource
@@ -55,6 +58,9 @@ TIMING_BUDGET_S: Final = 0.02
 WHOLE_INPUT: Final = Framing((0.0, 0.0, 1.0, 1.0), (1, 1))
 """Leaves the boxes for a tensor, which has no photo, in fractions of the input."""
 
+_loading: Final = threading.Lock()
+"""The jobs of a process load one at a time, so that their peaks of memory do not add up."""
+
 
 def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Check a model file against its digest, open it, and run the self-test.
@@ -63,8 +69,16 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
     which is stored as `export.whole`. `params` limits the rows (`max_batch`) and the memory (`run_bytes`) of one run.
     The result is an error message, or an empty string on success.
     """
+    with _loading:
+        return_freed_memory()
+        result = _load(backend, inputs, params)
+        return_freed_memory()
+    return result
+
+
+def _load(backend: SessionBackend, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     release: Release = inputs["argument"]
-    error_prefix = ""
+    error_prefix = "the file does not load: "
     source = GraphSource(
         partial(_read_model, inputs["files"], release.export),
         release.export,
@@ -73,10 +87,9 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
     )
     backend.opened_versions.append(release.version)
     try:
-        content = source.read()
-        error_prefix = "the file does not load: "
-        graph = backend.open(content, release.export, int(params["run_bytes"]))
-        del content
+        graph = backend.open_on_base(inputs["files"], release.export) or backend.open(
+            source.read(), release.export, int(params["run_bytes"])
+        )
         text = release.export.signature.text
         tokenizer = None
         if text and hasattr(graph, "metadata"):
@@ -89,6 +102,8 @@ def load(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: 
         session.tokenizer = tokenizer
         session.review = review
         backend.sessions[release.version] = session
+    except BadFile as error:
+        return {"result": describe_load_error(error)}, {}
     except Exception as error:
         return {"result": error_prefix + describe_load_error(error)}, {}
     return {"session": session, "result": ""}, {}
@@ -100,7 +115,7 @@ def _read_model(store: FileStore, export: Export) -> bytes:
         return load_file(store, export.whole)
     content = complete_graph(load_file(store, export.parts.base), load_file(store, export.parts.head))
     if stored_file(content) != export.whole:
-        raise BadFile("the base and the head do not make up the file that the coordinator has checked")
+        raise BadFile(WRONG_PARTS)
     return content
 
 
@@ -119,7 +134,16 @@ def infer(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params:
     options = session.begin_batch(int(params["batch"]))
     if "max_batch" in params:
         session.set_max_batch(int(params["max_batch"]))
-    return {"result": run_requests(session, inputs["argument"], options)}, {}
+    requests: Sequence[InferTensors] = inputs["argument"]
+    held = [held_inputs(request) for request in requests]
+    known = [each.results.get(session) if each else None for each in held]
+    new_requests = [request for request, result in zip(requests, known, strict=True) if result is None]
+    computed = iter(run_requests(session, new_requests, options))
+    results = [next(computed) if result is None else result for result in known]
+    for each, result in zip(held, results, strict=True):
+        if each and not isinstance(result, InferRefusal):
+            each.results[session] = result
+    return {"result": results}, {REUSED_METRIC: 1.0} if session.has_base or len(new_requests) < len(requests) else {}
 
 
 def run_requests(session: ModelSession, requests: Sequence[InferTensors], options: Terminable) -> list[RunResult]:

@@ -8,8 +8,10 @@ from __future__ import annotations
 from typing import Final
 
 from fog_common.errors import OpError
+from fog_common.files.folder import FolderFileStore
+from fog_common.files.store import FileStore, load_file
 from fog_common.system.headroom import usable_bytes
-from fog_common.wire.serving.deployment import Export
+from fog_common.wire.serving.deployment import Export, Signature
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.serving.inference.checks import has_varying_cost
 from fog_learning.serving.inference.onnx_sessions import CpuGraph, built_providers, runtime_session, session_options
@@ -46,18 +48,31 @@ class OnnxBackend(SessionBackend):
         options = session_options(self._threads, memory_limit)
         if export.memory and export.memory.row_bytes > MEM_PATTERN_MAX_ROW_BYTES:
             options.enable_mem_pattern = False
-        session = runtime_session(content, options=options)
-        shapes = {
-            graph_input.name: [size if isinstance(size, int) else -1 for size in graph_input.shape]
-            for graph_input in session.get_inputs()
-        }
-        for spec in export.signature.inputs:
-            if spec.name not in shapes:
-                raise OpError(f"it has no input {spec.name!r}, which the signature names")
-            # An input for which the graph gives no dimensions is not checked.
-            if shapes[spec.name] and not shape_matches(spec.shape, shapes[spec.name]):
-                raise OpError(
-                    f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}"
-                )
         simulated_seconds = (export.flops or export.whole.size_bytes) / NOMINAL_FLOPS if self._simulated else None
-        return CpuGraph(session, simulated_seconds)
+        graph = CpuGraph(runtime_session(content, options=options), simulated_seconds)
+        _check_inputs(graph.input_shapes(), export.signature)
+        return graph
+
+    def open_on_base(self, store: FileStore, export: Export) -> Runnable | None:
+        parts = export.parts
+        if not parts or self._simulated or not isinstance(store, FolderFileStore) or has_varying_cost(export.signature):
+            return None
+        from fog_learning.serving.runtime.shared_base import shared_base, takes_only_features
+
+        head = load_file(store, parts.head)
+        if not takes_only_features(head):
+            return None
+        graph = shared_base(parts.base, store.path(parts.base.digest), self._threads).open_head(head, export.whole)
+        _check_inputs(graph.input_shapes(), export.signature)
+        return graph
+
+
+def _check_inputs(shapes: dict[str, list[int]], signature: Signature) -> None:
+    for spec in signature.inputs:
+        if spec.name not in shapes:
+            raise OpError(f"it has no input {spec.name!r}, which the signature names")
+        # An input for which the graph gives no dimensions is not checked.
+        if shapes[spec.name] and not shape_matches(spec.shape, shapes[spec.name]):
+            raise OpError(
+                f"its input {spec.name!r} has shape {shapes[spec.name]}, the signature says {list(spec.shape)}"
+            )

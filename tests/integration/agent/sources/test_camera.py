@@ -14,17 +14,22 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from io import BytesIO
+from itertools import pairwise
 
 import numpy as np
 import psutil
 import pytest
+from msgspec.structs import replace
 from PIL import Image
 
 from fog_agent.shared.source_config import SourceConfig
-from fog_agent.sources import camera as camera_module
+from fog_agent.sources import shared_decoder
 from fog_agent.sources.camera import Camera, address_with_login
 from fog_common.errors import ConfigError
 from fog_common.system import child_process
+from fog_common.wire.data.media import ImageInput
+from fog_common.wire.serving.deployment import TensorSpec
+from fog_learning.serving.inference.held_inputs import held_inputs
 from fog_learning.serving.inference.media import file_rows
 from support.belts import filmed, moving
 from support.broker import require_program
@@ -36,6 +41,7 @@ from support.cameras import (
     has_colour,
     image_signature,
     plain_image,
+    row_of,
     started_camera,
     wait_for_colour,
     wait_for_health,
@@ -57,7 +63,10 @@ def test_a_missing_file_is_played_in_a_loop_once_it_is_there_and_its_region_is_t
 
         write_clip(tmp_path / "new.mkv", [plain_image(GREEN, 32, 32)] * 3).rename(tmp_path / "clip.mkv")
         wait_for_colour(camera, GREEN)
-        health = wait_for_health(camera, lambda health: health.dropped and "resolution_changed" in health.faults)
+        received = wait_for_health(camera, lambda health: "resolution_changed" in health.faults).received
+        wait_for_health(camera, lambda health: health.received > received + 3)
+        wait_for_colour(camera, GREEN)
+        health = wait_for_health(camera, lambda health: health.dropped)
         assert (health.state, health.problem) == ("live", "")
         assert health.faults["resolution_changed"] == 1
         assert health.last_fault == "the resolution changed to 32 x 32"
@@ -66,7 +75,7 @@ def test_a_missing_file_is_played_in_a_loop_once_it_is_there_and_its_region_is_t
 def test_a_decoder_that_crashes_or_hangs_is_counted_and_replaced(tmp_path, monkeypatch):
     with started_camera(video=str(write_clip(tmp_path / "clip.mp4", [plain_image(RED)] * 5))) as camera:
         wait_for_colour(camera, RED)
-        monkeypatch.setattr(camera_module, "MAX_REPORT_GAP_S", 2.0)
+        monkeypatch.setattr(shared_decoder, "MAX_REPORT_GAP_S", 2.0)
         os.kill(camera.decoder_pid, signal.SIGSEGV)
         wait_for_health(camera, lambda health: "decoder_crashed" in health.faults)
         wait_for_colour(camera, RED)
@@ -237,3 +246,49 @@ def test_an_empty_belt_gives_its_whole_picture_while_a_part_is_waited_for(tmp_pa
         assert has_colour(np.asarray(full)[:, :48].transpose(2, 0, 1), RED)
         assert not waiting.done()
     assert camera.whole_picture(64, TIMEOUT_S) is None
+
+
+def test_two_jobs_share_a_decoder_and_each_gets_every_part_at_its_own_size(tmp_path):
+    keys = {"video": str(write_clip(tmp_path / "belt.mp4", filmed(moving(step=56)))), "parts": True}
+    small, large = image_signature(), image_signature(ImageInput((16, 16)))
+    with started_camera(**keys) as slow:
+        with started_camera(**keys) as fast:
+            first_parts = [fast.examples(large, TIMEOUT_S, 1)[0] for _ in range(2)]
+            decoder = psutil.Process(fast.decoder_pid)
+            assert slow.decoder_pid == decoder.pid
+        parts = [slow.examples(small, TIMEOUT_S, 1)[0] for _ in range(3)]
+        assert [each.part for each in parts] == [1, 2, 3]
+        assert [each.time for each in first_parts] == [each.time for each in parts[:2]]
+        assert (row_of(parts[0]).shape, row_of(first_parts[0]).shape) == ((3, 8, 8), (3, 16, 16))
+        assert (slow.decoder_pid, slow.health().dropped, slow.health().faults) == (decoder.pid, 0, {})
+        with started_camera(**keys) as late:
+            (part,) = late.examples(small, TIMEOUT_S, 1)
+            assert part.part == 1 and part.time > parts[-1].time
+    assert not decoder.is_running()
+
+
+def test_only_the_job_that_falls_behind_is_told_of_dropped_parts(tmp_path, monkeypatch):
+    monkeypatch.setattr("fog_agent.sources.camera.MAX_WAITING_PARTS", 2)
+    keys = {"video": str(write_clip(tmp_path / "belt.mp4", filmed(moving(step=56)))), "parts": True}
+    with started_camera(**keys) as slow, started_camera(**keys) as fast:
+        for _ in range(3):
+            fast.read(TIMEOUT_S)
+        assert slow.health().faults["part_dropped"] == slow.health().dropped >= 1
+        assert fast.health().dropped == 0
+
+
+@pytest.mark.parametrize(
+    ("skip_unchanged", "skips"), [(None, [True, False]), (True, [True, True]), (False, [False, False])]
+)
+def test_a_still_scene_repeats_its_inputs_but_for_an_anomaly_model_only_on_request(tmp_path, skip_unchanged, skips):
+    keys = {"video": str(write_clip(tmp_path / "clip.mp4", [plain_image(RED)] * 5)), "rate": 100}
+    verdicts = (TensorSpec("score", "FP64", (-1,)), TensorSpec("anomaly", "BOOL", (-1,)))
+    signatures = (image_signature(), replace(image_signature(), outputs=verdicts))
+    with started_camera(**keys, skip_unchanged=skip_unchanged) as camera:
+        for signature, expected in zip(signatures, skips, strict=True):
+            examples = [camera.examples(signature, TIMEOUT_S, 1)[0] for _ in range(3)]
+            assert examples[0].time < examples[1].time < examples[2].time
+            assert all(has_colour(row_of(each), RED) for each in examples)
+            assert any(one.inputs is other.inputs for one, other in pairwise(examples)) == expected
+            assert bool(held_inputs(examples[-1].inputs)) == expected
+        assert bool(camera.health().skipped) == any(skips)

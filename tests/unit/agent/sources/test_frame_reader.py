@@ -15,36 +15,46 @@ def frame_at(seconds):
     ("fps", "rate", "expected"), [(30, 5, 500), (25, 7, 700), (5, 5, 500), (2, 5, 200), (25, 0.1, 10)]
 )
 def test_frames_are_given_out_at_the_rate_despite_jitter(fps, rate, expected):
-    newest = NewestFrame(rate)
-    taken = dropped = 0
-    for index in range(100 * fps):
-        dropped += newest.put(frame_at(index / fps + 0.01 * (index % 3)))
-        taken += newest.take(0) is not None
-    assert expected <= taken <= expected + 1
-    assert dropped == 0
+    numbers = taken_numbers(NewestFrame(rate), (index / fps + 0.01 * (index % 3) for index in range(100 * fps)))
+    assert expected <= len(numbers) <= expected + 1
+    assert numbers[-1] == len(numbers)
 
 
-def test_a_slow_taker_gets_the_newest_frame_and_only_due_ones_count_as_dropped():
+def taken_numbers(newest, times):
+    numbers = [0]
+    for seconds in times:
+        newest.put(frame_at(seconds))
+        if arrived := newest.take(0, numbers[-1]):
+            numbers.append(arrived.number)
+    return numbers[1:]
+
+
+def test_a_slow_taker_gets_the_newest_frame_and_only_due_ones_are_counted():
     newest = NewestFrame(5)
-    assert newest.take(0) is None
-    dropped = sum(newest.put(frame_at(index / 32)) for index in range(32))
-    assert newest.take(0).arrived_at == 31 / 32
-    assert dropped == 5
-    assert newest.take(0) is None
-
-
-def test_nothing_is_dropped_while_the_model_is_still_loading():
-    newest = NewestFrame(5)
-    assert not any(newest.put(frame_at(index)) for index in range(10))
+    assert newest.take(0, 0) is None
+    for index in range(32):
+        newest.put(frame_at(index / 32))
+    arrived = newest.take(0, 0)
+    assert (arrived.arrived_at, arrived.number) == (31 / 32, 6)
+    assert newest.take(0, 6) is None
 
 
 def test_a_pause_earns_no_burst_of_frames():
+    assert taken_numbers(NewestFrame(1), (0, 3600, 3600.1, 3600.2, 3600.3)) == [1, 2]
+
+
+def test_takers_of_a_group_get_the_same_frames_and_a_slow_one_holds_none_back():
     newest = NewestFrame(1)
-    taken = 0
-    for seconds in (0, 3600, 3600.1, 3600.2, 3600.3):
+    for seconds in (0, 1):
         newest.put(frame_at(seconds))
-        taken += newest.take(0) is not None
-    assert taken == 2
+    assert newest.take(0, 1, "small").number == 2
+    for seconds in (1.1, 2, 3):
+        newest.put(frame_at(seconds))
+    assert newest.take(0, 1, "small").arrived_at == 1
+    assert newest.take(0, 1, "large").arrived_at == 3
+    assert newest.take(0, 0, "small").arrived_at == 3  # a new taker gets nothing old
+    newest.put(frame_at(4))
+    assert newest.take(0, 4, "small").arrived_at == 4
 
 
 def test_a_decoder_that_hardly_waits_skips_to_the_first_keyframe_after_the_backlog():

@@ -95,11 +95,14 @@ def test_parts_without_a_gap_are_a_fault():
     assert watch([BELT, *moving(start=16, end=112) * 3], rate=0.5)[1] == ["no_gap"]
 
 
-def test_parts_wait_in_order_and_a_dropped_one_is_told():
+def test_parts_wait_in_order_for_each_taker_until_they_are_released():
     waiting = WaitingParts()
-    dropped = [waiting.put(ArrivedFrame(None, 0, 0, part)) for part in range(1, MAX_WAITING_PARTS + 2)]
-    assert dropped == [False] * MAX_WAITING_PARTS + [True]
-    assert [waiting.take(0).part for _ in range(2)] == [2, 3]
+    for part in range(1, MAX_WAITING_PARTS + 2):
+        waiting.put(ArrivedFrame(None, 0, 0, part))
+    assert [waiting.take(0, after).number for after in (0, 2, 0)] == [2, 3, 2]
+    waiting.release(5)
+    assert waiting.take(0, 0).number == 6
+    assert waiting.take(0, MAX_WAITING_PARTS + 1) is None
 
 
 def test_only_a_video_has_parts():
