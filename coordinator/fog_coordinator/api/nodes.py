@@ -138,6 +138,7 @@ def node_details(core: Core, now: float, node: Node) -> NodeDetails:
         energy_j=node.energy_j,
         ledgers=node.privacy_ledgers,
         link=node.link,
+        memory_reserved_bytes=node.serving_bytes,
         rights=node.record.effective_rights if node.record is not None else None,
     )
 

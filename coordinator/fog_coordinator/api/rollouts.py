@@ -136,6 +136,7 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
                     last_rollout.fault_gate = None
                     last_rollout.attempt += 1
                 last_rollout.policy = policy
+                last_rollout.has_chosen_gates |= not CHOSEN_GATE_KEYS.isdisjoint(request.policy)
                 if not policy.canary and not (policy.breaking and last_rollout.fault_gate):
                     last_rollout.promote()
         return

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from fog_common.wire.serving.deployment import MeasuredMemory
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.serving.memory import SOURCE_BYTES, NodeMemory
+from fog_coordinator.state.serving.memory import SOURCE_BYTES, NodeMemory, need_of_all
 from fog_coordinator.state.serving.served import ServedVersion
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 
@@ -65,12 +65,10 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
         return None
     # A model that cannot batch requests counts as running one row at a time.
     full_batch_rows = current.batch(job.max_batch) if export.signature.batches else 1
-    extra_bytes = (
-        PEAK_SAFETY_FACTOR * measured.peak_bytes
-        - SERVING_WORKER_BYTES
-        - current.sources * SOURCE_BYTES
-        - export.session_bytes(min(measured.rows, job.max_batch))
-    )
+    rows = min(measured.rows, job.max_batch)
+    model_bytes = need_of_all([export], rows).alone_bytes if serving.can_swap(current) else export.session_bytes(rows)
+    process_bytes = SERVING_WORKER_BYTES + current.sources * SOURCE_BYTES
+    extra_bytes = PEAK_SAFETY_FACTOR * measured.peak_bytes - process_bytes - model_bytes
     change_bytes = extra_bytes - (current.extra_bytes if current.version == measured.version else 0.0)
     if abs(change_bytes) < MIN_CHANGE_BYTES or (change_bytes < 0 and measured.rows < full_batch_rows):
         return None

@@ -383,6 +383,8 @@ def node_detail_lines(reply: NodeDetails) -> list[str]:
     ]
     if reply.onnx and not reply.torch:
         lines.append("  serves any model, and trains those that need no torch, such as a sensor's")
+    if reply.memory_reserved_bytes:
+        lines.append(f"  serving reserves {reply.memory_reserved_bytes / 1e6:.0f} MB")
     if reply.rights is not None:
         lines.append(f"  {_rights_text(reply.rights)}")
     if reply.labels:

@@ -10,7 +10,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.api.requests import ReadRollout
+from fog_common.wire.api.requests import ReadNode, ReadRollout
 from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES
 from fog_common.wire.serving.deployment import ExportParts, SessionMemory, TensorSpec
 from fog_coordinator.state.serving.memory import DECODER_BYTES, JOB_BYTES
@@ -32,7 +32,7 @@ def shares(world: ServingWorld, job: str = "s") -> bool:
 
 
 def reserved(world: ServingWorld, node: str = NODE) -> int:
-    return world.coordinator.core.node_table.get(node).serving_bytes
+    return world.coordinator.ask(ReadNode(node)).memory_reserved_bytes
 
 
 def restart(world: ServingWorld, node: str = NODE, **profile) -> None:
@@ -108,7 +108,7 @@ def test_a_second_model_on_one_camera_and_base_adds_only_its_head(monkeypatch):
     world = FedWorld(monkeypatch)
     world.serve_sources()
     job, node = world.coordinator.core.job_table["s"].job, world.coordinator.core.node_table.get(NODE)
-    memory = SessionMemory(load_bytes=100 * MB, held_bytes=50 * MB, row_bytes=10 * MB)
+    memory = SessionMemory(load_bytes=400 * MB, held_bytes=90 * MB, row_bytes=10 * MB)
     base, other_base, head = (standin_version(content).source for content in (b"base", b"other", b"head"))
 
     def need(base):
@@ -121,7 +121,7 @@ def test_a_second_model_on_one_camera_and_base_adds_only_its_head(monkeypatch):
     assert world.nodes[NODE].core.jobs["s"].desired.deployment.max_batch == 1
     node.reserved_bytes["s"], node.shared_parts["s"] = first
     assert node.added_bytes("t", need(base)) == pytest.approx(JOB_BYTES, abs=MB)
-    assert node.added_bytes("t", need(other_base)) == pytest.approx(JOB_BYTES + 60 * MB, abs=MB)
+    assert node.added_bytes("t", need(other_base)) == pytest.approx(JOB_BYTES + 100 * MB, abs=MB)
 
 
 class SmallWorld(ServingWorld):

@@ -127,6 +127,8 @@ class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     """The node's link to its broker, as of the last heartbeat. It is null if none has arrived, or the agent is too old
     to report it.
     """
+    memory_reserved_bytes: int = 0
+    """What its serving jobs reserve together."""
 
 
 class NodeRemoved(Struct, frozen=True, kw_only=True):

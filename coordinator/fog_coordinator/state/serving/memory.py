@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import prod
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -13,14 +14,16 @@ from fog_common.wire.serving.shared_memory import MemoryNeed
 from fog_common.wire.types import MAX_FLEET_ITEMS, Finite, NonNegativeInt
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 
-JOB_BYTES: Final = 4_000_000
+JOB_BYTES: Final = 3_000_000
 """The part of SERVING_WORKER_BYTES that each job has to itself: its threads, connections and caches."""
-SOURCE_BYTES: Final = 400_000
+SOURCE_BYTES: Final = 300_000
 """A source's threads, window and events."""
-DECODER_BYTES: Final = 120_000_000
-"""The memory of the process that decodes one camera."""
+DECODER_BYTES: Final = 100_000_000
+"""The memory of the process that decodes one camera of up to 1080p."""
 HEAD_COPIES: Final = 5
 """The memory of a head on a frozen base, as a multiple of its file."""
+PHOTO_BYTES_PER_VALUE: Final = 20
+"""A photo that waits for a base exists as five copies in float32."""
 INTERPRETER: Final = "interpreter"
 LOADING: Final = "loading"
 """What a load needs only while it lasts. A process loads one model at a time."""
@@ -53,7 +56,7 @@ class NodeMemory(Struct, frozen=True):
         return job_max_batch
 
     def batch(self, job_max_batch: int) -> int:
-        return self.max_batch or self.usual_batch(job_max_batch)
+        return min(self.max_batch or job_max_batch, self.usual_batch(job_max_batch))
 
 
 def process_need(memory: NodeMemory) -> MemoryNeed:
@@ -70,13 +73,15 @@ def need_of_all(exports: Sequence[Export], rows: int) -> MemoryNeed:
     own_bytes = 0
     parts: dict[str, int] = {}
     for export in exports:
-        resident_bytes = _resident_bytes(export, rows)
-        parts[LOADING] = max(parts.get(LOADING, 0), export.session_bytes(rows) - resident_bytes)
         if export.parts:
-            name = f"base {export.parts.base.digest[:32]}"
-            parts[name] = max(parts.get(name, 0), resident_bytes)
+            # A frozen base needs no more to load than to run, and takes photos one by one.
+            image, name = export.signature.image, f"base {export.parts.base.digest[:32]}"
+            parts[name] = max(parts.get(name, 0), _resident_bytes(export, 1 if image else rows))
             own_bytes += HEAD_COPIES * export.parts.head.size_bytes
+            own_bytes += rows * prod(image.shape) * PHOTO_BYTES_PER_VALUE if image else 0
         else:
+            resident_bytes = _resident_bytes(export, rows)
+            parts[LOADING] = max(parts.get(LOADING, 0), export.session_bytes(rows) - resident_bytes)
             own_bytes += resident_bytes
     return MemoryNeed(own_bytes + sum(parts.values()), parts)
 

@@ -132,8 +132,9 @@ class ServingJobState(Struct):
                 )
             )
         need = (need_of_any if memory.swaps_in_place else need_of_all)([served.export for served in versions], rows)
-        # A measured excess is expected of every version, and a saving only of the one that was measured.
-        if [served.version for served in versions] != [memory.version]:
+        # A measured excess is expected of every version, and a saving only of the one that was measured. For a frozen
+        # base, an older coordinator may have recorded a saving against its much larger estimate.
+        if [served.version for served in versions] != [memory.version] or versions[0].export.parts:
             extra_bytes = max(0, extra_bytes) * (1 if memory.swaps_in_place else len(versions))
         return need._replace(alone_bytes=need.alone_bytes + extra_bytes)
 
