@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import SourceHealth, SourceStatus
@@ -108,4 +108,13 @@ class Source(Protocol):
 
     def close(self) -> None:
         """End the connection and any child process, and wake a thread that waits. Idempotent."""
+        ...
+
+
+@runtime_checkable
+class WakeableSource(Source, Protocol):
+    """A source whose `examples` also returns when its health changes, so that its timeout may be long."""
+
+    def wake(self) -> None:
+        """Make the present or the next call of `examples` return."""
         ...

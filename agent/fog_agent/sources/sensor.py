@@ -1,7 +1,8 @@
 """Reads a sensor from MQTT topics on a broker of the site.
 
 The bus's thread only notes when each message arrived. The thread that calls `read` or `examples` hands the messages to
-a `SensorState`, which makes all decisions.
+a `SensorState`, which makes all decisions. It sleeps until a message comes, an input is due, or a live sensor may have
+fallen silent.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Final, TypeVar
 
 from msgspec.structs import asdict
@@ -19,28 +21,28 @@ from fog_agent.sources.base import Example, MachineHealth, Reading, SensorHealth
 from fog_agent.sources.sensor_filters import SensorFilters
 from fog_agent.sources.sensor_messages import Message
 from fog_agent.sources.sensor_payloads import MAX_PAYLOAD_BYTES
-from fog_agent.sources.sensor_state import TICK_S, SensorState
-from fog_common.bus.backoff import Backoff
+from fog_agent.sources.sensor_state import SensorState
+from fog_agent.sources.site_connections import SiteSubscription
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received
-from fog_common.bus.mqtt import MqttBus
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceStatus
-from fog_common.wire.text import printable
+from fog_common.wire.text import printable, without_numbers
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MAX_INBOX_BYTES: Final = 16 << 20
 MESSAGE_OVERHEAD_BYTES: Final = 300
-MACHINES_EVERY_S: Final = 0.5
-MAX_RECONNECT_WAIT_S: Final = 3.0
-BATCH_DELAY_S: Final = 0.005
-"""The pause after each read from the broker. At a high rate it saves most of the switches between threads."""
+MIN_STATUS_GAP_S: Final = 0.5
+LIVE_WAIT_S: Final = 2.5
+QUIET_SHARE: Final = 0.1
+"""A live sensor is looked at after `LIVE_WAIT_S`, or after this share of the time since its last message."""
+MAX_UNREAD_MESSAGES: Final = 256
 
 
 class Sensor:
-    """A `Source` of readings.
+    """A `WakeableSource` of readings.
 
     Raises:
         ConfigError: A file with a password or a certificate cannot be read.
@@ -61,9 +63,8 @@ class Sensor:
         self._state = SensorState(topics, is_one_machine, by_position, place)
         self._filters = SensorFilters(topics.filters)
         self._status = self._state.status(time.monotonic())
-        self._next_status_at = 0.0
+        self._status_at = self._message_at = -inf
         self._machines: dict[str, MachineHealth] = {}
-        self._next_machines_at = 0.0
         self._changed = threading.Condition()
         """Guards the fields below."""
         self._inbox: list[Message | float] = []
@@ -75,25 +76,23 @@ class Sensor:
         self._was_connected = False
         self._is_closed = False
         self._connection_problem = ""
-        backoff = Backoff(max_s=MAX_RECONNECT_WAIT_S)
-        self._bus = MqttBus(broker.connection(), "fog", self._on_event, batch_delay_s=BATCH_DELAY_S, backoff=backoff)
-        self._bus.subscribe(*self._filters.subscriptions)
+        self._is_woken = False
+        self._messages_may_wait = False
+        self._subscription = SiteSubscription(broker.connection(), self._filters.subscriptions, self._on_event)
 
     def start(self) -> None:
-        self._bus.start()
+        self._subscription.start()
 
     def read(self, timeout_s: float) -> Sequence[Reading]:
-        return self._wait_for(self._state.take_readings, timeout_s)
+        return self._wait_for(self._state.take_readings, timeout_s, wakes_on_change=False)
 
     def examples(self, signature: Signature, timeout_s: float, limit: int) -> Sequence[Example]:
         self._state.set_model(signature)
-        examples = self._wait_for(lambda: self._state.take_examples(time.monotonic(), limit), timeout_s)
-        if (now := time.monotonic()) >= self._next_machines_at:
-            self._next_machines_at = now + MACHINES_EVERY_S
-            self._machines = self._state.machines(now)
+        examples = self._wait_for(lambda: self._state.take_examples(time.monotonic(), limit), timeout_s, True)
         # A machine must be live by the time that it is answered, or its answer would be forgotten at once.
         answered = {example.details["series"]: MachineHealth("live") for example in examples if example.details}
-        self._machines = self._machines | answered
+        if answered:
+            self._machines = self._machines | answered
         return examples
 
     def whole_picture(self, max_side: int, timeout_s: float) -> bytes | None:
@@ -118,27 +117,55 @@ class Sensor:
             )
         return SensorHealth(**asdict(health), machines=self._machines) if self._machines else health
 
+    def wake(self) -> None:
+        with self._changed:
+            self._is_woken = True
+            self._changed.notify()
+
     def close(self) -> None:
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
-        self._bus.close()
+        self._subscription.close()
 
-    def _wait_for(self, take: Callable[[], list[T]], timeout_s: float) -> list[T]:
+    def _wait_for(self, take: Callable[[], list[T]], timeout_s: float, wakes_on_change: bool) -> list[T]:
         deadline = time.monotonic() + timeout_s
         while True:
             self._process_inbox()
             taken = take()
             now = time.monotonic()
             may_have_changed = self._status[0] != "live" if taken else now >= deadline
-            if may_have_changed or now >= self._next_status_at:
-                self._next_status_at = now + TICK_S
-                self._status = self._state.status(now)
+            has_changed = (may_have_changed or now >= self._status_at + MIN_STATUS_GAP_S) and self._update_status(now)
             with self._changed:
-                if taken or now >= deadline or self._is_closed:
+                if taken or now >= deadline or self._is_closed or (wakes_on_change and (has_changed or self._is_woken)):
+                    self._is_woken = False
                     return taken
                 if not self._inbox:
-                    self._changed.wait(min(TICK_S, deadline - now))
+                    is_live = self._status[0] == "live" and self._state.due_at < now + LIVE_WAIT_S
+                    self._messages_may_wait = is_live and self._state.follows_the_clock
+                    self._changed.wait(min(deadline, self._next_work_at(now)) - now)
+
+    def _update_status(self, now: float) -> bool:
+        """Return whether the health has changed by more than the seconds that a reason counts."""
+        before = self._health_essentials
+        self._status_at, self._status, self._machines = now, self._state.status(now), self._state.machines(now)
+        return self._health_essentials != before
+
+    @property
+    def _health_essentials(self) -> object:
+        state, problem = self._status
+        return (
+            state,
+            problem and without_numbers(problem),
+            [(name, each.state) for name, each in self._machines.items()],
+        )
+
+    def _next_work_at(self, now: float) -> float:
+        if self._status[0] == "live":
+            review_at = now + max(LIVE_WAIT_S, QUIET_SHARE * (now - self._message_at))
+        else:
+            review_at = self._status_at + MIN_STATUS_GAP_S if self._message_at > self._status_at else inf
+        return min(review_at, self._state.due_at) if self._is_connected else review_at
 
     def _process_inbox(self) -> None:
         state = self._state
@@ -166,6 +193,8 @@ class Sensor:
         with self._changed:
             if isinstance(event, Received):
                 self._add_message(event)
+                if self._messages_may_wait and len(self._inbox) < MAX_UNREAD_MESSAGES:
+                    return
             elif isinstance(event, Connected):
                 if self._was_connected:
                     self._inbox.append(time.monotonic())
@@ -177,19 +206,21 @@ class Sensor:
                 self._connection_problem = reason.replace("broker.", f"brokers.{self._broker_name}.")
             else:
                 self._connection_problem = self._refusal(event.filters)
+            self._is_woken |= not isinstance(event, Received)
             self._changed.notify()
 
     def _add_message(self, event: Received) -> None:
         if self._filters.is_copy(event.topic, event.payload, time.monotonic()):
             return
         self._received += 1
+        self._message_at = time.monotonic()
         payload = event.payload[: MAX_PAYLOAD_BYTES + 1]  # enough to tell that it is too large
         size = len(payload) + len(event.topic) + MESSAGE_OVERHEAD_BYTES
         if self._inbox_bytes + size > MAX_INBOX_BYTES:
             # All go at once, so that those which follow have no holes and can still fill a window.
             self._lost += len(self._inbox)
             self._inbox, self._inbox_bytes = [], 0
-        self._inbox.append(Message(event.topic, payload, event.retain, time.monotonic(), time.time()))
+        self._inbox.append(Message(event.topic, payload, event.retain, self._message_at, time.time()))
         self._inbox_bytes += size
 
     def _refusal(self, filters: Sequence[str]) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from functools import lru_cache, partial
-from math import isfinite, isnan, nan
+from math import inf, isfinite, isnan, nan
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -73,6 +73,8 @@ class ExampleMaker:
         self._watches: dict[str, MachineWatch] = {}
         self._columns_by_topic: dict[tuple[str, str], Collection[str]] = {}
         """The most columns that one message on each topic has had, for each series."""
+        self.due_at = inf
+        """The monotonic time before which `advance` gives nothing."""
         self.use(signature)
         for reading in reader.latest_readings():
             self.add(reading)
@@ -155,15 +157,25 @@ class ExampleMaker:
         if lacking and not (self._windowing and self._windowing.resampled):
             absent = {column: "" if self._columns[column].kind == "word" else nan for column in lacking}
         max_old = 1 + MAX_HELD_VALUES // (len(self._watches) * len(self._columns))
-        return [Pending(made, reading.arrived_at, name, watch) for made in watch.add(reading, cells, absent, max_old)]
+        completed = watch.add(reading, cells, absent, max_old)
+        due_at = watch.due_at(reading.arrived_at)
+        self.due_at = due_at if len(self._watches) == 1 else min(self.due_at, due_at)
+        return [Pending(made, reading.arrived_at, name, watch) for made in completed]
 
     def advance(self, now: float) -> list[Pending]:
         """Return the inputs that are due although no reading has come. All readings before `now` must be added."""
-        return [
+        pending = [
             Pending(made, watch.inputs.last_at, name, watch)
             for name, watch in self._watches.items()
             for made in watch.advance(now)
         ]
+        self.due_at = min((watch.due_at(now) for watch in self._watches.values()), default=inf)
+        return pending
+
+    @property
+    def follows_the_clock(self) -> bool:
+        """Whether the node's clock alone completes the windows, so that a reading need not be looked at before."""
+        return bool(self._windowing and self._windowing.resampled) and not self._has_timestamps
 
     def skip_outage(self, now: float) -> None:
         """Give no answers for the time without a broker, in which rows were lost and changes went unseen."""

@@ -54,6 +54,10 @@ class Series(Protocol):
         """Return what is complete if no reading before `time` will come. `now` is by the monotonic clock."""
         ...
 
+    def wait_s(self, time: float, now: float) -> float:
+        """Return for how long `advance` will give nothing, if both of its arguments move on with the clock."""
+        ...
+
 
 class ResampledSeries:
     """The windows of a model whose training data was resampled, so that readings may come at any times."""
@@ -91,6 +95,9 @@ class ResampledSeries:
     def advance(self, time: float, now: float) -> list[Made]:
         self._move_to(time)
         return [] if self._time is None else [Made(*window) for window in self._stream.advance(time)]
+
+    def wait_s(self, time: float, now: float) -> float:
+        return self._stream.next_window_time - time
 
     def _move_to(self, time: float) -> None:
         if self._time is None:
@@ -150,6 +157,9 @@ class EvenSeries:
 
     def advance(self, time: float, now: float) -> list[Made]:
         return []
+
+    def wait_s(self, time: float, now: float) -> float:
+        return inf
 
     def interrupt(self) -> None:
         """Begin the window anew, because rows may have been lost."""
@@ -247,6 +257,9 @@ class TableSeries:
 
     def advance(self, time: float, now: float) -> list[Made]:
         return self._finish() if now >= self._due_at else []
+
+    def wait_s(self, time: float, now: float) -> float:
+        return self._due_at - now
 
     def _finish(self) -> list[Made]:
         has_news = bool(self._new)

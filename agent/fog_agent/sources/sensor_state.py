@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from fog_agent.shared.source_config import SensorTopics
@@ -23,8 +24,10 @@ MAX_WAIT_S: Final = 10.0
 """An input that the model has not taken by then is dropped, so that a slow model does not fall ever further behind."""
 MAX_PENDING: Final = 20_000
 MAX_PENDING_VALUES: Final = 4_000_000
-TICK_S: Final = 0.1
-"""How often quiet series are looked at."""
+MIN_ADVANCE_GAP_S: Final = 0.05
+"""Inputs that are due although no reading has come are made together, at most this often."""
+REVIEW_S: Final = 1.0
+"""Quantities are checked for having gone quiet at most this often."""
 
 
 class SensorState:
@@ -47,7 +50,7 @@ class SensorState:
         self._maker: ExampleMaker | None = None
         self._pending: deque[Pending] = deque()
         self._max_pending = MAX_PENDING
-        self._next_tick_at = 0.0
+        self._advanced_at = -inf
         self._has_delivered = False
 
     def set_model(self, signature: Signature) -> None:
@@ -73,10 +76,19 @@ class SensorState:
 
     def advance(self, now: float, wall_time: float) -> None:
         """Let time pass while the broker is connected. All messages that arrived before `now` must be received."""
-        if self._maker is not None and now >= self._next_tick_at:
-            self._next_tick_at = now + TICK_S / 2
+        if self._maker is not None and now >= min(self.due_at, self._advanced_at + REVIEW_S):
+            self._advanced_at = now
             self._check_node_clock(now, wall_time)
             self._queue(self._maker.advance(now))
+
+    @property
+    def due_at(self) -> float:
+        """The time before which `advance` makes no input, unless a message comes."""
+        return max(self._maker.due_at, self._advanced_at + MIN_ADVANCE_GAP_S) if self._maker else inf
+
+    @property
+    def follows_the_clock(self) -> bool:
+        return self._maker is not None and self._maker.follows_the_clock
 
     def on_reconnected(self, now: float) -> None:
         self.faults.add("reconnected", "the connection to the broker was lost, and is back")

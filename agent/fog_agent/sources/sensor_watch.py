@@ -107,8 +107,19 @@ class MachineWatch:
         if self._old or not self.readings.count:
             return []
         self._check_quantities(now)
-        time = self._clock.settled_time(now) if self._has_timestamps else self._reader.clock.time_at(now)
-        return self._believed(self._series.advance(time, now), now if self._windowing else self.readings.last_at)
+        made = self._series.advance(self._settled_time(now), now)
+        return self._believed(made, now if self._windowing else self.readings.last_at)
+
+    def due_at(self, now: float) -> float:
+        """Return the time before which `advance` gives no input, unless a reading comes."""
+        if self._old:
+            return self._old_until
+        if self._dead_reason or not self.readings.count:
+            return inf
+        return now + self._series.wait_s(self._settled_time(now), now)
+
+    def _settled_time(self, now: float) -> float:
+        return self._clock.settled_time(now) if self._has_timestamps else self._reader.clock.time_at(now)
 
     def skip_outage(self, now: float) -> None:
         if isinstance(self._series, EvenSeries):

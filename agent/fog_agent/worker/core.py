@@ -42,6 +42,7 @@ from fog_agent.worker.effects import (
 )
 from fog_agent.worker.error_filter import ErrorFilter
 from fog_agent.worker.hosting import PreparedJob
+from fog_agent.worker.ticks import next_tick
 from fog_common.bus.base import BusEvent, Connected, Disconnected, LinkStats, Received, SubscriptionDenied
 from fog_common.disclosure import WITHHELD_TEXT, as_problem, problem_of
 from fog_common.energy.model import EnergyBreakdown
@@ -94,6 +95,9 @@ def standalone_desired_job(desired: DesiredJob, node: str, incarnation: int) -> 
 
 REPORT_INTERVAL_S: Final = 2.0
 """The seconds between two reports to the agent when nothing urgent has changed."""
+WATCHING_REPORT_INTERVAL_S: Final = 10.0
+"""The same for a job with sources outside a rollout. It reports a change of their state within `SOON_S`."""
+SOON_S: Final = 0.5
 MIN_REPORT_INTERVAL_S: Final = 0.05
 """The minimum seconds between two urgent reports. The agent does not forward them more often than this."""
 PHASE_TRANSITIONS: Final = {
@@ -342,6 +346,9 @@ class WorkerCore:
         """Record why training is being slowed down or paused. `reason` is None when it runs at full speed."""
         self._throttle_reason = reason
         self._report_is_urgent = True
+
+    def report_soon(self, now: float) -> None:
+        self._report_at = min(self._report_at, now + SOON_S)
 
     def on_congested(self) -> None:
         """Count a PublishReply that the shell dropped because its connection is congested."""
@@ -615,8 +622,15 @@ class WorkerCore:
     def _next_report_at(self) -> float:
         return min(self._report_at, self._urgent_report_at) if self._report_is_urgent else self._report_at
 
+    @property
+    def _only_watches(self) -> bool:
+        if self.desired is None or (deployment := self.desired.deployment) is None or self.phase != "ready":
+            return False
+        is_compared = deployment.shadow or deployment.compare_on_labels
+        return bool(self.desired.spec["method"].get("sources")) and not is_compared and deployment.active.split is None
+
     def _send_report(self, now: float) -> None:
-        self._report_at = now + REPORT_INTERVAL_S
+        self._report_at = next_tick(now, WATCHING_REPORT_INTERVAL_S) if self._only_watches else now + REPORT_INTERVAL_S
         self._urgent_report_at = now + MIN_REPORT_INTERVAL_S
         urgent = self._report_is_urgent
         self._report_is_urgent = False

@@ -169,6 +169,10 @@ class DaemonGone(Struct, frozen=True):
     """The socket to the daemon has closed."""
 
 
+class SourceChanged(Struct, frozen=True):
+    """The state of a source or of one of its machines has changed."""
+
+
 class FeedbackReply(Struct, frozen=True):
     """The reply to a device (an MQTT client without an agent) that has sent true labels for its earlier requests."""
 
@@ -219,6 +223,7 @@ class Worker:
         self._http: HttpFrontend | None = None
         self._feeds: Feeds | None = None
         """In a serving job with sources, passes their frames and readings to the model, and publishes its answers."""
+        self._versions_of_feeds = ServedVersions()
         self._alarms: AlarmService | None = None
         self._labelling: LabellingService | None = None
         self._privacy_guard: PrivacyGuard | None = None
@@ -291,7 +296,10 @@ class Worker:
         self.handle(event, inline_runner)
 
     def submit_request(
-        self, request: InferRequest, on_reply: Callable[[InferReply], None], call_soon: CallSoon | None = None
+        self,
+        request: InferRequest,
+        on_reply: Callable[[InferReply], None],
+        call_soon: CallSoon | InlineRunner | None = None,
     ) -> None:
         """Hand a request to the serving task. See `InferenceWorker.submit_request`."""
         with self._core_lock:
@@ -299,7 +307,7 @@ class Worker:
                 on_reply(NOT_SERVING_REFUSAL)
             else:
                 request_id = self._pending_requests.register(on_reply)
-                inline_runner = None if call_soon is None else InlineRunner(call_soon)
+                inline_runner = InlineRunner(call_soon) if callable(call_soon) else call_soon
                 self._step_or_stop(RequestReceived(request_id, request), inline_runner)
 
     @property
@@ -328,6 +336,8 @@ class Worker:
             case Assign(desired):
                 self._share.expected_bytes = desired.memory_bytes
                 core.on_assign(now, desired)
+                if self.monitor is not None:
+                    self.monitor.wake()
             case Throttle(duty, reason):
                 self._throttle.set_duty_cycle(duty)
                 core.on_throttle(reason or None)
@@ -340,6 +350,8 @@ class Worker:
                 self._alarms.submit(item)
             case AlarmClock():
                 self._setup = replace(self._setup, alarm_clock=item)
+            case SourceChanged():
+                core.report_soon(now)
             case OtherWorkers(pids):
                 set_memory_limit(self._setup.memory_bytes, pids)
             case FeedbackReply(device, reply):
@@ -355,6 +367,9 @@ class Worker:
             case CheckpointInvalid(persist, reason):
                 core.on_checkpoint_invalid(now, persist, reason)
         self._perform_effects(inline_runner)
+        if self._feeds is not None and self.served_versions is not self._versions_of_feeds:
+            self._versions_of_feeds = self.served_versions
+            self._feeds.wake()
         due_at = core.next_timer()
         now = time.monotonic()
         if due_at <= now:
@@ -593,6 +608,7 @@ class Worker:
             serving_settings.shadow_budget,  # the share of a core for comparing two versions during a rollout
             fetch_sample,
             getattr(self._prepared.backend, "sessions", {}),
+            has_sources=bool(serving_settings.sources),
         )
         if self.monitor.is_enabled:
             self.monitor.start()
@@ -620,7 +636,12 @@ class Worker:
                     time.monotonic(),
                 )
                 self._alarms.start()
-            self._feeds.start()
+            self._feeds.start(self._on_source_changed)
+
+    def _on_source_changed(self) -> None:
+        self._inbox.put(SourceChanged())
+        if self._alarms is not None:
+            self._alarms.wake()
 
     def _submit_example_query(self, query: ExampleQuery) -> None:
         """Pass on an operator's query for examples or events. Most workers never get one, so the service starts here."""

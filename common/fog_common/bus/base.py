@@ -46,6 +46,8 @@ class Disconnected:
     """Whether a password or a certificate was rejected, so that the next attempt will fail too."""
     revoked: bool = False
     """Whether the broker proved its identity and then said that this client's certificate is revoked."""
+    was_subscribing: bool = False
+    """Whether the connection ended while the broker had not answered a subscription."""
 
 
 @dataclass(frozen=True, slots=True)

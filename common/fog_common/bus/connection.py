@@ -18,6 +18,7 @@ import threading
 import time
 from collections import deque
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Final, NamedTuple
 
 import paho.mqtt.client as paho
@@ -65,8 +66,10 @@ MESSAGE_OVERHEAD_BYTES: Final = 64
 """What a message counts towards the size of a batch, in addition to its payload."""
 READ_BATCH: Final = 8
 """The maximum number of reads before the send queue gets its turn."""
+BATCH_GAPS: Final = 4
+"""A pause for a batch pays only if reads follow each other within this many of its lengths."""
 POLL_TIMEOUT_MS: Final = 1000
-"""The longest time between two checks of the keepalive."""
+"""The longest time between two checks of the keepalive, unless the connection is idle."""
 CHECK_INTERVAL_S: Final = 0.25
 """The shortest time between two checks of the keepalive."""
 CLOSE_TIMEOUT_S: Final = 2.0
@@ -130,6 +133,11 @@ class ConnectionOptions:
         self.password = read_password(self.config)
         tls_context(self.config)  # built only to report unusable certificate files early
 
+    @property
+    def check_interval_s(self) -> float:
+        """A bus that saves wake-ups by reading in batches is also checked less often."""
+        return POLL_TIMEOUT_MS / 1000 if self.batch_delay_s else CHECK_INTERVAL_S
+
     def renew_client_id(self) -> None:
         """Use a new random client id for future connections."""
         self.client_id = f"{self.name}-{secrets.token_hex(8)}"
@@ -185,10 +193,12 @@ class MqttConnection:
         self._subscriptions = Subscriptions()
         self._all_refused = False
         self._has_new_messages = False
+        self._is_asleep = False
+        """Whether the bus's thread waits for the next ping, and would not notice that a write goes unanswered."""
         self._unacknowledged: deque[tuple[paho.MQTTMessageInfo, QueuedMessage]] = deque()
         self._close_deadline = 0.0
         self._address = self._config.address_text
-        self._requested_keepalive_s = options.keepalive_s
+        self._requested_keepalive_s = self._checked_keepalive_s = options.keepalive_s
         self._broker_keepalive_s: int | None = None
         """The keepalive interval that the broker has announced, if any."""
         self.keepalive = Keepalive(time.monotonic(), MAX_IDLE_S, CONNECT_TIMEOUT_S)
@@ -214,6 +224,7 @@ class MqttConnection:
                 or client.want_write()
                 or client.socket() is None
                 or self._state.up_throttle.bytes_per_s
+                or self._is_asleep
             )
             return not needs_bus_thread
         finally:
@@ -221,6 +232,10 @@ class MqttConnection:
 
     def unacknowledged(self) -> list[QueuedMessage]:
         return [queued for _, queued in self._unacknowledged]
+
+    @property
+    def is_subscribing(self) -> bool:
+        return not self._subscriptions.is_settled
 
     @property
     def closed_by_broker(self) -> bool:
@@ -309,7 +324,7 @@ class MqttConnection:
         client = self._client
         poll = select.poll()
         polled_fd = -1
-        next_check_at = 0.0
+        checked_at = -inf
         poll.register(waker, select.POLLIN)
         while True:
             now = time.monotonic()
@@ -321,10 +336,10 @@ class MqttConnection:
                 )
             if self.connack_received and self._end is None:
                 self._sync_subscriptions()
-            if now >= next_check_at:
+            if now >= checked_at + self._options.check_interval_s:
                 self._check_link(now)
                 self._check_subscriptions(now)
-                next_check_at = now + CHECK_INTERVAL_S
+                checked_at = now
             if client.want_write():
                 client.loop_write()
             has_sendable = False
@@ -349,10 +364,12 @@ class MqttConnection:
             # With a low-water mark (SO_RCVLOWAT), the socket polls as readable only once most of a packet is there.
             awaits_full_packet = not read_pause_s and client.set_read_low_water()
             timeout_ms: float
+            idle_s = self._idle_s(now, checked_at)
+            self._is_asleep = 1000 * idle_s > POLL_TIMEOUT_MS
             if has_buffered_tls_bytes or has_sendable:
                 timeout_ms = 0
             elif self.connected_at:
-                timeout_ms = POLL_TIMEOUT_MS
+                timeout_ms = max(POLL_TIMEOUT_MS, 1000 * idle_s)
             else:
                 timeout_ms = POLL_TIMEOUT_MS // 10
             if read_pause_s or write_pause_s:
@@ -369,11 +386,27 @@ class MqttConnection:
             # Read even if the packet is incomplete, because on a slow link a part of it shows that the link is alive.
             is_readable_or_closed = ready.get(polled_fd, 0) & ~select.POLLOUT
             if has_buffered_tls_bytes or awaits_full_packet or is_readable_or_closed:
+                previous_at = self.keepalive.active_at
                 self._read()
-                if self._options.batch_delay_s and self.connected_at:
+                is_frequent = self.keepalive.active_at - previous_at < BATCH_GAPS * self._options.batch_delay_s
+                if is_frequent and self.connected_at:
                     has_work = client.want_write() or client.has_partial_packet or self._state.queued_bytes
                     if not has_work:
                         waker.wait(self._options.batch_delay_s)
+
+    def _idle_s(self, now: float, checked_at: float) -> float:
+        """Return for how long there is nothing to check, unless something is sent or arrives."""
+        client = self._client
+        is_idle = (
+            self.connected_at
+            and self.keepalive.active_at < checked_at
+            and isinstance(client, PahoClient)
+            and not (client.has_partial_packet or self._subscriptions.refused or self._close_deadline)
+            and self._options.keepalive_s == self._checked_keepalive_s
+            and self._subscriptions.is_settled
+            and self._is_drained()
+        )
+        return self.keepalive.quiet_until - now if is_idle else 0.0
 
     def _check_subscriptions(self, now: float) -> None:
         """Connect anew if a SUBACK is overdue, or so that `Connected` says that a filter is no longer refused."""
@@ -404,6 +437,7 @@ class MqttConnection:
             return
         if not self.connack_received:
             return
+        self._checked_keepalive_s = options.keepalive_s
         wants_longer_keepalive = options.keepalive_s > self._requested_keepalive_s and self._broker_keepalive_s is None
         if wants_longer_keepalive and self._is_drained():
             # The broker learns the interval only at CONNECT, and would drop a connection that is silent for longer.
@@ -520,6 +554,8 @@ class MqttConnection:
             # In the event, 0 means that the broker has no known limit of its own.
             max_payload = 0 if state.max_payload == MQTT_MAX_PAYLOAD else state.max_payload
             state.emit(Connected(max_payload, refused, all_refused))
+        if subscriptions.is_settled:
+            state.run_subscribed_callbacks()
 
     def _send_queued(self) -> bool:
         """Write as many queued messages as SEND_AHEAD_S and the rate limit allow.

@@ -85,6 +85,17 @@ class Keepalive:
             return "ping"
         return "alive"
 
+    @property
+    def quiet_until(self) -> float:
+        """Until when `check` has nothing to do, if nothing has been sent or received since its last call."""
+        if self._pinged_at is not None or self._unacked_since is not None:
+            return 0.0
+        return min(self._received_at, self._sent_at) + self.interval_s
+
+    @property
+    def active_at(self) -> float:
+        return max(self._received_at, self._sent_at)
+
     def _track_acks(self, now: float, info: TcpInfo) -> None:
         if info.acked_bytes > self._last_sample.acked_bytes:
             self.alive_at = now

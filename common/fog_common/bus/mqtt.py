@@ -258,7 +258,7 @@ class MqttBus:
                 next_log_at = time.monotonic() + LOG_EVERY_S
                 summary = f"connection lost after {uptime_s:.0f} s" if uptime_s else "no connection"
                 log.warning("%s: %s; next attempt in %.1f s", summary, end.reason, wait_s)
-            self.state.emit(Disconnected(end.reason, end.credentials_refused, end.revoked))
+            self.state.emit(Disconnected(end.reason, end.credentials_refused, end.revoked, connection.is_subscribing))
             self.close_request.requested.wait(wait_s)
         if was_connected:
             self.state.emit(Disconnected("closed"))

@@ -108,6 +108,7 @@ class BusState:
         self._connected = False
         self._in_flight_bytes = 0
         self._after_read_callbacks: list[Callable[[], None]] = []
+        self._subscribed_callbacks: list[Callable[[], None]] = []
         self.waker = Waker()
         self.max_payload = max_payload
         self.meter = LinkMeter()
@@ -129,6 +130,12 @@ class BusState:
             for topic_filter in filters:
                 if self._filters.pop(topic_filter, None) is not None:
                     self._subscription_changes.append((topic_filter, None))
+        self.waker.wake()
+
+    def call_when_subscribed(self, callback: Callable[[], None]) -> None:
+        """Have the bus's thread call this once it is connected, and all subscriptions so far have been answered."""
+        with self._lock:
+            self._subscribed_callbacks.append(callback)
         self.waker.wake()
 
     def publish(
@@ -190,6 +197,15 @@ class BusState:
                     break
                 batch.append(changes.popleft())
         return batch
+
+    def run_subscribed_callbacks(self) -> None:
+        """Call this only if every subscription that was sent has been answered."""
+        while self._subscribed_callbacks:
+            with self._lock:
+                if self._subscription_changes:
+                    return
+                callback = self._subscribed_callbacks.pop(0)
+            callback()
 
     def take_message(self, window: int, allow_bulk: bool = True) -> QueuedMessage | None:
         """Remove and return the next message to send, or None.

@@ -58,3 +58,8 @@ def duration_words(seconds: float) -> str:
     unit_s, unit = next((each for each in units if seconds >= 0.97 * each[0]), (1, "second"))
     count = round(seconds / unit_s, 0 if seconds >= 10 * unit_s else 1)
     return f"{count:g} {unit}{'' if count == 1 else 's'}"
+
+
+def without_numbers(text: str) -> str:
+    """Return what stays the same while a reason counts the seconds of a silence."""
+    return re.sub(r"[\d.]+", "", text)

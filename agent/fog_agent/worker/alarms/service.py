@@ -29,11 +29,13 @@ from fog_agent.worker.alarms.verdicts import check_verdict, teaching_refusal
 from fog_agent.worker.events.feed import Feed, FeedPlan
 from fog_agent.worker.events.messages import Answer
 from fog_agent.worker.events.sensitivity import SeriesSettings
+from fog_agent.worker.ticks import next_tick
 from fog_common.errors import FogError, Refused, WireError
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.data.evidence import MAX_PICTURE_SIDE, Evidence, EvidencePhoto
 from fog_common.wire.data.examples import ExampleAction, OrderContent
 from fog_common.wire.serving.alarms import (
+    SILENT_GRACE_S,
     SignedSettings,
     WatchReport,
     WatchSettings,
@@ -50,7 +52,9 @@ log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
 UPDATE_EVERY_S: Final = 5.0
-"""While nothing but scores changes."""
+"""While nothing but scores changes. The thread then ticks no more often either."""
+CALM_AFTER_S: Final = SILENT_GRACE_S + 2 * TICK_S
+CALM_STATES: Final = ("normal", "watched", "unlearned", "unwatched", "starting")
 PICTURE_TIMEOUT_S: Final = 5.0
 CLOSE_TIMEOUT_S: Final = 3.0
 
@@ -100,7 +104,8 @@ class AlarmService:
         self._settings_problem = ""
         self._challenge = secrets.token_hex(12)
         self._sent_essentials: object = None
-        self._sent_at = -inf
+        self._update_at = -inf
+        self._calm_from = inf
         self._is_closing = False
         self._faulty_sources: set[str] = set()
         self._log_throttle = LogThrottle()
@@ -118,6 +123,10 @@ class AlarmService:
 
     def submit(self, frame: SignedSettings | AlarmClock) -> None:
         self._inbox.put(frame)
+
+    def wake(self) -> None:
+        if self._inbox.empty():
+            self._inbox.put(None)
 
     def close(self) -> None:
         self._is_closing = True
@@ -148,8 +157,11 @@ class AlarmService:
         receipts = self._take_verdicts(now)
         problem = printable(self._learning_refusal or self._recorder.problem, MAX_PROBLEM_CHARS)
         essentials = (self._challenge, receipts, problem, [(each.machine, each.state) for each in machines])
-        if episodes or essentials != self._sent_essentials or now >= self._sent_at + UPDATE_EVERY_S:
-            self._sent_essentials, self._sent_at = essentials, now
+        has_changed = bool(episodes) or essentials != self._sent_essentials
+        if has_changed or frame is not None or any(each.state not in CALM_STATES for each in machines):
+            self._calm_from = now + CALM_AFTER_S
+        if has_changed or now >= self._update_at:
+            self._sent_essentials, self._update_at = essentials, next_tick(now, UPDATE_EVERY_S)
             digest = settings_digest(self._settings)
             report = WatchReport(
                 self._setup.job, self._setup.incarnation, self._challenge, digest, tuple(machines), receipts, problem
@@ -200,8 +212,8 @@ class AlarmService:
         self, source: str, examples: Sequence[Example], answers: Sequence[Answer], signature: Signature
     ) -> None:
         try:
-            if self._keeper.follow(source, examples, answers, signature) and self._inbox.empty():
-                self._inbox.put(None)
+            if self._keeper.follow(source, examples, answers, signature):
+                self.wake()
             self._recorder.follow(self._fleet_time(answers[0].arrived_at), source, examples, signature)
         except Exception as error:  # the site's events must go on
             self._log_fault(error)
@@ -217,8 +229,10 @@ class AlarmService:
 
     def _run(self) -> None:
         while not self._is_closing:
+            now = time.monotonic()
+            wait_s = TICK_S if now < self._calm_from else next_tick(now, UPDATE_EVERY_S) - now
             try:
-                frame = self._inbox.get(timeout=TICK_S)
+                frame = self._inbox.get(timeout=wait_s)
             except queue.Empty:
                 frame = None
             try:

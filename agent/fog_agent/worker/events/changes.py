@@ -184,6 +184,11 @@ class ChangeFilter:
         """Return the newest answer with the lasting state of each series. Without series there is one, with no name."""
         return {name: _without_boxes(series.current) for name, series in self._series.items() if series.current}
 
+    @property
+    def has_doubts(self) -> bool:
+        """Whether a series may become unsettled without another answer."""
+        return any(each.differs_since < inf for each in self._series.values())
+
     def is_unsettled(self, now: float) -> bool:
         return bool(self.unsettled(now))
 

@@ -13,7 +13,7 @@ import secrets
 import threading
 import time
 import traceback
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
@@ -24,16 +24,17 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from fog_agent.shared.captured_rows import row_id
-from fog_agent.sources.base import Example, SensorHealth, Source
+from fog_agent.sources.base import Example, SensorHealth, Source, WakeableSource
 from fog_agent.worker.events.alarm_run import AlarmRun
 from fog_agent.worker.events.blind_spots import BlindRun, KnownMachines
 from fog_agent.worker.events.messages import object_counts
 from fog_agent.worker.events.objects import object_fields
 from fog_agent.worker.events.publisher import Answer, EventPublisher
 from fog_agent.worker.events.sensitivity import Sensitivity
-from fog_agent.worker.events.status import STARTING
+from fog_agent.worker.events.status import REPEAT_STATUS_S, STARTING
 from fog_agent.worker.events.throughput import Throughput
 from fog_agent.worker.http.worker_interface import InferenceWorker
+from fog_agent.worker.op_threads import InlineRunner
 from fog_common.errors import ConfigError
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.data.examples import MAX_EVENTS
@@ -64,13 +65,17 @@ from fog_learning.serving.inference.messages import (
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 0.5
-"""The longest wait of the thread, after which it looks at the source's health and the served version again."""
+"""How often the thread looks at the source's health and the served version. It sleeps longer if nothing is going on, and
+a change would wake it.
+"""
 REOPEN_S: Final = 5.0
 """The time until the next attempt if a source or a publisher cannot be made, such as for a missing password file."""
 FAILING_AFTER_S: Final = 2.0
 """The model counts as failing this long after a request got no answer, unless a later one has got one."""
 MIN_BATCH_INTERVAL_S: Final = 0.02
 """A sensor's examples are gathered for this long after a request, so that a fast one fills its requests."""
+MAX_INLINE_S: Final = 0.02
+"""The feed's thread runs a shorter op itself, since it would only wait for it."""
 PART_RETRIES: Final = 4
 RETRY_S: Final = 0.25
 """A part does not come again, so a busy model is asked again after this pause."""
@@ -120,6 +125,8 @@ class Feed:
         self.sensitivity = Sensitivity()
         self.on_answers: Callable[[Sequence[Example], Sequence[Answer], Signature], None] | None = None
         """The feed's thread calls it with the examples of each answered request."""
+        self.on_change: Callable[[], None] | None = None
+        """The feed's thread calls it when the state of the source or of one of its machines has changed."""
         self._name = name
         self._kind: SourceKind = kind
         self._plan = plan
@@ -143,6 +150,10 @@ class Feed:
         self._request_count = 0
         self._max_examples = 1
         self._next_status_at = 0.0
+        self._idle_until = 0.0
+        """Until then, the status needs no update unless something happens."""
+        self._states: object = None
+        self._wakeable: WakeableSource | None = None
         self._logged_state = ""
         self._log_throttle = LogThrottle()
         self._closed = threading.Event()
@@ -154,6 +165,12 @@ class Feed:
     def close(self) -> None:
         """Ask the thread to end. It closes the source and the publisher."""
         self._closed.set()
+        self.wake()
+
+    def wake(self) -> None:
+        """Have the thread look at the served version again."""
+        if self._wakeable is not None:
+            self._wakeable.wake()
 
     def join(self, timeout_s: float) -> None:
         self._thread.join(timeout_s)
@@ -215,8 +232,14 @@ class Feed:
             self._closed.wait(REOPEN_S)
         elif signature is None or self._mismatch(signature):
             self._closed.wait(TICK_S / 5)
-        elif examples := source.examples(signature, TICK_S, self._max_examples):
+        elif examples := source.examples(signature, self._wait_s, self._max_examples):
             self._answer(examples, signature)
+
+    @property
+    def _wait_s(self) -> float:
+        if self._wakeable is None or self._failure is not None or self._closed.is_set():
+            return TICK_S
+        return max(TICK_S, self._idle_until - time.monotonic())
 
     def _open(self) -> Source | None:
         """Make the parts that are still missing. Return the source once all are there."""
@@ -230,6 +253,7 @@ class Feed:
                 source = self._make_source()
                 source.start()
                 self._source = source
+                self._wakeable = source if isinstance(source, WakeableSource) else None
         except ConfigError as error:
             self._opening_problem = str(error)
             return None
@@ -323,8 +347,12 @@ class Feed:
         def deliver(request_id: str, reply: InferReply) -> None:
             inbox.put((request_id, reply))
 
+        short_ops: deque[Callable[[], None]] = deque()
+        runner = InlineRunner(short_ops.append, MAX_INLINE_S, runs_follow_up_ops=False)
         for request in requests:
-            self._worker.submit_request(request, partial(deliver, request.id))
+            self._worker.submit_request(request, partial(deliver, request.id), runner)
+        while short_ops:
+            short_ops.popleft()()
         replies: dict[str, InferReply] = {}
         while len(replies) < len(requests):
             try:
@@ -390,11 +418,18 @@ class Feed:
     def _update_status(self) -> None:
         now = time.monotonic()
         if now < self._next_status_at:
+            self._idle_until = 0.0
             return
         self._next_status_at = now + TICK_S
         health = self._health()
         self._log_change(health)
         self._machines.remember(health)
+        self._idle_until = now + REPEAT_STATUS_S
+        machines = health.machines if isinstance(health, SensorHealth) else {}
+        states = (health.state, bool(health.problem), [(name, each.state) for name, each in machines.items()])
+        if states != self._states and self.on_change is not None:
+            self.on_change()
+        self._states = states
         if self._publisher is not None:
             has_tried_loading = self._worker.served_versions.loading_finished  # read first, since loading goes on
             version, signature = self._served_version()
@@ -403,7 +438,8 @@ class Feed:
             else:
                 problem = "the model is not loaded" if has_tried_loading else STARTING.reason
             health = self._alarm_run.added_to(self._source_health())
-            self._publisher.set_status(health, problem and _short(problem), version, signature)
+            idle_s = self._publisher.set_status(health, problem and _short(problem), version, signature)
+            self._idle_until = time.monotonic() + idle_s
 
     def _log_change(self, health: SourceHealth) -> None:
         """Log a change of the source's state, and less and less often if it flaps."""

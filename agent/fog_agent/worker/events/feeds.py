@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -48,10 +49,15 @@ class Feeds:
         """Those that have been started."""
         self._reported_states: list[tuple[str, bool]] = []
 
-    def start(self) -> None:
+    def start(self, on_change: Callable[[], None]) -> None:
         for feed in self.by_source.values():
+            feed.on_change = on_change
             feed.start()
             self._feeds.append(feed)
+
+    def wake(self) -> None:
+        for feed in self._feeds:
+            feed.wake()
 
     def close(self) -> None:
         for feed in self._feeds:

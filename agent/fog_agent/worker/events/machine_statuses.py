@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
+from math import inf
 
 from fog_agent.sources.base import MachineHealth
 from fog_agent.worker.events.changes import model_outputs, verdict
@@ -38,6 +39,14 @@ class MachineStatuses:
 
     def on_disconnected(self) -> None:
         self.by_name = {name: MachineStatus(status.topics) for name, status in self.by_name.items()}
+
+    @property
+    def repeat_at(self) -> float:
+        """When the first status must be repeated, or 0 while one is under way and may hold up another."""
+        return min(
+            (0.0 if each.awaits_puback else each.published_at + REPEAT_STATUS_S for each in self.by_name.values()),
+            default=inf,
+        )
 
     def take_due(
         self,

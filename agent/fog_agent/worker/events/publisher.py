@@ -188,8 +188,11 @@ class EventPublisher:
 
     def set_status(
         self, health: SourceHealth, model_problem: str | None, version: int, signature: Signature | None
-    ) -> None:
-        """Report how source and model are doing. Call this about once a second, because it also does all timed work."""
+    ) -> float:
+        """Report how source and model are doing, and do all timed work.
+
+        Call this again soon after an answer or a change, and otherwise after the seconds that it returns.
+        """
         with self._lock:
             now = self._clock()
             self._condition = condition_of(health, model_problem, None if signature is None else version)
@@ -216,6 +219,11 @@ class EventPublisher:
             self._send()
             self._send_machine_statuses()
             self._announce()
+            if len(self._queue) or self._queue.problem or self._refusals or self._filter.has_doubts:
+                return 0.0
+            if not self._is_connected:
+                return REPEAT_STATUS_S
+            return max(0.0, min(self._status_at + REPEAT_STATUS_S, self._machines.repeat_at) - now)
 
     def delivery(self) -> EventDelivery:
         """Return the counts and any problem. It takes no lock, so that a slow disk does not hold up the caller."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any, Final, Literal, NamedTuple
 
@@ -11,6 +10,7 @@ from fog_agent.worker.events.changes import model_outputs, verdict
 from fog_agent.worker.events.messages import Answer, Topics, bounded_json
 from fog_agent.worker.timestamps import iso_time
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceHealth, SourceStatus
+from fog_common.wire.text import without_numbers
 
 MAX_LISTED_SERIES: Final = 50
 REPEAT_STATUS_S: Final = 10.0
@@ -32,8 +32,7 @@ class Condition(NamedTuple):
 
     @property
     def without_numbers(self) -> Condition:
-        """A reason may count the seconds of a silence, which is no change."""
-        return self._replace(reason=re.sub(r"[\d.]+", "", self.reason))
+        return self._replace(reason=without_numbers(self.reason)) if self.reason else self
 
 
 STARTING: Final = Condition("connecting", "the model is starting")

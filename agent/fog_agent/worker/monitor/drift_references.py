@@ -95,12 +95,13 @@ class DriftMonitor:
         self._accepted = acceptance.number
         self._save()
 
-    def add(self, now: float, version: int, rows: AnsweredRows) -> None:
+    def add(self, now: float, version: int, rows: AnsweredRows, ticks: int = 1) -> None:
         """Feed a random sample of the rows to the version's detector, and save all detectors when that is due.
 
         The detector watches features of the model's inputs and of its first output, such as the predicted class.
+        `ticks` is the number of seconds in which the rows were answered.
         """
-        count = self._take_row_quota(now, rows)
+        count = self._take_row_quota(now, rows, ticks)
         if not count:
             return
         detector = self._use_detector(version)
@@ -138,7 +139,7 @@ class DriftMonitor:
             self._file_bytes = len(content)
             self._unsaved_windows = 0
 
-    def _take_row_quota(self, now: float, rows: AnsweredRows) -> int:
+    def _take_row_quota(self, now: float, rows: AnsweredRows, ticks: int) -> int:
         """Return how many of these rows may be sampled now.
 
         The allowance that builds up during a pause may be spent on a request with many rows, such as an hour's
@@ -151,7 +152,7 @@ class DriftMonitor:
             self._token_bucket = TokenBucket(1 / every_s, self._settings.window_rows)
         granted = self._token_bucket.take(now, self._settings.window_rows)
         rows_per_request = math.ceil(len(rows) / len(rows.requests))
-        return min(granted, len(rows), self.requests_per_tick * rows_per_request)
+        return min(granted, len(rows), ticks * self.requests_per_tick * rows_per_request)
 
     def _new_detector(self, record: DriftRecord | None = None) -> DriftDetector:
         return DriftDetector(self._settings.window_rows, self._settings.reference_windows, record)

@@ -30,6 +30,7 @@ from fog_agent.worker.monitor.feedback import encode_feedback_error, parse_feedb
 from fog_agent.worker.monitor.label_comparison import LabelComparison
 from fog_agent.worker.monitor.sampling import AnsweredRows, CaptureSampler
 from fog_agent.worker.request_errors import HttpError
+from fog_agent.worker.ticks import next_tick
 from fog_common.compat.formats import FormatError
 from fog_common.errors import FogError
 from fog_common.runtime.serving_events import ServedVersions
@@ -51,6 +52,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
+SLOW_TICK_S: Final = 10
+SLOW_REQUESTS_PER_S: Final = 2.0
+"""A job whose sources bring fewer requests ticks slowly, unless it captures rows or compares two versions."""
 IDLE_AFTER_S: Final = 5.0
 """A node counts as idle once it has answered no request for this long."""
 MAX_PENDING_FEEDBACK: Final = 32
@@ -80,7 +84,11 @@ class Monitor:
         time_share: float,
         fetch_sample: FetchSample,
         sessions: Mapping[int, ModelSession],
+        has_sources: bool = False,
     ) -> None:
+        self._has_sources = has_sources
+        self._may_tick_slowly = False
+        self._sampled_at = 0.0
         self._setup = setup
         self._model = model
         self._time_share = time_share
@@ -119,6 +127,11 @@ class Monitor:
 
     def close(self) -> None:
         self._work_queue.put(None)
+
+    def wake(self) -> None:
+        """Tick now, since the deployment has changed."""
+        if self._may_tick_slowly:
+            self._work_queue.put(self.tick)
 
     def join(self) -> None:
         if self._thread.is_alive():
@@ -220,14 +233,16 @@ class Monitor:
     def _run(self) -> None:
         next_tick_at = 0.0
         while True:
-            if time.monotonic() >= next_tick_at:
-                next_tick_at = time.monotonic() + TICK_S
+            if (now := time.monotonic()) >= next_tick_at:
                 self._run_logging_errors(self.tick)
+                next_tick_at = next_tick(now, SLOW_TICK_S) if self._may_tick_slowly else now + TICK_S
             with contextlib.suppress(queue.Empty):
                 work = self._work_queue.get(timeout=max(0.0, next_tick_at - time.monotonic()))
                 if work is None:
                     return
                 self._run_logging_errors(work)
+                if not self._may_tick_slowly:
+                    next_tick_at = min(next_tick_at, time.monotonic() + TICK_S)
 
     def _run_logging_errors(self, work: Callable[[], object]) -> None:
         try:
@@ -242,12 +257,21 @@ class Monitor:
 
     def _process_sample(self) -> tuple[ServedVersions, Deployment | None]:
         now = time.monotonic()
+        ticks = SLOW_TICK_S if self._may_tick_slowly else 1
         sample_size = max(
-            self._drift.requests_per_tick if self._drift else 0,
+            self._drift.requests_per_tick * (SLOW_TICK_S if self._has_sources else 1) if self._drift else 0,
             REQUESTS_PER_TICK if self._class_tally else 0,
             self._sampler.requests_needed(now + TICK_S) if self.store else 0,
         )
         sample, served_versions, deployment = self._fetch_sample(min(MAX_SAMPLED_REQUESTS, sample_size))
+        is_slow = sample is not None and len(sample.heap) < min(
+            sample_size, SLOW_REQUESTS_PER_S * (now - self._sampled_at)
+        )
+        is_steady = (
+            deployment is not None and not deployment.compare_on_labels and bool(served_versions.default_version)
+        )
+        self._may_tick_slowly = self._has_sources and self.store is None and is_slow and is_steady
+        self._sampled_at = now
         if self._drift is not None and deployment is not None and deployment.drift_acceptance:
             self._drift.accept(served_versions.default_version, deployment.drift_acceptance)
         if sample is None:
@@ -265,7 +289,7 @@ class Monitor:
             if self.store is not None and not labelling_problem(signature):
                 self._capture_rows(self.store, now, rows, sample.ids)
             if self._drift is not None:
-                self._drift.add(now, served_versions.default_version, rows)
+                self._drift.add(now, served_versions.default_version, rows, ticks)
         return served_versions, deployment
 
     def _capture_rows(

@@ -18,7 +18,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import format_list, printable
 from fog_common.wire.types import NonNegativeFloat, NonNegativeInt, ShortStr
 
-MAX_SOURCES: Final = 64
+MAX_SOURCES: Final = 256
 """The most sources of one node."""
 MAX_MACHINES: Final = 256
 """The most machines of one source."""

@@ -83,6 +83,14 @@ class Resampler:
         """Return the rows that are complete if no reading will come any more with a time before `time`."""
         return self._close_rows_before(self._tick_of(time))
 
+    def completion_time(self, rows: int) -> float:
+        """Return the time after which `advance` has given so many more rows. It is infinite if they need a reading."""
+        if self._open_tick is None:
+            return inf
+        tick = self._open_tick + rows - 1
+        is_bridged = (tick - _TOLERANCE) * self._period <= self._last_reading_time + self._gap
+        return (tick + _TOLERANCE) * self._period if is_bridged else inf
+
     def finish(self) -> list[Row]:
         """Return the row of the last readings, at the end of a file."""
         return [] if self._open_tick is None else self._close_rows_before(self._open_tick + 1)

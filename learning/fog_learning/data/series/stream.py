@@ -64,6 +64,14 @@ class WindowStream:
         """Return the windows that are complete if no reading will come any more with a time before `time`."""
         return self._append_resampled(self._resampler.advance(time)) if self._resampler else []
 
+    @property
+    def next_window_time(self) -> float:
+        """The time before which `advance` gives no window."""
+        if self._resampler is None:
+            return inf
+        first_row = self._run_length + 1 - self._windowing.length
+        return self._resampler.completion_time(1 + (-first_row if first_row < 0 else -first_row % self._windowing.step))
+
     def _append_resampled(self, rows: list[Row]) -> list[Window]:
         return [window for row in rows for window in self._append(row.tick * self._windowing.period, row.values)]
 

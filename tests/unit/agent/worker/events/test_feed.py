@@ -65,7 +65,7 @@ class HeatModel:
         self.served_versions = ServedVersions("oven", 3, {3: SIGNATURE})
         self.request_ids = []
 
-    def submit_request(self, request, on_reply):
+    def submit_request(self, request, on_reply, call_soon=None):
         self.request_ids.append(request.id)
         heat = tensor_array(request.inputs[0])
         if heat.min() < 0:
@@ -270,7 +270,7 @@ class AlarmingModel:
         self.served_versions = ServedVersions("belt", 3, {3: signature})
         self.refusals = [InferRefusal("deadline", "too slow")] * refusals
 
-    def submit_request(self, request, on_reply):
+    def submit_request(self, request, on_reply, call_soon=None):
         outputs = tuple(map(array_tensor, DETECTOR.outputs, (np.array([2.0]), np.array([True]))))
         on_reply(self.refusals.pop() if self.refusals else InferAnswer(outputs, 3))
 
