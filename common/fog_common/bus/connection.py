@@ -325,6 +325,7 @@ class MqttConnection:
         poll = select.poll()
         polled_fd = -1
         checked_at = -inf
+        has_slept = False
         poll.register(waker, select.POLLIN)
         while True:
             now = time.monotonic()
@@ -336,7 +337,10 @@ class MqttConnection:
                 )
             if self.connack_received and self._end is None:
                 self._sync_subscriptions()
-            if now >= checked_at + self._options.check_interval_s:
+            # A single exchange after a sleep is checked at once, so that the thread need not wake for that.
+            is_answered = has_slept and self.keepalive.is_answered_since(checked_at)
+            has_slept = self._is_asleep or (has_slept and not is_answered)
+            if is_answered or now >= checked_at + self._options.check_interval_s:
                 self._check_link(now)
                 self._check_subscriptions(now)
                 checked_at = now

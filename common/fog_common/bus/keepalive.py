@@ -96,6 +96,9 @@ class Keepalive:
     def active_at(self) -> float:
         return max(self._received_at, self._sent_at)
 
+    def is_answered_since(self, since: float) -> bool:
+        return since <= self._sent_at <= self._received_at
+
     def _track_acks(self, now: float, info: TcpInfo) -> None:
         if info.acked_bytes > self._last_sample.acked_bytes:
             self.alive_at = now

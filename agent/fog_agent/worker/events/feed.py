@@ -35,6 +35,7 @@ from fog_agent.worker.events.status import REPEAT_STATUS_S, STARTING
 from fog_agent.worker.events.throughput import Throughput
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_agent.worker.op_threads import InlineRunner
+from fog_agent.worker.ticks import next_tick
 from fog_common.errors import ConfigError
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.data.examples import MAX_EVENTS
@@ -424,7 +425,7 @@ class Feed:
         health = self._health()
         self._log_change(health)
         self._machines.remember(health)
-        self._idle_until = now + REPEAT_STATUS_S
+        self._idle_until = next_tick(now, REPEAT_STATUS_S)
         machines = health.machines if isinstance(health, SensorHealth) else {}
         states = (health.state, bool(health.problem), [(name, each.state) for name, each in machines.items()])
         if states != self._states and self.on_change is not None:

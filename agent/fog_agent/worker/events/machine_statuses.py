@@ -10,6 +10,7 @@ from fog_agent.sources.base import MachineHealth
 from fog_agent.worker.events.changes import model_outputs, verdict
 from fog_agent.worker.events.messages import Answer, Topics
 from fog_agent.worker.events.status import REPEAT_STATUS_S, Condition, status_payload
+from fog_agent.worker.ticks import next_tick
 
 
 @dataclass(slots=True)
@@ -17,7 +18,7 @@ class MachineStatus:
     topics: Topics
     published: object = None
     """The essentials of the last status on this connection."""
-    published_at: float = 0.0
+    repeat_at: float = 0.0
     awaits_puback: bool = False
 
 
@@ -44,7 +45,7 @@ class MachineStatuses:
     def repeat_at(self) -> float:
         """When the first status must be repeated, or 0 while one is under way and may hold up another."""
         return min(
-            (0.0 if each.awaits_puback else each.published_at + REPEAT_STATUS_S for each in self.by_name.values()),
+            (0.0 if each.awaits_puback else each.repeat_at for each in self.by_name.values()),
             default=inf,
         )
 
@@ -64,9 +65,9 @@ class MachineStatuses:
             condition = Condition(*health, source.version) if has_own_state else source
             state = answer and (model_outputs(answer) if verdict(answer) is None else verdict(answer))
             essentials = (condition.without_numbers, state, name in unsettled, catching_up)
-            if status.awaits_puback or (essentials == status.published and now < status.published_at + REPEAT_STATUS_S):
+            if status.awaits_puback or (essentials == status.published and now < status.repeat_at):
                 continue
-            status.published, status.published_at = essentials, now
+            status.published, status.repeat_at = essentials, next_tick(now, REPEAT_STATUS_S)
             answers = {name: answer} if answer else {}
             payload = status_payload(
                 status.topics, condition, wall_time, answers, unsettled=name in unsettled, catching_up=catching_up

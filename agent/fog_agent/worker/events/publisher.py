@@ -24,6 +24,7 @@ from fog_agent.worker.events.machine_statuses import MachineStatus, MachineStatu
 from fog_agent.worker.events.messages import MAX_MESSAGE_BYTES, Answer, Topics, event_payload
 from fog_agent.worker.events.sensitivity import DEFAULT_SETTINGS, SeriesSettings
 from fog_agent.worker.events.status import LOST, REPEAT_STATUS_S, STARTING, STOPPED, condition_of, status_payload
+from fog_agent.worker.ticks import next_tick
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Will
 from fog_common.bus.mqtt import MqttBus
@@ -137,7 +138,7 @@ class EventPublisher:
         self._synced_at = clock() - SYNC_EVERY_S
         self._published_status: object = None
         """The essentials of the last status on this connection, or None if another one is due."""
-        self._status_at = 0.0
+        self._repeat_at = 0.0
         self._awaits_status_puback = False
         self._outputs: dict[str, Any] = {}
         """A recent answer."""
@@ -214,7 +215,7 @@ class EventPublisher:
             self._follow_answers()
             if self._topics.discovery_prefix and signature is not None:
                 self._update_discovery(signature)
-            if now >= self._status_at + REPEAT_STATUS_S:
+            if now >= self._repeat_at:
                 self._published_status = None
             self._send()
             self._send_machine_statuses()
@@ -223,7 +224,7 @@ class EventPublisher:
                 return 0.0
             if not self._is_connected:
                 return REPEAT_STATUS_S
-            return max(0.0, min(self._status_at + REPEAT_STATUS_S, self._machines.repeat_at) - now)
+            return max(0.0, min(self._repeat_at, self._machines.repeat_at) - now)
 
     def delivery(self) -> EventDelivery:
         """Return the counts and any problem. It takes no lock, so that a slow disk does not hold up the caller."""
@@ -313,7 +314,7 @@ class EventPublisher:
             parts=self._parts,
         )
         self._published_status = self._status_essentials
-        self._status_at = self._clock()
+        self._repeat_at = next_tick(self._clock(), REPEAT_STATUS_S)
         self._awaits_status_puback = self._publish(self._topics.status, payload, self._on_status_puback, retain=True)
 
     def _send_machine_statuses(self) -> None:

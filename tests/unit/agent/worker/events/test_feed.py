@@ -91,6 +91,7 @@ class Collector:
 
     def set_status(self, health, model_problem, version, signature):
         self.statuses.put((health, model_problem))
+        return 0.0
 
     def status_where(self, condition):
         for _ in range(2 * WAIT_S):
