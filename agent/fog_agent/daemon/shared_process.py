@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from io import FileIO
+from io import BufferedReader, FileIO
 from typing import Final
 
 from fog_agent.daemon.node.worker_logs import MAX_LINE_BYTES
@@ -88,16 +88,17 @@ class _Run:
     def _run(self, start: StartProcess, theirs: socket.socket, started: Future[subprocess.Popen[bytes]]) -> None:
         """The kernel kills the process when this thread ends."""
         try:
-            with theirs:
-                process = start(theirs, subprocess.PIPE)
+            output_fd, write_fd = os.pipe()
+            output = FileIO(output_fd)
+            with theirs, FileIO(write_fd, "w"):
+                process = start(theirs, write_fd)
         except Exception as error:
             self.control.close()
             started.set_exception(error)
             return
         started.set_result(process)
-        with process, self.control:
-            assert process.stdout is not None
-            while line := process.stdout.readline(MAX_LINE_BYTES):
+        with process, self.control, BufferedReader(output) as lines:
+            while line := lines.readline(MAX_LINE_BYTES):
                 with self.lock:
                     for guest in self.guests:
                         guest.write_log(line)

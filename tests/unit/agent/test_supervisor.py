@@ -6,6 +6,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from fog_agent.daemon.effects import (
     AssignWorker,
@@ -27,7 +28,9 @@ from fog_agent.daemon.supervisor import (
     Supervisor,
 )
 from fog_common.wire.control.messages import DesiredJob, WorkerState
+from fog_common.wire.serving.deployment import Deployment, Export, Release, StoredFile
 from support.agent_core import desired_job, ready_worker
+from support.sensors import signature_of
 
 
 class Node:
@@ -327,3 +330,25 @@ def test_a_workers_problems_are_truncated_before_they_are_reported():
     assert sum(map(len, state.problems)) < 2000
     assert all(map(str.isprintable, state.problems))
     assert state.problems[-1] == "and 9982 more"
+
+
+def serving_job(name: str, **fields: Any) -> DesiredJob:
+    deployment = Deployment(name, Release(1, Export("float32", StoredFile("0" * 64, 1), signature_of("flow"))))
+    return replace(desired_job(name), deployment=deployment, memory_bytes=100_000_000, **fields)
+
+
+def test_what_jobs_share_counts_once_against_the_nodes_memory():
+    node = Node(memory_mb=150)
+    node.want(0.0, *(serving_job(name, shared_memory={"process": 90_000_000}) for name in "abc"), serving_job("d"))
+    assert [effect for effect in node.take() if isinstance(effect, StartWorker)] == [
+        StartWorker(name, 1, may_share=True) for name in "abc"
+    ]
+    assert node.supervisor.jobs["d"].reason.startswith("waits for memory: needs 100 MB, 30 of 150 MB are free")
+
+
+def test_a_job_that_may_no_longer_share_gets_a_new_worker_before_it_sees_its_new_version():
+    node = running(serving_job("a", shared_memory={}))
+    node.want(1.0, serving_job("a"))
+    assert node.take() == [StopWorker("a")]
+    node.supervisor.on_exited("a", 1, 0, 2.0)
+    assert StartWorker("a", 2, may_share=False) in node.take()

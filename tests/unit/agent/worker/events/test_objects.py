@@ -130,11 +130,11 @@ def first_report(plan: Plan, reports_counts: bool = True):
         close=lambda: None,
         delivery=lambda: None,
         add=done.put,
-        set_status=lambda _, problem, *__: problem and done.put(problem),
+        set_status=lambda _, problem, *__: (problem and done.put(problem)) or 0.0,
     )
     worker = SimpleNamespace(
         served_versions=ServedVersions("pets", 1, {1: PADDED}),
-        submit_request=lambda _, on_reply: on_reply(InferAnswer(PETS, 1)),
+        submit_request=lambda _, on_reply, _runner: on_reply(InferAnswer(PETS, 1)),
     )
     with contextlib.closing(
         Feed("door", "rtsp", plan, worker, lambda: source, lambda: publisher, reports_counts)
