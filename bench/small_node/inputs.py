@@ -87,7 +87,8 @@ def clip(scene: str) -> Path:
             picture, rng = next(frames), np.random.default_rng(0)
             noises = (rng.normal(0, 3, (*picture.shape[:2], 1)) for _ in range(48))
             frames = ((picture + noise).clip(0, 255).astype(np.uint8) for noise in noises)
-        write_clip(path.with_stem("new"), frames, fps=CLIP_FPS, quality=23).replace(path)
+        # This gives the noise the 750 kbit/s of the real busy clip, as one camera would. Decoding costs by the bit.
+        write_clip(path.with_stem("new"), frames, fps=CLIP_FPS, quality=27).replace(path)
     return path
 
 
