@@ -20,6 +20,8 @@ from itertools import pairwise
 from statistics import median
 from typing import Final
 
+import numpy as np
+
 from bench.small_node import inputs, meters
 from bench.small_node.fleet import ALARM_POLICY, NODE, Message, Site, running_site, sensor
 from foglearn.fleet.local_fleet import CLOUD_NODE
@@ -99,7 +101,7 @@ def run(site: Site, minutes: float) -> bool:
         }.items():
             began_at = time.monotonic()
             step()
-            print(f"{time.monotonic() - began_at:4.0f} s for {name}", flush=True)
+            print(f"{time.monotonic() - began_at:4.0f} s for {name}, and then {samples[-1][1]:.0f} MB", flush=True)
         time.sleep(max(quarter_s, start + 4 * quarter_s - time.monotonic()))
     end = time.monotonic()
 
@@ -123,6 +125,8 @@ def run(site: Site, minutes: float) -> bool:
         <= first * (1 + MAX_GROWTH),
     }
     print(f"{(end - start) / 60:.1f} minutes, with {len(site.api.alarms.list('all'))} alarms")
+    tenths = np.array_split([mb for _, mb in samples], 10)
+    print("MB in each tenth:", *(f"{median(tenth):.0f}" for tenth in tenths))
     print(f"the node's peak is {max(mb for _, mb in samples):.0f} MB, and {site.reserved_mb(NODE):.0f} MB are reserved")
     for text, holds in checks.items():
         print(f"{'ok' if holds else 'MISSED':<7}{text}")
