@@ -2,9 +2,6 @@
 
 It is part of the node's agent, and does no I/O: it emits effects, which ask the daemon to do it. The coordinator says
 in `Desired` messages which jobs should run here, and the node's owner restricts them with a policy.
-
-A worker is the process that runs one job's tasks on this node. Each start of a job's worker gets a higher *incarnation*
-number, by which peers tell it from its predecessors.
 """
 
 from __future__ import annotations

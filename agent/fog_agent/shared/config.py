@@ -206,7 +206,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     worker_command: tuple[str, ...] = ()
     """The command that starts a worker instead of `python -m fog_agent.worker`, for example to run it under `nice`. The
-    agent appends `--fd N`. This key cannot be combined with `spawner`.
+    agent appends `--fd N`. Each job then has a process of its own. This key cannot be combined with `spawner`.
     """
     http: HttpConfig = HttpConfig()
     """The HTTP server through which the models that this node serves answer requests."""

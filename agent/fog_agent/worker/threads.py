@@ -1,4 +1,4 @@
-"""The I/O side of a worker, the process that runs one job's tasks on a real (not simulated) node.
+"""The I/O side of a worker on a real node.
 
 WorkerCore, a state machine without I/O, makes the decisions and returns effects, which are requests for I/O. This
 module performs them with its threads, its broker connection and the backend, which runs the ops (named tensor

@@ -570,7 +570,12 @@ METRICS: Final = (
         _WORKER_LABELS,
     ),
     Metric("fog_worker_queued_ops", "gauge", "Computations waiting in the worker's queue.", _WORKER_LABELS),
-    Metric("fog_worker_resident_bytes", "gauge", "Resident memory of the worker.", _WORKER_LABELS),
+    Metric(
+        "fog_worker_resident_bytes",
+        "gauge",
+        "Resident memory of the worker, or its part of the shared process.",
+        _WORKER_LABELS,
+    ),
     Metric(
         "fog_worker_step_seconds", "gauge", "Time for which the node computes in one training step.", _WORKER_LABELS
     ),
