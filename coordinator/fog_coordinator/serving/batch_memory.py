@@ -5,14 +5,17 @@ A node that is short of memory first gives up the room for a second version, and
 
 from __future__ import annotations
 
+from math import ceil
 from typing import Final
 
 from msgspec.structs import replace
 
 from fog_common.wire.serving.deployment import MeasuredMemory
+from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.source_reports import current_sources
 from fog_coordinator.state.nodes.node import Node
-from fog_coordinator.state.serving.memory import SOURCE_BYTES, NodeMemory, need_of_all
+from fog_coordinator.state.serving.memory import NodeMemory, need_of_all
 from fog_coordinator.state.serving.served import ServedVersion
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 
@@ -20,6 +23,8 @@ PEAK_SAFETY_FACTOR: Final = 1.1
 """A measured memory peak is multiplied by this, to leave headroom."""
 MIN_CHANGE_BYTES: Final = 30_000_000
 """A smaller correction is not worth publishing a new view (revision of the job's placement)."""
+MACHINES_STEP: Final = 25
+"""For the same reason, memory is reserved for this many machines at a time."""
 
 
 def fit_to_node(
@@ -46,6 +51,15 @@ def fit_to_node(
     return memory
 
 
+def with_more_machines(job: Job, node: Node) -> NodeMemory | None:
+    """Return the node's memory record if its sources report more machines than that covers, or else None."""
+    reports, _ = current_sources(job, node)
+    machines, memory = sum(min(report.machines or 0, MAX_MACHINES) for report in reports), job.node_memory(node.node)
+    if machines <= memory.machines + memory.sources:
+        return None
+    return replace(memory, machines=ceil(machines / MACHINES_STEP) * MACHINES_STEP)
+
+
 def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemory | None:
     """Return the node's memory record, corrected by the peak that its worker measured, or None if nothing changes.
 
@@ -67,7 +81,7 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     full_batch_rows = current.batch(job.max_batch) if export.signature.batches else 1
     rows = min(measured.rows, job.max_batch)
     model_bytes = need_of_all([export], rows).alone_bytes if serving.can_swap(current) else export.session_bytes(rows)
-    process_bytes = SERVING_WORKER_BYTES + current.sources * SOURCE_BYTES
+    process_bytes = SERVING_WORKER_BYTES + current.source_bytes
     extra_bytes = PEAK_SAFETY_FACTOR * measured.peak_bytes - process_bytes - model_bytes
     change_bytes = extra_bytes - (current.extra_bytes if current.version == measured.version else 0.0)
     if abs(change_bytes) < MIN_CHANGE_BYTES or (change_bytes < 0 and measured.rows < full_batch_rows):

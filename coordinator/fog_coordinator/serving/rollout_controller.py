@@ -23,7 +23,7 @@ from fog_common.wire.versions import MIN_VERSION_FOR_DISTINCT_EXAMPLES, is_befor
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.eligible import NOT_SEEN_YET, absence_refusal
 from fog_coordinator.registry.set_aside import mark_rollback, mark_switch
-from fog_coordinator.serving.batch_memory import corrected_memory, fit_to_node
+from fog_coordinator.serving.batch_memory import corrected_memory, fit_to_node, with_more_machines
 from fog_coordinator.serving.rollout_candidate import validate_candidate
 from fog_coordinator.serving.rollout_holding import FaultKeeper
 from fog_coordinator.serving.rollout_text import rollout_line
@@ -106,15 +106,14 @@ class RolloutController:
             return
         for node in filter(None, map(fleet_state.node_table.get, job.roster)):
             state = serving_state(job, node)
-            if not (state and state.memory):
-                continue
-            if memory := corrected_memory(job, node, state.memory):
+            memory = with_more_machines(job, node)
+            if memory is None and state and state.memory:
+                memory = corrected_memory(job, node, state.memory)
+            if memory is not None:
                 job.serving.memory[node.node] = memory
                 changed.append(f"{job.serving_bytes(node.node) / 1e6:.0f} MB on {node.node}")
         if changed:
-            fleet_state.raise_view(
-                now, job, f"by the memory that its workers have measured, the job keeps {format_list(changed)}"
-            )
+            fleet_state.raise_view(now, job, f"by what its workers have measured, the job keeps {format_list(changed)}")
 
     def start(self, now: float, job: Job, rollout: Rollout, user: str) -> None:
         """Begin a rollout in a job whose previous rollout has ended."""

@@ -13,11 +13,11 @@ from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.requests import ReadNode, ReadRollout
 from fog_common.wire.api.rollouts import ENDED_ROLLOUT_PHASES
 from fog_common.wire.serving.deployment import ExportParts, SessionMemory, TensorSpec
-from fog_coordinator.state.serving.memory import DECODER_BYTES, JOB_BYTES
+from fog_coordinator.state.serving.memory import DECODER_BYTES, JOB_BYTES, MACHINE_BYTES
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.serving.inference.messages import InferAnswer
 from fog_sim.standins.sessions import StandinSessions
-from support.fed_fleet import FedWorld
+from support.fed_fleet import FedWorld, live_source
 from support.serving import REQUEST, SIGNATURE, ServingWorld, standin_version
 
 NODE = "node-1"
@@ -122,6 +122,16 @@ def test_a_second_model_on_one_camera_and_base_adds_only_its_head(monkeypatch):
     node.reserved_bytes["s"], node.shared_parts["s"] = first
     assert node.added_bytes("t", need(base)) == pytest.approx(JOB_BYTES, abs=MB)
     assert node.added_bytes("t", need(other_base)) == pytest.approx(JOB_BYTES + 100 * MB, abs=MB)
+
+
+def test_memory_is_reserved_for_the_machines_that_a_source_reports(monkeypatch):
+    world = FedWorld(monkeypatch)
+    world.serve_sources()
+    before = reserved(world)
+    for machines, covered in ((1, 0), (90, 100), (10, 100), (10**9, 275)):
+        world.reports[NODE] = (replace(live_source(), machines=machines),)
+        world.wait(25.0)
+        assert reserved(world) - before == covered * MACHINE_BYTES
 
 
 class SmallWorld(ServingWorld):

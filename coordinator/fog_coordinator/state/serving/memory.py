@@ -18,6 +18,8 @@ JOB_BYTES: Final = 3_000_000
 """The part of SERVING_WORKER_BYTES that each job has to itself: its threads, connections and caches."""
 SOURCE_BYTES: Final = 300_000
 """A source's threads, window and events."""
+MACHINE_BYTES: Final = 80_000
+"""The window and status of one of the machines that a source tells apart."""
 DECODER_BYTES: Final = 100_000_000
 """The memory of the process that decodes one camera of up to 1080p."""
 HEAD_COPIES: Final = 5
@@ -42,12 +44,19 @@ class NodeMemory(Struct, frozen=True):
     camera_names: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     sources: NonNegativeInt = 0
     """How many of the job's sources the node reads, of any kind."""
+    machines: NonNegativeInt = 0
+    """The most machines that those sources have reported, rounded up."""
     adopted_shared: bool = False
     """The table that was adopted from the node let the job run in the shared process."""
     has_old_agent: bool = False
     """The agent can neither share a process nor swap in place."""
     swaps_in_place: bool = False
     """The node had no room for a second version when it last needed one."""
+
+    @property
+    def source_bytes(self) -> int:
+        """The memory of the sources inside the worker, without their decoders."""
+        return self.sources * SOURCE_BYTES + self.machines * MACHINE_BYTES
 
     def usual_batch(self, job_max_batch: int) -> int:
         """A camera gives one frame at a time, so by default no memory is kept for larger batches."""
@@ -62,7 +71,7 @@ class NodeMemory(Struct, frozen=True):
 def process_need(memory: NodeMemory) -> MemoryNeed:
     """Return what the job needs without a model."""
     return MemoryNeed(
-        SERVING_WORKER_BYTES + memory.sources * SOURCE_BYTES + memory.cameras * DECODER_BYTES,
+        SERVING_WORKER_BYTES + memory.source_bytes + memory.cameras * DECODER_BYTES,
         {INTERPRETER: SERVING_WORKER_BYTES - JOB_BYTES}
         | {f"decoder {name}": DECODER_BYTES for name in memory.camera_names},
     )
