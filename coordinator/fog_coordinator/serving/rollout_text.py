@@ -34,9 +34,10 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
             f"; it is a copy of {model}:{gate.requested_version}, which misses the fault of "
             f"{format_faults(gate.held)}, and keeps the earlier baseline there"
         )
-    if rollout.swapping_nodes and not (rollout.awaits_room or rollout.reason):
-        line += f"; swapped in place on {format_list(rollout.swapping_nodes, 3)}, for lack of memory for both versions"
-        if rollout.lacks_canary:
+    if rollout.swapping_nodes and not rollout.awaits_room and rollout.phase != "rolled_back":
+        nodes, verb = format_list(rollout.swapping_nodes, 3), "swapped" if rollout.settled else "it is swapped"
+        line += f"; {verb} in place on {nodes}, for lack of memory for both versions"
+        if rollout.lacks_canary and not rollout.reason:
             line += ", so no gate has compared them"
     if rollout.worse_nodes:
         line += f"; it is clearly worse on {format_list(list(rollout.worse_nodes), MAX_WORSE_NODES_NAMED)}"

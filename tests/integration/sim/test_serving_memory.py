@@ -129,7 +129,7 @@ def test_memory_is_reserved_for_the_machines_that_a_source_reports(monkeypatch):
     world.serve_sources()
     before = reserved(world)
     for machines, covered in ((1, 0), (90, 100), (10, 100), (10**9, 275)):
-        world.reports[NODE] = (replace(live_source(), machines=machines),)
+        world.reports[NODE] = (replace(live_source(NODE), machines=machines),)
         world.wait(25.0)
         assert reserved(world) - before == covered * MACHINE_BYTES
 

@@ -413,7 +413,7 @@ class Rollout(Struct):
             for node, transition in self.lagging.items()
             if node in reports and (transition.reason or not self._has_reached_target(node, reports[node]))
         }
-        if self.phase in FORWARD_PHASES[1:]:
+        if self.phase != "exporting" and not self.settled:
             self.swapping_nodes = tuple(sorted(node for node, report in reports.items() if report.swaps_in_place))
         hung = []
         for node, transition in (*self.transitions.items(), *self.lagging.items()):
