@@ -48,7 +48,7 @@ def measure_sensors() -> Results:
             site.serve(model, NODE, model.stem)
         command = [sys.executable, str(Path(__file__).with_name("bare_loop.py")), str(site.plant.port)]
         for name in runs:
-            site.fogctl("model", "pull", name, "--onnx")
+            site.api.models.pull(name, site.folder, onnx=True)
             command += [f"hall/{name}", str(site.folder / f"{name}.v1.onnx")]
         site.prefixes[BARE_LOOP] = ("env", "OMP_NUM_THREADS=1")
         site.spawn(BARE_LOOP, command)

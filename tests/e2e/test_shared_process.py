@@ -83,7 +83,7 @@ def test_models_share_a_process_but_keep_their_readings_status_and_log():
         site.add_node(NODE, {name: source for names in SOURCES.values() for name in names}, heartbeat_s=1.0)
         for model in ("stopped", "pumps", "fans"):
             site.serve(result, NODE, *SOURCES[model], name=model, hold_s=None)
-        site.fogctl("model", "pull", "pumps", "--onnx")
+        site.api.models.pull("pumps", site.folder, onnx=True)
         site.serve(site.folder / "pumps.v1.onnx", NODE, *SOURCES["file"], name="file", hold_s=None)
         wait_for_answers(*SOURCES)
         shared = process_of(site, "pumps")
