@@ -19,6 +19,7 @@ from fog_learning.core.arrays import Arrays
 from fog_learning.models.pretrained.base_file import BaseDescription, Preprocessing
 from fog_learning.models.pretrained.network import Backbone
 from fog_learning.serving.export.lean_base import drop_last_blocks, make_lean
+from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes, pack_texts
 from fog_learning.serving.results.result_file import read_sums_card
@@ -29,6 +30,7 @@ from foglearn.pretrained import with_pretrained_base
 from foglearn.training import choose_local_job
 from support.example_projects import fogctl
 from support.pretrained import checkpoint
+from support.shared_bases import assert_head_answers_as_whole_file, loaded, stored
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* photos are few")
 RED, BLUE, GREEN = (200, 60, 60), (60, 60, 200), (60, 200, 60)
@@ -88,6 +90,14 @@ def test_the_report_the_served_model_and_the_loaded_one_agree(home, red, tmp_pat
     assert printed[-1]["box"] == [0.75, 0, 1, 0.25]
     located = red.load().locate(sorted(home.glob("red/test/*/*")))
     assert located["score"].tolist() == pytest.approx([answer["ratio"] for answer in printed], rel=1e-3)
+
+
+def test_a_node_runs_the_head_on_a_shared_base(red, tmp_path):
+    files = export_source(red.save(tmp_path).read_bytes())
+    session = loaded(stored(tmp_path, files), files.export)
+    photos = np.random.default_rng(0).integers(0, 256, (2, *session.signature.file_row_shape)).astype(np.float32)
+    for machines in ({}, {"machine": np.array([0, 1])}):
+        assert_head_answers_as_whole_file(session, files, {"input": photos} | machines)
 
 
 def test_the_test_part_sets_nothing_and_a_misfiled_defect_is_named(home, red, tmp_path):

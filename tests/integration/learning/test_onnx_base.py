@@ -6,6 +6,7 @@ import sys
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 import msgspec
 import numpy as np
@@ -16,7 +17,6 @@ from msgspec.structs import replace
 
 import foglearn
 from fog_common.errors import ConfigError
-from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import BadFile, MemoryFileStore
 from fog_common.wire.serving.deployment import ProviderState, Release
 from fog_learning.core.model_card import read_card
@@ -45,6 +45,7 @@ from foglearn.pretrained import with_pretrained_base
 from support.pretrained import checkpoint, write_photos, write_texts
 from support.providers import InProcessProvider
 from support.serving import serving_job
+from support.shared_bases import assert_head_answers_as_whole_file, loaded, stored
 
 
 @pytest.fixture(scope="module")
@@ -397,24 +398,10 @@ def exports(home, result, tmp_path_factory):
     return [export_source(each.read_bytes()) for each in (result, *results)]
 
 
-def stored(folder, *exports):
-    store = FolderFileStore(folder)
-    for files in exports:
-        for file in files.export.node_files:
-            store.put(files.contents[file.digest])
-    return store
-
-
-def loaded(store, export):
-    backend = OnnxBackend(job_from(serving_job()), {}, 1)
-    inputs = {"argument": Release(1, export), "files": store}
-    outputs, _ = backend.run("load", "entry", inputs, {"max_batch": 32, "run_bytes": 1 << 28})
-    return outputs.get("session") or outputs["result"]
-
-
 @pytest.fixture
 def base_runs(monkeypatch):
     """Has the rows of each run of a base. Even the small weights of these bases are read from their stored file."""
+    monkeypatch.setattr(shared_base, "_bases", WeakValueDictionary())
     rows, compute = [], shared_base.SharedBase._compute
     monkeypatch.setattr(graph_parts, "MIN_EXTERNAL_BYTES", 1024)
     monkeypatch.setattr(
@@ -429,9 +416,7 @@ def test_heads_answer_as_their_whole_files_and_compute_a_photo_once(home, export
     assert len(shared_base._bases) == 2 and sessions[2].tokenizer
     base_runs.clear()
     for session, files, kind in zip(sessions, exports, ("vit", "vit", "bert"), strict=True):
-        feed = {"input": examples_for(pinned(home / kind))}
-        for actual, expected in zip(session.run(feed), ProbeSession(files.full_model_bytes).run(feed), strict=True):
-            np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-4)
+        assert_head_answers_as_whole_file(session, files, {"input": examples_for(pinned(home / kind))})
     assert base_runs == [1, 1, 1, 1, 4]
     assert sessions[0].seconds({"input": examples_for(pinned(home / "vit"))}) > 0
     assert len(base_runs) == 9
@@ -449,9 +434,10 @@ def test_an_interrupted_head_costs_the_other_nothing(home, exports, tmp_path):
     first.interrupt(1)
     with pytest.raises(Exception, match="terminate"):
         first.run(feed, options)
-    assert second.run(feed)[0] == pytest.approx(ProbeSession(exports[1].full_model_bytes).run(feed)[0], rel=1e-4)
+    assert_head_answers_as_whole_file(second, exports[1], feed)
 
 
+@pytest.mark.usefixtures("base_runs")
 def test_wrong_parts_do_not_load_and_leave_no_base_behind(exports, tmp_path):
     store, export = stored(tmp_path, *exports), exports[0].export
     assert "do not make up the file" in loaded(store, replace(export, whole=exports[1].export.whole))

@@ -1,14 +1,17 @@
 """Jobs with the model `detector` on a simulated fleet, on a tiny random base: the job file, topologies and options."""
 
+import numpy as np
 import pytest
 
 import foglearn
 from fog_common.errors import ConfigError
 from fog_learning.job.detector import DEFAULT_SOURCE, TRAIN_DEFAULTS
 from fog_learning.job.sections import job_spec
+from fog_learning.serving.export.source import export_source
 from fog_learning.validation.job_reader import job_from
 from support.box_photos import draw_photos, write_box_photos
 from support.checkpoints import checkpoint
+from support.shared_bases import assert_head_answers_as_whole_file, loaded, stored
 
 JOB = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "detector"}, "data": {"name": "shapes"}}
 TREE = {"method": {"name": "fog"}, "topology": {"layers": [{"size": 3}]}}
@@ -80,3 +83,10 @@ def job(tmp_path_factory):
 )
 def test_the_nodes_learn_to_find_shapes(job, sections):
     assert foglearn.simulate(job | sections, 6, level="message").metrics["map50"] > 0.7
+
+
+def test_a_node_runs_the_head_on_a_shared_base(job, tmp_path):
+    result = foglearn.simulate(job | {"train": {"rounds": 1}}, 1, level="message").result()
+    files = export_source(result.save(tmp_path).read_bytes())
+    photos = np.random.default_rng(0).integers(0, 256, (1, 3, 64, 96)).astype(np.float32)
+    assert_head_answers_as_whole_file(loaded(stored(tmp_path, files), files.export), files, {"input": photos})

@@ -12,6 +12,8 @@ from fog_agent.sources.frame_reader import ArrivedFrame
 from fog_agent.sources.frame_views import LOOK_AGAIN_S, FrameView
 from fog_agent.sources.image_rows import WHOLE_IMAGE
 from fog_common.wire.data.media import ImageInput
+from fog_learning.job.drift_settings import Drift
+from fog_learning.serving.drift_statistics import DriftDetector, features_of
 from support.cameras import image_signature, row_of
 from support.real_data import real_data
 
@@ -57,6 +59,18 @@ def test_a_dim_scene_that_turns_blank_or_changes_its_resolution_has_changed():
     dim = SCENE // 10
     assert shown([dim, np.full_like(dim, 11)]) == [0, 1]
     assert shown([SCENE, SCENE[::2, ::2]]) == [0, 1]
+
+
+@pytest.mark.parametrize(("freezes", "cause"), [(False, None), (True, "frozen")])
+def test_drift_tells_a_frozen_camera_from_a_still_scene_whose_frames_are_skipped(freezes, cause):
+    rng, signature = np.random.default_rng(0), image_signature(ImageInput((28, 28)))
+    detector, repeats = DriftDetector(Drift().window_rows, Drift().reference_windows), round(LOOK_AGAIN_S)
+    for look in range(500):
+        if look < 300 or not freezes:
+            picture = (SCENE[::8, ::8] + rng.normal(0, 3, (28, 28, 3))).transpose(2, 0, 1)[None]
+            features = features_of(signature, {"input": picture}, rng.normal(0, 0.1, (1, 2)))
+        detector.add({name: values.repeat(repeats) for name, values in features.items()})
+    assert detector.record.drift_state.cause == cause
 
 
 @pytest.mark.parametrize("keys", [{"folder": "/srv/gate"}, {"video": "belt.mp4", "parts": True}])
