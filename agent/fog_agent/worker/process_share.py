@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import MutableSequence
 from typing import Final
 
@@ -10,6 +11,8 @@ from fog_common.system import child_process
 
 IDLE_WEIGHT_S: Final = 0.001
 """A job that has run no op still gets a part of the CPU time."""
+DIVIDE_EVERY_S: Final = 1.0
+"""Each op asks for the CPU time, which the kernel must add up over all threads."""
 
 
 class ProcessShare:
@@ -37,9 +40,13 @@ class Ledger:
         self.lock = threading.Lock()
         self.tenants: list[Tenant] = []
         self._divided_s = 0.0
+        self._due_at = 0.0
 
     def divide_cpu_time(self) -> None:
         with self.lock:
+            if (now := time.monotonic()) < self._due_at:
+                return
+            self._due_at = now + DIVIDE_EVERY_S
             total_s = child_process.process_time()
             weights = [IDLE_WEIGHT_S + tenant.op_s for tenant in self.tenants]
             scale = (total_s - self._divided_s) / sum(weights, 1e-12)

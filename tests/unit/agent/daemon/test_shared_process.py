@@ -12,6 +12,7 @@ from fog_agent.daemon import shared_process, worker_processes
 from fog_agent.daemon.shared_process import MAX_STRIKES, STRIKE_LASTS_S, Strikes
 from fog_agent.daemon.worker_processes import WorkerExited, WorkerProcesses, WorkerReported
 from fog_agent.shared.config import AgentConfig
+from fog_agent.worker import process_share
 from fog_agent.worker.process_share import Ledger, Tenant
 from fog_common.system import child_process
 
@@ -140,6 +141,7 @@ def test_who_is_blamed_for_a_crash(busy, exit_code, moved):
 
 
 def test_the_shares_of_the_jobs_add_up_to_the_process(monkeypatch):
+    monkeypatch.setattr(process_share, "DIVIDE_EVERY_S", 0)
     ledger = Ledger()
     camera, sensor = Tenant(ledger, bytearray(2)), Tenant(ledger, bytearray(2))
     camera.expected_bytes, sensor.expected_bytes = 300_000_000, 100_000_000
