@@ -296,3 +296,15 @@ def test_the_site_always_hears_that_a_camera_may_have_moved_and_the_coordinator_
         source.values.put(range(1, 11))
         collector.status_where(lambda health, _: health.state == "live" and "may have moved" in health.problem)
         assert ("may have moved" in "".join(source_notes(feed.state()))) == reports_alarms
+
+
+@pytest.mark.parametrize(
+    ("reports_counts", "notes"), [(True, ["oven-1 was unchanged in 50% of its answered frames"]), (False, [])]
+)
+def test_skipped_frames_are_reported_unless_counts_are_withheld(reports_counts, notes):
+    source = ScriptedSource()
+    source.health = lambda: SourceHealth(state="live", skipped=1)
+    with running_feed(lambda: source, reports_counts=reports_counts) as (feed, collector):
+        source.values.put([0.25, 1.0])
+        collector.answers.get(timeout=WAIT_S)
+        assert list(source_notes(replace(feed.state(), events=None))) == notes
