@@ -11,13 +11,17 @@ import contextlib
 import logging
 import math
 import time
+from collections.abc import Iterable, Iterator
+from itertools import groupby
 from pathlib import Path
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 import msgspec
+import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from fog_agent.worker.monitor.sampling import AnsweredRows, TokenBucket
 from fog_common.compat.formats import check_format
@@ -109,12 +113,7 @@ class DriftMonitor:
         started_at = time.thread_time()
         unix_time = now + time.time() - time.monotonic()
         closed_windows = []
-        for request, row_indices in rows.by_request(self._rng.sample(range(len(rows)), count)):
-            inputs = rows.inputs(request, row_indices)
-            if rows.signature.detector:
-                features = object_detector_features(rows.signature, inputs)
-            else:
-                features = features_of(rows.signature, inputs, tensor_array(request.outputs[0])[row_indices])
+        for features in _features(rows, self._rng.sample(range(len(rows)), count)):
             closed_windows += detector.add(features, unix_time)
         if self._token_bucket is not None:
             cpu_s_per_row = (time.thread_time() - started_at) / count
@@ -156,3 +155,20 @@ class DriftMonitor:
 
     def _new_detector(self, record: DriftRecord | None = None) -> DriftDetector:
         return DriftDetector(self._settings.window_rows, self._settings.reference_windows, record)
+
+
+def _features(rows: AnsweredRows, chosen_rows: Iterable[int]) -> Iterator[dict[str, NDArray[Any]]]:
+    """Windows are small and come one by one, so those of equal shapes are taken together."""
+    signature = rows.signature
+    parts = ((rows.inputs(request, indices), request, indices) for request, indices in rows.by_request(chosen_rows))
+    if signature.detector:
+        yield from (object_detector_features(signature, inputs) for inputs, _, _ in parts)
+        return
+    pairs = ((inputs, tensor_array(request.outputs[0])[indices]) for inputs, request, indices in parts)
+    if not signature.windows:
+        yield from (features_of(signature, *pair) for pair in pairs)
+        return
+    for _, alike in groupby(pairs, lambda pair: {name: array.shape[1:] for name, array in pair[0].items()}):
+        feeds, outputs = zip(*alike, strict=True)
+        joined = {name: np.concatenate([feed[name] for feed in feeds]) for name in feeds[0]}
+        yield features_of(signature, joined, np.concatenate(outputs))
