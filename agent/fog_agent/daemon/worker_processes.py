@@ -314,7 +314,7 @@ class WorkerProcesses:
 
         That of the shared process is divided in proportion to the coordinator's estimates.
         """
-        sizes = {}
+        sizes: dict[str, int] = {}
         for pids, workers in self._processes():
             size = sum(map(resident_bytes, pids))
             weights = {job: worker.expected_bytes + 1 for job, worker in workers.items()}

@@ -150,6 +150,7 @@ class Feed:
         """Tells the ids of this feed from those of all other nodes and of earlier workers."""
         self._request_count = 0
         self._max_examples = 1
+        self._asked_at = -inf
         self._next_status_at = 0.0
         self._idle_until = 0.0
         """Until then, the status needs no update unless something happens."""
@@ -158,6 +159,7 @@ class Feed:
         self._logged_state = ""
         self._log_throttle = LogThrottle()
         self._closed = threading.Event()
+        self._woken = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"feed {name}", daemon=True)
 
     def start(self) -> None:
@@ -170,6 +172,7 @@ class Feed:
 
     def wake(self) -> None:
         """Have the thread look at the served version again."""
+        self._woken.set()
         if self._wakeable is not None:
             self._wakeable.wake()
 
@@ -226,13 +229,14 @@ class Feed:
                     stack.callback(part.close)
 
     def _step(self) -> None:
+        self._woken.clear()
         source = self._open()
         self._update_status()
         _, signature = self._served_version()
         if source is None:
             self._closed.wait(REOPEN_S)
         elif signature is None or self._mismatch(signature):
-            self._closed.wait(TICK_S / 5)
+            self._woken.wait(TICK_S)
         elif examples := source.examples(signature, self._wait_s, self._max_examples):
             self._answer(examples, signature)
 
@@ -287,7 +291,8 @@ class Feed:
         example_s = (now - started_at) / len(examples)
         if examples[0].inputs:
             self._max_examples = self._batch_limit(example_s, tensor_bytes(examples[0].inputs), shares_requests)
-        if shares_requests and len(examples) < self._max_examples:
+        is_fast, self._asked_at = started_at < self._asked_at + TICK_S / 2, started_at
+        if shares_requests and is_fast and len(examples) < self._max_examples:
             self._closed.wait(max(0.0, started_at + MIN_BATCH_INTERVAL_S - time.monotonic()))
 
     def _ask_one_by_one(self, examples: Sequence[Example]) -> list[Answer]:
