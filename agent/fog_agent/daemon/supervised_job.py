@@ -203,13 +203,16 @@ def memory_need_mb(jobs: Iterable[SupervisedJob], use_estimates: bool = False) -
     For one that requests none, the coordinator's estimate counts with `use_estimates`, and otherwise nothing.
     """
     needs = []
-    for desired in filter(None, (job.desired for job in jobs)):
+    for job in jobs:
+        if (desired := job.desired) is None:
+            continue
+        runs_apart = job.state is not None and job.state.has_own_process
         resources = desired.spec.get("resources")
         needed_mb = resources.get("memory_mb") if isinstance(resources, dict) else None
         if isinstance(needed_mb, int):
             needs.append(MemoryNeed(needed_mb * 1_000_000))
         elif use_estimates:
-            needs.append(MemoryNeed(desired.memory_bytes, desired.shared_memory or {}))
+            needs.append(MemoryNeed(desired.memory_bytes, {} if runs_apart else desired.shared_memory or {}))
     return joint_bytes(needs) // 1_000_000
 
 

@@ -11,7 +11,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from itertools import cycle
 from math import inf
 from typing import Final, TypeVar
 
@@ -40,9 +39,6 @@ LIVE_WAIT_S: Final = 2.5
 QUIET_SHARE: Final = 0.1
 """A live sensor is looked at after `LIVE_WAIT_S`, or after this share of the time since its last message."""
 MAX_UNREAD_MESSAGES: Final = 256
-TURN_S: Final = 0.002
-"""Sensors that are due at the same instant wake this far apart, so that they do not contend for the GIL."""
-_turns = cycle(range(32))
 
 
 class Sensor:
@@ -80,7 +76,6 @@ class Sensor:
         self._was_connected = False
         self._is_closed = False
         self._connection_problem = ""
-        self._turn_s = next(_turns) * TURN_S
         self._is_woken = False
         self._messages_may_wait = False
         self._subscription = SiteSubscription(broker.connection(), self._filters.subscriptions, self._on_event)
@@ -148,7 +143,7 @@ class Sensor:
                 if not self._inbox:
                     is_live = self._status[0] == "live" and self._state.due_at < now + LIVE_WAIT_S
                     self._messages_may_wait = is_live and self._state.follows_the_clock
-                    self._changed.wait(min(deadline, self._next_work_at(now)) - now + self._turn_s)
+                    self._changed.wait(min(deadline, self._next_work_at(now)) - now)
 
     def _update_status(self, now: float) -> bool:
         """Return whether the health has changed by more than the seconds that a reason counts."""

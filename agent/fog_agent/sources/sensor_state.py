@@ -51,6 +51,8 @@ class SensorState:
         self._pending: deque[Pending] = deque()
         self._max_pending = MAX_PENDING
         self._advanced_at = -inf
+        self._backlog_since = inf
+        """Since when the model has been leaving inputs behind. Those that wait out a swap of versions are not late."""
         self._has_delivered = False
 
     def set_model(self, signature: Signature) -> None:
@@ -108,8 +110,11 @@ class SensorState:
 
     def take_examples(self, now: float, limit: int) -> list[Example]:
         pending = self._pending
-        while len(pending) > 1 and now - pending[0].arrived_at > MAX_WAIT_S:
+        self._backlog_since = min(self._backlog_since, now)
+        while len(pending) > 1 and now - max(pending[0].arrived_at, self._backlog_since) > MAX_WAIT_S:
             self._drop_oldest()
+        if len(pending) <= limit:
+            self._backlog_since = inf
         if self._maker is None or not pending:
             return []
         self._has_delivered = True

@@ -314,6 +314,9 @@ class Feed:
         signatures = dict(self._worker.served_versions.signatures)
         requests = [InferRequest(_stacked_inputs(group), self._next_request_id()) for group in groups]
         replies = self._submit(requests)
+        while self._awaits_swap(replies):  # those that were answered come from the cache
+            self._record_failure("the model is being loaded")
+            replies = self._submit(requests)
         signatures |= self._worker.served_versions.signatures
         answers = []
         for group, request, reply in zip(groups, requests, replies, strict=False):
@@ -333,6 +336,11 @@ class Feed:
                     self.on_answers(group, new_answers, signatures[reply.version])
                 answers += new_answers
         return answers
+
+    def _awaits_swap(self, replies: Sequence[InferReply]) -> bool:
+        """Whether inputs that do not come again have run out of time while a version loads."""
+        is_late = any(isinstance(reply, InferRefusal) and reply.reason == "deadline" for reply in replies)
+        return is_late and not SOURCE_KINDS[self._kind].is_video and not self._worker.served_versions.loading_finished
 
     def _answer_refused_part(self, part: Example, request_id: str, refusal: InferRefusal, retries: int) -> list[Answer]:
         """Ask again. In the end, the part's event has a warning in place of a verdict."""
