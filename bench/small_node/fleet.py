@@ -21,10 +21,8 @@ import psutil
 
 from bench.small_node import meters
 from bench.small_node.inputs import Rows
-from fog_agent.daemon.node.assignment_files import AssignmentFiles
 from fog_common.wire.api.fleet import WorkerInfo
 from fog_common.wire.api.requests import ReadNode
-from fog_common.wire.serving.shared_memory import MemoryNeed, joint_bytes
 from fog_lab.testbed.tls_fleet import TlsFleet
 from foglearn import connection, submission
 from foglearn.fleet.broker import Broker
@@ -153,9 +151,7 @@ class Site(TlsFleet):
         return Counter({each.job: sum(source.answers for source in each.sources) for each in self.workers(node)})
 
     def reserved_mb(self, node: str) -> float:
-        """Return what the coordinator has told the node to keep for its serving jobs."""
-        tables = AssignmentFiles(self.folder / node, self.fleet, node).read().tables
-        return joint_bytes(MemoryNeed(table.memory_bytes, table.shared_memory or {}) for table in tables) / 1e6
+        return self.operator.ask(ReadNode(node)).memory_reserved_bytes / 1e6
 
     def spawn(self, name: str, command: list[str], stdin: int = subprocess.DEVNULL) -> None:
         super().spawn(name, [*_AS_INSTALLED, *self.prefixes.get(name, ()), *command], stdin)

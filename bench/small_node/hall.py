@@ -36,11 +36,11 @@ MAX_GROWTH: Final = 0.05
 SAMPLE_INTERVAL_S: Final = 2.0
 
 
-def start_hall(site: Site, memory_mb: int, learn_s: int) -> None:
+def start_hall(site: Site, memory_mb: int, learn_s: int, rate: float) -> None:
     runs = inputs.normal_runs(MACHINES_PER_MODEL)
     north, south = ({f"{side}-{number}": rows for number, rows in enumerate(runs)} for side in ("north", "south"))
     sources = {side: sensor(f"hall/{side}/{{machine}}") for side in ("north", "south")}
-    sources["gate"] = site.add_camera(inputs.clip("busy"))
+    sources["gate"] = site.add_camera(inputs.clip("busy")) | {"rate": rate}
     for version, rows_used in enumerate((300, 400)):
         log = {machine: rows[:rows_used] for machine, rows in south.items()}
         site.fogctl("model", "push", inputs.sensor_model(site.folder, f"south-v{version}", log), "--name", "south")
@@ -162,10 +162,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=60)
     parser.add_argument("--memory-mb", type=int, default=600, help="the node's `memory_mb`; 0 is no limit")
+    parser.add_argument("--rate", type=float, default=5, help="the camera's frames per second")
     options = parser.parse_args()
     with running_site() as site:
         print(f"the fleet is in {site.folder}", flush=True)
-        start_hall(site, options.memory_mb, learn_s=max(60, round(5 * options.minutes)))
+        start_hall(site, options.memory_mb, learn_s=max(60, round(5 * options.minutes)), rate=options.rate)
         print("the learning period is over", flush=True)
         if not run(site, options.minutes):
             sys.exit(f"The logs are in {site.folder}.")

@@ -115,6 +115,9 @@ class Source(Protocol):
 class WakeableSource(Source, Protocol):
     """A source whose `examples` also returns when its health changes, so that its timeout may be long."""
 
+    slack_s: float
+    """How long an input may wait for later ones, so that they share a request."""
+
     def wake(self) -> None:
         """Make the present or the next call of `examples` return."""
         ...

@@ -58,6 +58,7 @@ class Sensor:
         by_position: bool = False,
         place: MachinePlace = MachinePlace(),
     ) -> None:
+        self.slack_s = 0.0
         self._name = name
         self._broker_name = topics.broker
         self._state = SensorState(topics, is_one_machine, by_position, place)
@@ -161,11 +162,12 @@ class Sensor:
         )
 
     def _next_work_at(self, now: float) -> float:
+        slack_s = self.slack_s if self._messages_may_wait else 0.0
         if self._status[0] == "live":
-            review_at = now + max(LIVE_WAIT_S, QUIET_SHARE * (now - self._message_at))
+            review_at = now + max(LIVE_WAIT_S + slack_s, QUIET_SHARE * (now - self._message_at))
         else:
             review_at = self._status_at + MIN_STATUS_GAP_S if self._message_at > self._status_at else inf
-        return min(review_at, self._state.due_at) if self._is_connected else review_at
+        return min(review_at, self._state.due_at + slack_s) if self._is_connected else review_at
 
     def _process_inbox(self) -> None:
         state = self._state

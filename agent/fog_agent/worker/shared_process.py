@@ -14,6 +14,7 @@ import importlib
 import logging
 import mmap
 import os
+import select
 import socket
 import sys
 import threading
@@ -33,6 +34,8 @@ log = logging.getLogger(__name__)
 
 PRELOADED_MODULES: Final = ("numpy", "onnxruntime")
 """Two threads that import one of these at once may see it half made."""
+TRIM_EVERY_S: Final = 30.0
+"""Frames and small lasting objects share the heap, which would otherwise keep every hole that they leave."""
 THREADS_END_S: Final = 0.5
 """How long the threads of a worker that has ended get to let go of its memory. Some go on for other workers."""
 
@@ -121,6 +124,12 @@ def _run_worker(logs: JobLogs, sock: socket.socket, stream: TextIO, tenant: Tena
         logs.detach(handler)
 
 
+def _next_descriptors(control: socket.socket) -> list[int]:
+    while not select.select([control], [], [], TRIM_EVERY_S)[0]:
+        return_freed_memory()
+    return socket.recv_fds(control, 1, 4)[1]
+
+
 def main(fd: int) -> NoReturn:
     prepare_process()
     for module in PRELOADED_MODULES:
@@ -130,7 +139,7 @@ def main(fd: int) -> NoReturn:
     logs.install()
     control = socket.socket(fileno=fd)
     with contextlib.suppress(OSError):
-        while fds := socket.recv_fds(control, 1, 4)[1]:
+        while fds := _next_descriptors(control):
             for each in fds:
                 os.set_inheritable(each, False)
             threading.Thread(target=_run_tenant, args=(logs, ledger, *fds), name="worker", daemon=True).start()

@@ -601,6 +601,7 @@ class Worker:
 
         serving_settings: Any
         _, serving_settings = plan_of(self._prepared.job)  # parses the job file's `method` section
+        inputs = {each.traits.gives for name, each in self._setup.sources.items() if name in serving_settings.sources}
         self.monitor = Monitor(
             self._setup,
             deployment.model,
@@ -608,7 +609,7 @@ class Worker:
             serving_settings.shadow_budget,  # the share of a core for comparing two versions during a rollout
             fetch_sample,
             getattr(self._prepared.backend, "sessions", {}),
-            has_sources=bool(serving_settings.sources),
+            has_only_sensors=inputs == {"readings"},
         )
         if self.monitor.is_enabled:
             self.monitor.start()

@@ -51,7 +51,7 @@ from fog_common.wire.types import decode_checked
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
-UPDATE_EVERY_S: Final = 5.0
+UPDATE_EVERY_S: Final = 10.0
 """While nothing but scores changes. The thread then ticks no more often either."""
 CALM_AFTER_S: Final = SILENT_GRACE_S + 2 * TICK_S
 CALM_STATES: Final = ("normal", "watched", "unlearned", "unwatched", "starting")

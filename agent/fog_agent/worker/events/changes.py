@@ -189,6 +189,21 @@ class ChangeFilter:
         """Whether a series may become unsettled without another answer."""
         return any(each.differs_since < inf for each in self._series.values())
 
+    @property
+    def shortest_change_s(self) -> float:
+        """The least time from the next answer to an event."""
+        return (
+            min(
+                (
+                    0.0 if each.leads_s or each.away_s or each.differs_since < inf else each.hold_s
+                    for each in self._series.values()
+                ),
+                default=0.0,
+            )
+            if self._hold_s
+            else 0.0
+        )
+
     def is_unsettled(self, now: float) -> bool:
         return bool(self.unsettled(now))
 

@@ -75,6 +75,7 @@ FAILING_AFTER_S: Final = 2.0
 """The model counts as failing this long after a request got no answer, unless a later one has got one."""
 MIN_BATCH_INTERVAL_S: Final = 0.02
 """A sensor's examples are gathered for this long after a request, so that a fast one fills its requests."""
+MAX_SLACK_S: Final = 4.0
 MAX_INLINE_S: Final = 0.02
 """The feed's thread runs a shorter op itself, since it would only wait for it."""
 PART_RETRIES: Final = 4
@@ -288,6 +289,9 @@ class Feed:
             if events:
                 count, latest = self._recent_events
                 self._recent_events = (count + len(events), (*latest, *events[-MAX_EVENTS:])[-MAX_EVENTS:])
+        if self._wakeable is not None and self._publisher is not None:
+            # No event can come sooner than the hold time, so answers that wait as long delay none.
+            self._wakeable.slack_s = min(MAX_SLACK_S, self._publisher.shortest_change_s())
         example_s = (now - started_at) / len(examples)
         if examples[0].inputs:
             self._max_examples = self._batch_limit(example_s, tensor_bytes(examples[0].inputs), shares_requests)

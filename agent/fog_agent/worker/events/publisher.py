@@ -226,6 +226,10 @@ class EventPublisher:
                 return REPEAT_STATUS_S
             return max(0.0, min(self._repeat_at, self._machines.repeat_at) - now)
 
+    def shortest_change_s(self) -> float:
+        with self._lock:
+            return self._filter.shortest_change_s
+
     def delivery(self) -> EventDelivery:
         """Return the counts and any problem. It takes no lock, so that a slow disk does not hold up the caller."""
         refusal = next(iter(self._refusals.copy().values()), None)

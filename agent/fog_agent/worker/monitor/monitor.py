@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 TICK_S: Final = 1.0
 SLOW_TICK_S: Final = 10
 SLOW_REQUESTS_PER_S: Final = 2.0
-"""A job whose sources bring fewer requests ticks slowly, unless it captures rows or compares two versions."""
+"""A job whose sensors bring fewer requests ticks slowly, unless it captures rows or compares two versions."""
 IDLE_AFTER_S: Final = 5.0
 """A node counts as idle once it has answered no request for this long."""
 MAX_PENDING_FEEDBACK: Final = 32
@@ -84,9 +84,9 @@ class Monitor:
         time_share: float,
         fetch_sample: FetchSample,
         sessions: Mapping[int, ModelSession],
-        has_sources: bool = False,
+        has_only_sensors: bool = False,
     ) -> None:
-        self._has_sources = has_sources
+        self._has_only_sensors = has_only_sensors
         self._may_tick_slowly = False
         self._sampled_at = 0.0
         self._setup = setup
@@ -259,7 +259,7 @@ class Monitor:
         now = time.monotonic()
         ticks = SLOW_TICK_S if self._may_tick_slowly else 1
         sample_size = max(
-            self._drift.requests_per_tick * (SLOW_TICK_S if self._has_sources else 1) if self._drift else 0,
+            self._drift.requests_per_tick * (SLOW_TICK_S if self._has_only_sensors else 1) if self._drift else 0,
             REQUESTS_PER_TICK if self._class_tally else 0,
             self._sampler.requests_needed(now + TICK_S) if self.store else 0,
         )
@@ -270,7 +270,7 @@ class Monitor:
         is_steady = (
             deployment is not None and not deployment.compare_on_labels and bool(served_versions.default_version)
         )
-        self._may_tick_slowly = self._has_sources and self.store is None and is_slow and is_steady
+        self._may_tick_slowly = self._has_only_sensors and self.store is None and is_slow and is_steady
         self._sampled_at = now
         if self._drift is not None and deployment is not None and deployment.drift_acceptance:
             self._drift.accept(served_versions.default_version, deployment.drift_acceptance)

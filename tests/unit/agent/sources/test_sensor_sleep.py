@@ -7,8 +7,10 @@ from random import Random
 
 import pytest
 
+from fog_agent.sources.sensor_messages import Message
+from fog_agent.sources.sensor_state import MAX_WAIT_S
 from fog_common.wire.data.windows import Windowing
-from support.sensors import FakeSensor, signature_of
+from support.sensors import START, FakeSensor, signature_of
 
 MODELS = {
     "rows": signature_of("flow", "heat"),
@@ -53,3 +55,12 @@ def test_sleeping_gives_the_same_inputs_as_polling(model, keys):
     assert inputs(sleeping) == inputs(polled)
     assert sleeping.wakeups <= len(sleeping.examples) + 150
     assert sleeping.state.due_at == inf, "a silent sensor has nothing to wake for"
+
+
+@pytest.mark.parametrize(("limit", "dropped"), [(10, 0), (1, 3)])
+def test_inputs_that_waited_for_a_stalled_model_are_dropped_only_if_it_stays_behind(limit, dropped):
+    state = FakeSensor(signature_of("flow")).state
+    for second in range(5):
+        state.receive(Message("p/flow", b"1", False, second, START + second))
+    taken = [len(state.take_examples(now, limit)) for now in (60, 61 + MAX_WAIT_S)]
+    assert (sum(taken), state.dropped) == (5 - dropped, dropped)

@@ -39,6 +39,18 @@ def test_a_state_is_an_event_once_it_has_lasted(hold_s: float | None, pattern: s
     assert passing(ChangeFilter(hold_s), anomalies(pattern)) == expected
 
 
+def test_no_event_comes_sooner_after_the_next_answer_than_the_filter_has_said() -> None:
+    rng, change_filter, earliest, waits, events = random.Random(0), ChangeFilter(3.0), 0.0, set(), 0
+    marks = "".join(rng.choice(".X") * rng.choice((1, 1, 2, 3, 9)) for _ in range(300))
+    for time, fields in enumerate(anomalies(marks)):
+        waits.add(change_filter.shortest_change_s)
+        earliest = max(earliest, time + change_filter.shortest_change_s)
+        if change_filter.event(Answer("id", 1.7e9 + time, time, 1, fields)):
+            assert time >= earliest
+            events += 1
+    assert waits == {0.0, 3.0} and events > 20
+
+
 def test_two_other_classes_do_not_add_up() -> None:
     assert passing(ChangeFilter(2), [{"class": name} for name in "aaabbccbbb"]) == [2, 9]
 

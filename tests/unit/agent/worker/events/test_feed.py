@@ -62,7 +62,7 @@ class HeatModel:
     """Gives its input as the probability of `hot`, is too slow for a negative one, and refuses one above 1."""
 
     def __init__(self):
-        self.served_versions = ServedVersions("oven", 3, {3: SIGNATURE})
+        self.served_versions = ServedVersions("oven", 3, {3: SIGNATURE}, loading_finished=True)
         self.request_ids = []
 
     def submit_request(self, request, on_reply, call_soon=None):
@@ -115,6 +115,20 @@ def running_feed(make_source, model=None, kind="mqtt", **options):
         yield feed, collector
     finally:
         feed.close()
+
+
+def test_readings_wait_out_a_load_that_outlasts_their_deadline():
+    class SwappingModel(HeatModel):
+        def submit_request(self, request, on_reply, call_soon=None):
+            is_loaded = len(self.request_ids) >= 2
+            self.served_versions = replace(self.served_versions, loading_finished=is_loaded)
+            super().submit_request(request, on_reply if is_loaded else lambda _: on_reply(InferRefusal("deadline", "")))
+
+    source = ScriptedSource()
+    with running_feed(lambda: source, SwappingModel()) as (feed, collector):
+        source.values.put(0.25)
+        assert collector.answers.get(timeout=WAIT_S).time == 100.25
+    assert "model_deadline" not in feed.state().faults
 
 
 def test_each_example_becomes_an_event_with_the_id_of_its_request():
