@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
-SLOW_TICK_S: Final = 10
+SLOW_TICK_S: Final = 20
 SLOW_REQUESTS_PER_S: Final = 2.0
 """A job whose sensors bring fewer requests ticks slowly, unless it captures rows or compares two versions."""
 IDLE_AFTER_S: Final = 5.0
