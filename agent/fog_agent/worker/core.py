@@ -96,7 +96,7 @@ def standalone_desired_job(desired: DesiredJob, node: str, incarnation: int) -> 
 REPORT_INTERVAL_S: Final = 2.0
 """The seconds between two reports to the agent when nothing urgent has changed."""
 WATCHING_REPORT_INTERVAL_S: Final = 10.0
-"""The same for a job with sources outside a rollout. It reports a change of their state within `SOON_S`."""
+"""The same for a job with sensors outside a rollout. It reports a change of their state within `SOON_S`."""
 SOON_S: Final = 0.5
 MIN_REPORT_INTERVAL_S: Final = 0.05
 """The minimum seconds between two urgent reports. The agent does not forward them more often than this."""
@@ -162,6 +162,7 @@ class WorkerCore:
         self._verifier = DesiredJobVerifier(setup, read_keys)
         self._usage_counter = UsageCounter(joules)
         self.phase = "starting"
+        self.reads_only_sensors = False
         self.host: Host | None = None
         self.desired: DesiredJob | None = None
         self.sent = dict.fromkeys(("up", "down", "d2d", "cast"), 0)
@@ -624,10 +625,10 @@ class WorkerCore:
 
     @property
     def _only_watches(self) -> bool:
-        if self.desired is None or (deployment := self.desired.deployment) is None or self.phase != "ready":
+        deployment = self.desired and self.desired.deployment
+        if not (deployment and self.reads_only_sensors and self.phase == "ready"):
             return False
-        is_compared = deployment.shadow or deployment.compare_on_labels
-        return bool(self.desired.spec["method"].get("sources")) and not is_compared and deployment.active.split is None
+        return not (deployment.shadow or deployment.compare_on_labels or deployment.active.split)
 
     def _send_report(self, now: float) -> None:
         self._report_at = next_tick(now, WATCHING_REPORT_INTERVAL_S) if self._only_watches else now + REPORT_INTERVAL_S

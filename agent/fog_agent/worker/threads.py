@@ -602,6 +602,7 @@ class Worker:
         serving_settings: Any
         _, serving_settings = plan_of(self._prepared.job)  # parses the job file's `method` section
         inputs = {each.traits.gives for name, each in self._setup.sources.items() if name in serving_settings.sources}
+        self.core.reads_only_sensors = inputs == {"readings"}
         self.monitor = Monitor(
             self._setup,
             deployment.model,
@@ -609,7 +610,7 @@ class Worker:
             serving_settings.shadow_budget,  # the share of a core for comparing two versions during a rollout
             fetch_sample,
             getattr(self._prepared.backend, "sessions", {}),
-            has_only_sensors=inputs == {"readings"},
+            self.core.reads_only_sensors,
         )
         if self.monitor.is_enabled:
             self.monitor.start()

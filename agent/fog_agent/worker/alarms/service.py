@@ -156,7 +156,8 @@ class AlarmService:
         episodes = self._keeper.take_changes()
         receipts = self._take_verdicts(now)
         problem = printable(self._learning_refusal or self._recorder.problem, MAX_PROBLEM_CHARS)
-        essentials = (self._challenge, receipts, problem, [(each.machine, each.state) for each in machines])
+        problems = (problem, self._keeper.problem, self._settings_problem)
+        essentials = (self._challenge, receipts, problems, [(each.machine, each.state) for each in machines])
         has_changed = bool(episodes) or essentials != self._sent_essentials
         if has_changed or frame is not None or any(each.state not in CALM_STATES for each in machines):
             self._calm_from = now + CALM_AFTER_S

@@ -53,7 +53,7 @@ def served_events(trained, table, place=PLACE, topic="hall/{machine}"):
         sensor.send(topic.format(**row), readings | {"at": at} | ({} if is_named else {"device_id": row["machine"]}))
     worker = SimpleNamespace(
         served_versions=SimpleNamespace(signatures={1: signature}),
-        submit_request=lambda request, deliver: deliver(trained.model.infer(request.inputs)[1]),
+        submit_request=lambda request, deliver, _: deliver(trained.model.infer(request.inputs)[1]),
     )
     return [answer.fields for answer in Feed("pumps", "mqtt", None, worker, None, None)._ask([sensor.examples])]
 

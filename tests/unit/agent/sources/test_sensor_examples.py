@@ -301,6 +301,7 @@ def test_a_slow_model_loses_the_oldest_inputs():
     sensor = FakeSensor(signature_of("a"))
     for second in range(30):
         sensor.state.receive(Message("p/a", b"%d" % second, False, second, START + second))
+    assert len(sensor.state.take_examples(2, limit=2)) == 2
     examples = sensor.state.take_examples(29.5, limit=4)
     assert [example.time - START for example in examples] == [20, 21, 22, 23]
-    assert (sensor.state.dropped, sensor.faults) == (20, {"flood": 20})
+    assert (sensor.state.dropped, sensor.faults) == (18, {"flood": 18})
