@@ -48,7 +48,7 @@ class AgentMessaging:
         node, site = core.node, core.profile.site  # a site is a local network
         self._core = core
         self._codec = ControlCodec(core.nonce)  # the nonce tells this run of the agent from others
-        self._delta_writer = DeltaWriter()
+        self._delta_writer = DeltaWriter(len(core.profile.sources or ()))
         """Shortens a heartbeat to a `HeartbeatDelta`, which carries only what has changed."""
         self._max_payload_bytes = 0
         """The broker's announced payload limit, or 0 if it is unknown."""

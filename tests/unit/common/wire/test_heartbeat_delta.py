@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from fog_common.errors import WireError
 from fog_common.wire.control.heartbeat_delta import MAX_KEYFRAME_BYTES, DeltaWriter, expand_heartbeat
 from fog_common.wire.control.messages import Goodbye, Heartbeat, HeartbeatDelta, WorkerState, decode, encode
+from fog_common.wire.serving.sources import MAX_SOURCES, SourceState
 from support.reports import full_heartbeat
 
 
@@ -48,6 +49,31 @@ def test_no_delta_refers_to_a_heartbeat_that_went_in_parts():
     writer, _ = keyed()
     assert isinstance(writer.compress(full_heartbeat("pi-1", 15.0), max_bytes=100), Heartbeat)
     assert isinstance(writer.compress(full_heartbeat("pi-1", 20.0)), Heartbeat)
+
+
+def silent_hall(source_count: int, job_count: int, seconds: float) -> Heartbeat:
+    problem = f"no reading has come for {seconds} s; check the sensor"
+    sources = tuple(
+        SourceState(name=f"pump-{number}", kind="mqtt", state="silent", problem=problem, answers=7 * number)
+        for number in range(source_count)
+    )
+    return full_heartbeat(
+        "pi-1", seconds, *(WorkerState(f"j{n}", 1, "ready", sources=sources) for n in range(job_count))
+    )
+
+
+def test_the_long_heartbeat_of_a_node_with_many_sources_is_compressed():
+    writer, later = DeltaWriter(MAX_SOURCES), silent_hall(MAX_SOURCES, 2, 70.0)
+    keyframe = encode(writer.compress(silent_hall(MAX_SOURCES, 2, 60.0)))
+    delta = delta_of(writer, later)
+    assert len(keyframe) > 64 * 1024 and len(encode(delta)) < len(keyframe) / 10
+    assert expand_heartbeat(delta, keyframe) == later
+
+
+def test_a_node_that_an_old_coordinator_accepts_sends_a_long_heartbeat_in_full():
+    writer = DeltaWriter(64)
+    assert len(encode(writer.compress(silent_hall(64, 4, 60.0)))) > 32 * 1024
+    assert isinstance(writer.compress(silent_hall(64, 4, 70.0)), Heartbeat)
 
 
 @pytest.mark.parametrize(
