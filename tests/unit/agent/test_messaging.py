@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from fog_agent.daemon.effects import ProbeLink, PublishPresence, SendControl
 from fog_agent.daemon.messaging import AgentMessaging
@@ -10,8 +11,16 @@ from fog_common.bus.base import Connected, Disconnected, Received
 from fog_common.errors import WireError
 from fog_common.wire import topics
 from fog_common.wire.control import messages
-from fog_common.wire.control.messages import ControlMessage, Goodbye, Heartbeat, Identify, Presence, Probe
-from support.agent_core import effect_names, new_core
+from fog_common.wire.control.messages import (
+    ControlMessage,
+    Goodbye,
+    Heartbeat,
+    HeartbeatDelta,
+    Identify,
+    Presence,
+    Probe,
+)
+from support.agent_core import COORDINATOR, desired_state, effect_names, new_core
 
 PRESENCE = topics.PRESENCE.format(fleet="main", node="pi-1")
 
@@ -43,6 +52,17 @@ def test_a_message_is_cut_into_parts_that_the_broker_takes():
     long = Heartbeat("pi-1", "n1", gauges={f"gauge {number:04}": 1.0 for number in range(2300)})
     assert len(messaging.messages_for(SendControl(long))) == 3
     assert len(messaging.messages_for(ProbeLink(Probe(1, bytes(15_000))))) == 1
+
+
+@pytest.mark.parametrize(("source_count", "kind"), [(64, Heartbeat), (65, HeartbeatDelta)])
+def test_a_long_heartbeat_is_compressed_only_if_no_old_coordinator_would_accept_the_node(source_count, kind):
+    core = new_core()
+    core.profile = replace(core.profile, sources={f"pump-{number}": "mqtt" for number in range(source_count)})
+    core.on_message(replace(desired_state(1), link="normal"), COORDINATOR, 2.0)
+    messaging = AgentMessaging("main", core)
+    long = SendControl(Heartbeat("pi-1", "n1", gauges={f"gauge {number:030}": 1.0 for number in range(900)}))
+    (first,), (second,) = messaging.messages_for(long), messaging.messages_for(long)
+    assert len(first.payload) > 32 * 1024 and isinstance(messages.decode(second.payload), kind)
 
 
 def test_the_last_will_is_an_offline_presence_with_the_current_nonce():

@@ -18,7 +18,9 @@ MAX_KEYFRAME_BYTES: Final = 256 * 1024
 """Longer heartbeats are always sent in full."""
 _OLD_MAX_KEYFRAME_BYTES: Final = 32 * 1024
 _OLD_MAX_SOURCES: Final = 64
-"""A coordinator before 0.4 has both limits. So a node that it accepts keeps to the first, and any other need not."""
+"""A coordinator before 0.4 expands at most 32 KiB, and accepts no node with more than 64 sources. So only a node with
+more sources can be sure that its coordinator expands longer heartbeats.
+"""
 _MEMORY_LEVEL: Final = 4
 """zlib's default takes longer to clear its tables than to compress a heartbeat."""
 

@@ -70,12 +70,6 @@ def test_the_long_heartbeat_of_a_node_with_many_sources_is_compressed():
     assert expand_heartbeat(delta, keyframe) == later
 
 
-def test_a_node_that_an_old_coordinator_accepts_sends_a_long_heartbeat_in_full():
-    writer = DeltaWriter(64)
-    assert len(encode(writer.compress(silent_hall(64, 4, 60.0)))) > 32 * 1024
-    assert isinstance(writer.compress(silent_hall(64, 4, 70.0)), Heartbeat)
-
-
 @pytest.mark.parametrize(
     "content",
     [bytes(10 * MAX_KEYFRAME_BYTES), encode(Goodbye("pi-1", "n1")), b"nonsense"],
