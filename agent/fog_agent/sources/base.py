@@ -61,6 +61,8 @@ class Example(NamedTuple):
     """Why the photo or frame shows nothing, if so. There are no inputs if it cannot even be decoded."""
     part: int = 0
     """The part's number, counted from 1, if the camera gives one frame for each."""
+    spans_restart: bool = False
+    """Whether the window may have rows from before a restart. Rows are missing between, so it must teach nothing."""
 
 
 class MachineHealth(NamedTuple):

@@ -16,12 +16,16 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
+from fog_agent.sources.folder_log import FolderLog
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
 from fog_learning.data.system_folders import is_system_name
 
 RECENT_FILES: Final = 32
 OTHER_FILES_PER_POLL: Final = 200
 MAX_CLOCK_LEAD_NS: Final = 60 * 10**9
+MAX_MISSED_PHOTOS: Final = 1000
+MAX_MISSED_AGE_NS: Final = 3600 * 10**9
+"""Of the photos that came while the node was down, only so many are answered, and none older than this."""
 MOVE_S: Final = 10.0
 """A move may show in its two folders at different polls."""
 TIMESTAMP_STEP_S: Final = 2.0
@@ -44,7 +48,12 @@ def file_stamp(status: os.stat_result) -> int:
 class FolderIndex:
     """Knows the photos under `root` by their relative paths. It follows no link, and skips system names."""
 
-    def __init__(self, root: str, on_fault: Callable[[str, str], None]) -> None:
+    def __init__(self, root: str, on_fault: Callable[[str, str], None], log: FolderLog | None = None) -> None:
+        self._log = log
+        self.missed: dict[str, float] = {}
+        """When each photo came that the latest poll has reported from the time before the start."""
+        self.left_out = 0
+        """The number of such photos that were too many or too old."""
         self._root = root
         self._on_fault = on_fault
         self._identity: tuple[int, int] | None = None
@@ -73,17 +82,23 @@ class FolderIndex:
             self._look_at(path, changed)
         latest = heapq.nlargest(RECENT_FILES, changed, key=changed.__getitem__)
         self.recent = list(dict.fromkeys(latest + self.recent))[:RECENT_FILES]
+        is_new_mount = identity != self._identity
+        missed = self._missed(changed) if is_new_mount else {}
+        self.missed = {path: at_ns / 1e9 for path, at_ns in missed.items()}
         if is_first_poll:
             changed = {}
-        elif identity != self._identity:
+        elif is_new_mount:
             # When a share is mounted here, only a file's time tells whether it is new. One from the future shows that
             # this machine's clock is behind.
             until_ns = time.time_ns() + MAX_CLOCK_LEAD_NS
             changed = {path: at_ns for path, at_ns in changed.items() if self._old_until_ns <= at_ns <= until_ns}
+        changed |= missed
         self._identity = identity
         self._gone = {stamp: left_at for stamp, left_at in self._gone.items() if now - left_at < MOVE_S}
         changed = {path: at_ns for path, at_ns in changed.items() if not self.has_moved(path)}
         self._unread.update(changed)
+        if self._log is not None and (is_new_mount or self._log.is_full):
+            self._log.replace(self._done_stamps, is_empty=not any(each.photos for each in self._folders.values()))
         if any(folder.photos for folder in self._folders.values()):
             self._old_until_ns = polled_at_ns
         return sorted(changed, key=lambda path: (changed[path], path))
@@ -99,6 +114,31 @@ class FolderIndex:
         parent, _, name = path.rpartition(os.sep)
         if parent in self._folders:
             self._folders[parent].photos[name] = stamp
+
+    def _missed(self, present: dict[str, int]) -> dict[str, int]:
+        if self._log is None:
+            return {}
+        stamps = dict(self._stamps())
+        paths = self._log.missed({path: (stamps.get(path), at_ns) for path, at_ns in present.items()})
+        # A node that has just booted may be behind the file server's clock.
+        since_ns = max([time.time_ns(), *map(present.__getitem__, paths)]) - MAX_MISSED_AGE_NS
+        newest = heapq.nlargest(MAX_MISSED_PHOTOS, paths, key=lambda path: (present[path], path))
+        missed = {path: present[path] for path in newest if present[path] >= since_ns}
+        if left_out := len(paths) - len(missed):
+            self.left_out += left_out
+            self._on_fault(
+                "missed_photos",
+                f"{left_out} of the {len(paths)} photos that came while the model was down are left out; "
+                f"only the newest {MAX_MISSED_PHOTOS} of the last hour are answered",
+            )
+        return missed
+
+    def _stamps(self) -> Iterator[tuple[str, int]]:
+        for path, folder in self._folders.items():
+            yield from ((os.path.join(path, name), stamp) for name, stamp in folder.photos.items() if stamp is not None)
+
+    def _done_stamps(self) -> Iterator[int]:
+        return (stamp for path, stamp in self._stamps() if path not in self._unread and stamp not in self.queued)
 
     def _walk(self, root_status: os.stat_result, now: float, changed: dict[str, int]) -> None:
         visited: dict[str, _Folder] = {}

@@ -1,4 +1,4 @@
-"""A folder into which a camera drops photos, as a source. Each photo that arrives after the start is read once."""
+"""A folder into which a camera drops photos, as a source. Each that arrives after the first start is read once."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.base import MAX_UNUSABLE_PHOTOS, Example, Photo
 from fog_agent.sources.blank_pictures import HALF_COPIED, is_half_copied, may_be_blank, photo_problem
 from fog_agent.sources.folder_index import FolderIndex, file_stamp
+from fog_agent.sources.folder_log import FolderLog
 from fog_agent.sources.image_rows import WHOLE_IMAGE, jpeg_bytes, model_inputs, preview_jpeg, region_box, seen_region
+from fog_agent.sources.source_file import SourceFile
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Signature
@@ -59,6 +61,8 @@ class _Upload:
     changed_at: float = 0.0
     wait_s: float | None = None
     """How long it must stay unchanged. It is None until its content has been looked at."""
+    came_at: float | None = None
+    """When it came, if that was before the start."""
 
 
 class _Arrival(NamedTuple):
@@ -73,11 +77,14 @@ class _Arrival(NamedTuple):
 class PhotoFolder:
     """Implements `Source`. It stays live without photos, since a camera may take them only on demand."""
 
-    def __init__(self, name: str, config: SourceConfig, place: MachinePlace = MachinePlace()) -> None:
+    def __init__(
+        self, name: str, config: SourceConfig, place: MachinePlace = MachinePlace(), file: SourceFile | None = None
+    ) -> None:
         self._place = place
         self._root = config.folder
         self._region = config.region or WHOLE_IMAGE
-        self._index = FolderIndex(config.folder, self._count)
+        self._log = FolderLog(file) if file else None
+        self._index = FolderIndex(config.folder, self._count, self._log)
         self._uploads: dict[str, _Upload] = {}
         self._watcher = threading.Thread(target=self._watch, name=f"folder-{name}", daemon=True)
         self._previewing = threading.Lock()
@@ -135,7 +142,7 @@ class PhotoFolder:
                 state="connecting" if problem is None else "failed" if problem else "live",
                 problem="the folder has not been listed yet" if problem is None else problem,
                 received=self._received,
-                dropped=self._dropped,
+                dropped=self._dropped + self._index.left_out,
                 faults=dict(self._faults),
                 last_fault=self._last_fault,
             )
@@ -144,6 +151,8 @@ class PhotoFolder:
         with self._changed:
             self._closed.set()
             self._changed.notify_all()
+        if self._log is not None:
+            self._log.close()
 
     def poll(self, now: float) -> None:
         """Look for new photos once, and queue those that are complete. `start` has a thread do this."""
@@ -154,7 +163,7 @@ class PhotoFolder:
             return
         self._problem = ""
         for path in changed_paths:
-            self._uploads.setdefault(path, _Upload())
+            self._uploads.setdefault(path, _Upload(came_at=self._index.missed.get(path)))
         self._queue_complete_uploads(now)
 
     def _queue_complete_uploads(self, now: float) -> None:
@@ -165,11 +174,11 @@ class PhotoFolder:
                 if self._index.has_moved(path):
                     self._index.mark_seen(path, upload.stamp or 0)
                 else:
-                    self._queue(_Arrival(path, upload.stamp or 0, time.time(), time.monotonic()))
+                    self._queue(_Arrival(path, upload.stamp or 0, upload.came_at or time.time(), time.monotonic()))
             except FileNotFoundError:
                 pass  # it was renamed or removed while it was written
             except (OSError, BadImage) as error:
-                self._queue(_Arrival(path, upload.stamp or 0, time.time(), time.monotonic(), error))
+                self._queue(_Arrival(path, upload.stamp or 0, upload.came_at or time.time(), time.monotonic(), error))
             del self._uploads[path]
 
     def _watch(self) -> None:
@@ -204,10 +213,17 @@ class PhotoFolder:
         with self._changed:
             self._received += 1
             self._backlog.append(arrival)
-            if len(self._backlog) > MAX_BACKLOG:
-                self._index.queued.discard(self._backlog.popleft().stamp)
-                self._dropped += 1
+            oldest = self._backlog.popleft() if len(self._backlog) > MAX_BACKLOG else None
+            self._dropped += oldest is not None
             self._changed.notify_all()
+        if oldest is not None:
+            self._mark_done(oldest)
+
+    def _mark_done(self, arrival: _Arrival) -> None:
+        """This comes before the answer, so that a photo which crashes the worker does so only once."""
+        self._index.queued.discard(arrival.stamp)
+        if self._log is not None:
+            self._log.add(arrival.stamp)
 
     def _take(
         self,
@@ -230,7 +246,7 @@ class PhotoFolder:
                 if arrival.error is not None:
                     raise arrival.error
                 content = self._content(arrival.path, arrival.stamp)
-                self._index.queued.discard(arrival.stamp)
+                self._mark_done(arrival)
                 if content is not None:
                     results.append(convert(arrival, content))
                     self._unusable_in_a_row = 0
@@ -238,6 +254,7 @@ class PhotoFolder:
             except FileNotFoundError:
                 pass
             except (OSError, DataError, MemoryError) as error:
+                self._mark_done(arrival)
                 self._count_unusable(arrival.path, error)
                 self._unusable_in_a_row += 1
                 results += [report(arrival, self._last_fault)] if report else []

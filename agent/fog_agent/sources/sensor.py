@@ -22,7 +22,9 @@ from fog_agent.sources.sensor_filters import SensorFilters
 from fog_agent.sources.sensor_messages import Message
 from fog_agent.sources.sensor_payloads import MAX_PAYLOAD_BYTES
 from fog_agent.sources.sensor_state import SensorState
+from fog_agent.sources.sensor_store import SensorStore
 from fog_agent.sources.site_connections import SiteSubscription
+from fog_agent.sources.source_file import SourceFile
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.deployment import Signature
@@ -57,11 +59,15 @@ class Sensor:
         is_one_machine: bool = False,
         by_position: bool = False,
         place: MachinePlace = MachinePlace(),
+        file: SourceFile | None = None,
     ) -> None:
         self.slack_s = 0.0
         self._name = name
         self._broker_name = topics.broker
         self._state = SensorState(topics, is_one_machine, by_position, place)
+        self._store = SensorStore(file, bool(topics.time)) if file else None
+        self._working = threading.Lock()
+        """Lets `close` save the state while another thread reads."""
         self._filters = SensorFilters(topics.filters)
         self._status = self._state.status(time.monotonic())
         self._status_at = self._message_at = -inf
@@ -88,7 +94,8 @@ class Sensor:
         return self._wait_for(self._state.take_readings, timeout_s, wakes_on_change=False)
 
     def examples(self, signature: Signature, timeout_s: float, limit: int) -> Sequence[Example]:
-        self._state.set_model(signature)
+        with self._working:
+            self._state.set_model(signature)
         examples = self._wait_for(lambda: self._state.take_examples(time.monotonic(), limit), timeout_s, True)
         # A machine must be live by the time that it is answered, or its answer would be forgotten at once.
         answered = {example.details["series"]: MachineHealth("live") for example in examples if example.details}
@@ -127,16 +134,25 @@ class Sensor:
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
+        with self._working:
+            store, self._store = self._store, None
+            if store is not None:
+                self._process_inbox()
+                store.close(self._state, time.monotonic(), time.time())
         self._subscription.close()
 
     def _wait_for(self, take: Callable[[], list[T]], timeout_s: float, wakes_on_change: bool) -> list[T]:
         deadline = time.monotonic() + timeout_s
         while True:
-            self._process_inbox()
-            taken = take()
-            now = time.monotonic()
-            may_have_changed = self._status[0] != "live" if taken else now >= deadline
-            has_changed = (may_have_changed or now >= self._status_at + MIN_STATUS_GAP_S) and self._update_status(now)
+            with self._working:
+                if self._store is not None:
+                    self._store.step(self._state, time.monotonic(), time.time())
+                self._process_inbox()
+                taken = take()
+                now = time.monotonic()
+                may_have_changed = self._status[0] != "live" if taken else now >= deadline
+                is_due = may_have_changed or now >= self._status_at + MIN_STATUS_GAP_S
+                has_changed = is_due and self._update_status(now)
             with self._changed:
                 if taken or now >= deadline or self._is_closed or (wakes_on_change and (has_changed or self._is_woken)):
                     self._is_woken = False

@@ -14,9 +14,11 @@ from fog_agent.sources.base import Example, MachineHealth
 from fog_agent.sources.sensor_hexadecimal import HexText
 from fog_agent.sources.sensor_messages import MACHINE_NAME, MAX_TOPICS, Faults, MessageReader, RawReading
 from fog_agent.sources.sensor_series import Cells, EvenSeries, Made, ResampledSeries, Series, TableSeries
+from fog_agent.sources.sensor_snapshot import MachineSnapshot, SensorSnapshot
 from fog_agent.sources.sensor_values import BAD_QUALITY, MISSING_WORDS, Fields, Value, to_number, to_time
 from fog_agent.sources.sensor_watch import MachineWatch, few_names, lacks
 from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT, UNLEARNED, LearnedMachine, MachinePlace
+from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_learning.data.requests.served_columns import convert_cells, sensor_inputs
@@ -73,6 +75,10 @@ class ExampleMaker:
         self._watches: dict[str, MachineWatch] = {}
         self._columns_by_topic: dict[tuple[str, str], Collection[str]] = {}
         """The most columns that one message on each topic has had, for each series."""
+        self._snapshots: dict[str, MachineSnapshot] = {}
+        """Those of the machines that have had no reading since a restart."""
+        self._resumed_at = 0.0
+        self._resumed_columns: set[str] = set()
         self.due_at = inf
         """The monotonic time before which `advance` gives nothing."""
         self.use(signature)
@@ -82,13 +88,8 @@ class ExampleMaker:
     def can_serve(self, signature: Signature) -> bool:
         """Whether this version takes the same windows or rows, so that what has been collected stays valid."""
         first = self._first_signature
-        if signature.windows and first.windows:
-            has_same_ticks = not first.windows.resampled or first.windows.period == signature.windows.period
-            has_same_cut = has_same_ticks and first.windows.is_compatible_with(signature.windows)
-        else:
-            has_same_cut = signature.windows == first.windows
         return (
-            has_same_cut
+            _have_same_cut(first.windows or None, signature.windows or None)
             and set(signature.sensor_features) == set(first.sensor_features)
             and set(signature.columns or ()) == set(first.columns or ())
             and signature.missing_numbers == first.missing_numbers
@@ -105,8 +106,28 @@ class ExampleMaker:
         self._optional = self._names_of(signature.baselines.optional if signature.baselines else ())
         self._splits_by_id |= bool(signature.baselines and self._place.has_learned_ids(signature.baselines))
 
+    def snapshot(self, now: float) -> SensorSnapshot | None:
+        if self._windowing is None:
+            return None
+        machines = {name: each for name, watch in self._watches.items() if (each := watch.snapshot(now))}
+        self._snapshots = {
+            name: each for name, each in self._snapshots.items() if now < self._resumed_at + each.lifetime_s
+        }
+        return SensorSnapshot(
+            self._windowing, tuple(self._features), self._reader.id_path, self._splits_by_id, self._snapshots | machines
+        )
+
+    def resume(self, snapshot: SensorSnapshot, now: float) -> None:
+        if snapshot.features != tuple(self._features) or not _have_same_cut(snapshot.windowing, self._windowing):
+            return
+        self._snapshots, self._resumed_at = dict(snapshot.machines), now
+        self._reader.id_path = snapshot.id_path
+        if snapshot.splits_by_id and not self._splits_by_id:
+            self._splits_by_id = True
+            self._watches.pop("", None)
+
     def example(self, pending: Pending) -> Example:
-        time, content = pending.made
+        time, content, spans_restart = pending.made
         if self._windowing and len(content) < len(self._features):
             content = np.full((len(self._features), self._windowing.length), nan)
             content[[name in pending.watch.columns for name in self._features]] = pending.made.content
@@ -124,7 +145,7 @@ class ExampleMaker:
             tensors += self._machine_tensors(pending, content)
         keys = ("machine", "series") if self._names_machines else ("series",)
         details = dict.fromkeys(keys, pending.series) if pending.series else {}
-        return Example(time, pending.arrived_at, tuple(tensors), details)
+        return Example(time, pending.arrived_at, tuple(tensors), details, spans_restart=spans_restart)
 
     def add(self, reading: RawReading) -> list[Pending]:
         """Take a reading, and return the inputs that it completes."""
@@ -145,6 +166,11 @@ class ExampleMaker:
         is_stray = self._splits_by_id and not name and any(self._watches)
         if not cells or is_stray or (watch := self._watch(name, reading, cells)) is None:
             return []
+        if self._snapshots and not reading.retained:
+            snapshot = self._snapshots.pop(name, None)
+            if snapshot is not None and snapshot.columns == tuple(watch.columns) and not watch.inputs.count:
+                watch.resume(snapshot, reading, len(self._features))
+                self._resumed_columns.update(watch.columns if snapshot.bridges(reading.time) else ())
         if self._optional:
             cells = {column: value for column, value in cells.items() if column in watch.columns}
             lacking = [column for column in lacking if column in watch.columns]
@@ -184,6 +210,7 @@ class ExampleMaker:
 
     def restart(self) -> None:
         """Begin all windows anew, because readings were lost or their times no longer fit together."""
+        self._snapshots.clear()
         for watch in self._watches.values():
             watch.restart()
 
@@ -192,7 +219,7 @@ class ExampleMaker:
 
     def problem(self, now: float) -> str:
         """Say why the model gets no inputs, given that readings have arrived."""
-        matched = {*self._matcher.columns_by_name.values(), self._time_column}
+        matched = {*self._matcher.columns_by_name.values(), *self._resumed_columns, self._time_column}
         unmatched = [name for name in self._features if name not in matched]
         if unmatched and self.signature.input_features:
             return (
@@ -324,6 +351,10 @@ class ExampleMaker:
     def _watch(self, name: str, reading: RawReading, cells: Cells) -> MachineWatch | None:
         watches = self._watches
         unneeded = self._unneeded_columns(name, cells)
+        if (snapshot := self._snapshots.get(name)) and snapshot.bridges(reading.time):
+            unneeded = self._unneeded_columns(
+                name, cells | {key: each.value for key, each in snapshot.quantities.items()}
+            )
         replaced = None
         if self.signature.baselines and name in watches and self._columns.keys() - watches[name].columns != unneeded:
             replaced = watches.pop(name)
@@ -360,6 +391,12 @@ class ExampleMaker:
         if self._columns.keys() - cells.keys() - {self._time_column}:
             return False
         return not any(lacks(self._columns[name], value) for name, value in cells.items())
+
+
+def _have_same_cut(first: Windowing | None, second: Windowing | None) -> bool:
+    if first is None or second is None:
+        return first is second
+    return (not first.resampled or first.period == second.period) and first.is_compatible_with(second)
 
 
 def _number_tensor(spec: TensorSpec, values: Any) -> InferTensor:

@@ -113,6 +113,17 @@ class MessageReader:
         """The names of the quantities that have arrived."""
         return sorted(self._topics_by_name.keys() - self._positions)
 
+    @property
+    def id_path(self) -> str:
+        """The field that tells the machines apart, if one does."""
+        return self._finder.path if self._finder else ""
+
+    @id_path.setter
+    def id_path(self, path: str) -> None:
+        if self._finder is not None and path and not self._finder.path:
+            self._finder.path = path
+            self._latest, self._latest_count = {}, 0  # they were of several machines
+
     def set_model(self, signature: Signature) -> None:
         """Let a model's columns and classes settle what a message alone leaves open."""
         self._model_columns = frozenset(signature.sensor_features)

@@ -16,7 +16,7 @@ from fog_agent.sources.sensor_messages import Faults
 from fog_agent.sources.sensor_times import format_seconds
 from fog_common.wire.data.windows import Windowing, is_same_rate
 from fog_learning.data.requests.served_columns import format_names
-from fog_learning.data.series.stream import WindowStream
+from fog_learning.data.series.stream import Run, WindowStream
 
 JITTER_S: Final = 1.0
 """How much later than its turn a row may arrive without leaving a gap."""
@@ -36,6 +36,7 @@ class Made(NamedTuple):
 
     time: float
     content: Any
+    spans_restart: bool = False
 
 
 class Series(Protocol):
@@ -56,6 +57,14 @@ class Series(Protocol):
 
     def wait_s(self, time: float, now: float) -> float:
         """Return for how long `advance` will give nothing, if both of its arguments move on with the clock."""
+        ...
+
+    def run(self) -> Run | None:
+        """Return the rows that the next window would go on from."""
+        ...
+
+    def resume(self, run: Run, until: float, unit_s: float) -> None:
+        """Let the first row follow these, unless its time is after `until`."""
         ...
 
 
@@ -98,6 +107,12 @@ class ResampledSeries:
 
     def wait_s(self, time: float, now: float) -> float:
         return self._stream.next_window_time - time
+
+    def run(self) -> Run | None:
+        return self._stream.run()
+
+    def resume(self, run: Run, until: float, unit_s: float) -> None:
+        self._stream.resume(run, until)
 
     def _move_to(self, time: float) -> None:
         if self._time is None:
@@ -160,6 +175,13 @@ class EvenSeries:
 
     def wait_s(self, time: float, now: float) -> float:
         return inf
+
+    def run(self) -> Run | None:
+        return None if self.problem else self._stream.run()
+
+    def resume(self, run: Run, until: float, unit_s: float) -> None:
+        self._stream.resume(run, until)
+        self._set_unit(unit_s)
 
     def interrupt(self) -> None:
         """Begin the window anew, because rows may have been lost."""
@@ -260,6 +282,12 @@ class TableSeries:
 
     def wait_s(self, time: float, now: float) -> float:
         return self._due_at - now
+
+    def run(self) -> Run | None:
+        return None
+
+    def resume(self, run: Run, until: float, unit_s: float) -> None:
+        """A row needs none before it."""
 
     def _finish(self) -> list[Made]:
         has_news = bool(self._new)

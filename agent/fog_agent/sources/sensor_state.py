@@ -11,6 +11,7 @@ from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.base import Example, MachineHealth, Reading
 from fog_agent.sources.sensor_messages import Faults, Message, MessageReader
 from fog_agent.sources.sensor_readings import PlainReadings
+from fog_agent.sources.sensor_snapshot import SensorSnapshot
 from fog_agent.sources.sensor_times import format_seconds
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.deployment import Signature
@@ -43,6 +44,7 @@ class SensorState:
         self._place = place
         self.faults = Faults()
         self.dropped = 0
+        self.messages = 0
         self._topics = topics
         self._reader = MessageReader(topics, self.faults, is_one_machine, by_position)
         self._plain = PlainReadings(bool(topics.time), self.faults, by_position)
@@ -68,7 +70,18 @@ class SensorState:
         values = len(signature.sensor_features) * (signature.windows.length if signature.windows else 8)
         self._max_pending = max(1, min(MAX_PENDING, MAX_PENDING_VALUES // values))
 
+    def snapshot(self, now: float, wall_time: float) -> SensorSnapshot | None:
+        self._check_node_clock(now, wall_time)
+        return self._maker.snapshot(now) if self._maker else None
+
+    def resume(self, snapshot: SensorSnapshot, now: float, wall_time: float) -> None:
+        """Let each machine go on from before a restart, if its next reading comes soon enough."""
+        self._check_node_clock(now, wall_time)
+        if self._maker is not None:
+            self._maker.resume(snapshot, now)
+
     def receive(self, message: Message) -> None:
+        self.messages += 1
         self._check_node_clock(message.arrived_at, message.wall_time)
         for reading in self._reader.read(message):
             if self._maker is None:

@@ -109,6 +109,15 @@ class Rhythm:
         self.count += 1
         self.last_at = now
 
+    def snapshot(self) -> tuple[int, float, int]:
+        return self.count, self.usual_pause_s, self._even_pauses
+
+    def resume(self, snapshot: tuple[int, float, int], now: float) -> None:
+        """Go on as if there had been an arrival just now."""
+        self.count, pause_s, self._even_pauses = snapshot
+        self._pauses.extend([pause_s] * 2)
+        self.last_at = self._steady_since = now
+
     @property
     def is_regular(self) -> bool:
         """Whether the latest arrivals have followed a timer."""

@@ -5,18 +5,22 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from math import inf, isnan
+from math import ceil, inf, isnan
 from typing import Any, Final
+
+import numpy as np
 
 from fog_agent.sources.sensor_messages import Faults, MessageReader, RawReading
 from fog_agent.sources.sensor_series import Cells, EvenSeries, Made, Series
+from fog_agent.sources.sensor_snapshot import MachineSnapshot, QuantitySnapshot, longest_bridged_s
 from fog_agent.sources.sensor_times import MAX_LATENESS_S, Rhythm, SensorClock, format_seconds
 from fog_agent.sources.sensor_values import BAD_QUALITY, Value
 from fog_common.wire.data.windows import MAX_PERIOD_RATIO, Windowing
 from fog_common.wire.serving.deployment import ServedColumn
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import format_names
-from fog_learning.models.baseline_outputs import Array, LongWindow
+from fog_learning.data.series.stream import Run
+from fog_learning.models.baseline_outputs import MAX_RESTART_SHARE, Array, LongWindow
 
 SLACK_S: Final = 5.0
 """How much later than expected an input may be made before the source counts as silent."""
@@ -67,6 +71,8 @@ class MachineWatch:
         """The readings from the past that have come since the last live one."""
         self._old_until = inf
         self._long_window: LongWindow | None = None
+        self._resumed_row_s = 0.0
+        self._spanning_windows = 0
 
     def hold(self, topic: str, cells: Cells) -> None:
         """Take values of unknown age."""
@@ -79,6 +85,55 @@ class MachineWatch:
             if column in self.columns:
                 self.hold(quantity.topic, {column: quantity.value})
 
+    def snapshot(self, now: float) -> MachineSnapshot | None:
+        """Return None if there is nothing to go on from."""
+        assert self._windowing is not None
+        run, row_s, long = self._series.run(), self._row_s, self._long_window
+        if run is None or self._dead_reason or self._bad_since:
+            run = Run(-inf, np.zeros(0), 0)
+        quantities = {
+            column: QuantitySnapshot(each.topic, each.value, each.repeats, each.rhythm.snapshot())
+            for column, each in self._quantities.items()
+        }
+        snapshot = MachineSnapshot(
+            run.time,
+            self._windowing.length * row_s,
+            self._series.unit_s,
+            tuple(self.columns),
+            run.rows.tobytes(),
+            run.length,
+            quantities,
+            long.snapshot() if long and long.rows else None,
+            MAX_RESTART_SHARE * long.rows * row_s if long else 0.0,
+        )
+        is_recent = now - self.readings.last_at < snapshot.lifetime_s
+        return snapshot if is_recent and (run.length or snapshot.long_window) else None
+
+    def resume(self, snapshot: MachineSnapshot, reading: RawReading, features: int) -> None:
+        """Go on from before a restart, as far as the time of the first reading since allows."""
+        assert self._windowing is not None
+        self._resumed_row_s = snapshot.window_s / self._windowing.length
+        for column, stored in snapshot.quantities.items():
+            if column not in self._quantities and snapshot.bridges(reading.time):  # a retained value is newer
+                quantity = self._quantities[column] = _Quantity(stored.value, stored.topic, repeats=stored.repeats)
+                quantity.rhythm.resume(stored.rhythm, reading.arrived_at)
+        self.restart()
+        if snapshot.bridges(reading.time):
+            rows = np.frombuffer(snapshot.rows).reshape(-1, len(self.columns))
+            until = snapshot.time + longest_bridged_s(snapshot.window_s) + 2 * self._resumed_row_s
+            self._series.resume(Run(snapshot.time, rows, snapshot.run_length), until, snapshot.unit_s)
+            self._spanning_windows = ceil(self._windowing.length / self._windowing.step)
+        if snapshot.long_window is not None:
+            long_rows, steps, time, values = snapshot.long_window
+            self._long_window = LongWindow(long_rows, self._windowing, features)
+            self._long_window.resume(steps, time, values)
+
+    @property
+    def _row_s(self) -> float:
+        """It is measured if the rows of training had no times."""
+        assert self._windowing is not None
+        return self._windowing.period * self._series.unit_s or self._resumed_row_s or self.readings.usual_pause_s
+
     def history(self, long_rows: int, time: float, window: Array) -> Array:
         """Take the next window that the model is asked about, and return the features of the long window."""
         assert self._windowing is not None
@@ -86,7 +141,9 @@ class MachineWatch:
             earlier, self._long_window = self._long_window, LongWindow(long_rows, self._windowing, len(window))
             if earlier is not None:
                 self._long_window.take_over(earlier)
-        return self._long_window.add(time / self._series.unit_s, window)
+        unit_s = self._series.unit_s
+        self._long_window.bridge(time / unit_s, self._row_s / unit_s)
+        return self._long_window.add(time / unit_s, window)
 
     def add(self, reading: RawReading, cells: Cells, absent: Cells, max_old: int) -> list[Made]:
         """Return the inputs that a reading completes. `absent` has a missing value for each column that it lacks."""
@@ -195,6 +252,9 @@ class MachineWatch:
         if not made or self._dead_reason or self._bad_since:
             return []
         self.inputs.record(arrived_at)
+        if count := min(self._spanning_windows, len(made)):
+            self._spanning_windows -= count
+            return [item._replace(spans_restart=True) for item in made[:count]] + made[count:]
         return made
 
     def _record_arrival(self, topic: str, cells: Cells, arrived_at: float) -> None:

@@ -18,6 +18,8 @@ MAX_OFFSET: Final = 1e40
 MAX_BUCKETS: Final = 128
 MAX_GAP_SHARE: Final = 0.05
 """A long window goes on across a gap of this share of its length."""
+MAX_RESTART_SHARE: Final = 0.5
+"""The same for a restart, in which the machine is taken to have done what it did one long window earlier."""
 
 
 def window_features(windows: Array) -> Array:
@@ -62,10 +64,37 @@ class LongWindow:
         self._step = windowing.step
         self._bucket_steps = max(1, ceil(rows / self._step / MAX_BUCKETS))
         self._buckets = np.zeros((max(1, round(rows / self._step / self._bucket_steps)), 2, quantities))
-        self._max_gap = max(MAX_GAP_SHARE * rows, windowing.length + 2 * self._step) * windowing.period or inf
+        self._max_gap_rows = max(MAX_GAP_SHARE * rows, windowing.length + 2 * self._step)
+        self._max_gap = self._max_gap_rows * windowing.period or inf
         self._unknown = self._features = np.full(2 * quantities, np.nan)
         self._steps = 0
         self._time = -inf
+        self._is_resumed = False
+
+    def snapshot(self) -> tuple[int, int, float, bytes]:
+        """Return `rows`, and what `resume` takes."""
+        used = ceil(self._steps / self._bucket_steps)
+        return self.rows, self._steps, self._time, self._features.tobytes() + self._buckets[:used].tobytes()
+
+    def resume(self, steps: int, time: float, values: bytes) -> None:
+        self._features, buckets = np.split(np.frombuffer(values), [len(self._unknown)])
+        self._buckets.flat[: len(buckets)] = buckets
+        self._steps, self._time, self._is_resumed = steps, time, True
+
+    def bridge(self, time: float, period: float) -> None:
+        """Go on at `time` after a restart. The oldest rows stand in for the lost ones, so the cycles stay whole."""
+        if not self._is_resumed:
+            return
+        self._is_resumed = False
+        lost_rows = (time - self._time) / period - self._step
+        newest, place = divmod(self._steps, self._bucket_steps)
+        if newest >= len(self._buckets) and -self._step < lost_rows <= MAX_RESTART_SHARE * self.rows:
+            complete = (newest + np.arange(bool(place), len(self._buckets))) % len(self._buckets)
+            lost = max(0, round(lost_rows / self._step / self._bucket_steps))
+            self._buckets[complete] = np.roll(self._buckets[complete], -lost, 0)
+            self._time = time
+        elif not 0 < time - self._time <= self._max_gap_rows * period:
+            self._steps, self._features = 0, self._unknown
 
     def take_over(self, earlier: LongWindow) -> None:
         """Go on with the rows of one whose length differs a little, as it does after a refit."""
@@ -77,6 +106,7 @@ class LongWindow:
         places = np.arange(len(self._buckets)) * len(steps) // len(self._buckets)
         self._buckets = steps[places] * self._bucket_steps
         self._steps, self._time, self._features = len(places) * self._bucket_steps, earlier._time, earlier._features
+        self._is_resumed = earlier._is_resumed
 
     def add(self, time: float, window: Array) -> Array:
         """Take the next short window, and return the features. `time` is in the unit of the model's period."""

@@ -76,7 +76,7 @@ class LearningRecorder:
             self._signature = signature
             for example in examples:
                 machine = self._machines.get((source, printable(example.details.get("series", ""), MAX_NAME_CHARS)))
-                if machine and not (example.problem or machine.is_over(time)):
+                if machine and not (example.problem or example.spans_restart or machine.is_over(time)):
                     machine.sampler.add(example.time, arrays_in(example), signature)
 
     def save(self, time: float, at: float, is_last: bool = False) -> None:

@@ -182,7 +182,7 @@ class WatchedMachine:
         if not finding.is_bad:
             self._held.clear()
         elif self._rules.keeps_evidence and observer.kind == "anomaly" and is_sampled(observer.signature):
-            self._held.append((example, finding.ratio))
+            self._held.extend([] if example.spans_restart else [(example, finding.ratio)])
         if not self._hold_s:
             self._filter.forget()
         if not self._hold_s or self._filter.event(answer._replace(fields={"anomaly": finding.is_bad}), self._hold_s):

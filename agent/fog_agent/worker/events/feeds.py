@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -34,7 +35,14 @@ class Feeds:
                 config.kind,
                 plan,
                 worker,
-                partial(open_source, name, config, setup.brokers, place=setup.machine_place(name, is_only_source)),
+                partial(
+                    open_source,
+                    name,
+                    config,
+                    setup.brokers,
+                    place=setup.machine_place(name, is_only_source),
+                    file=_source_file(setup, name),
+                ),
                 partial(_open_publisher, setup, model, name, plan) if plan.events else None,
                 reports_counts="class_counts" not in setup.withhold and not setup.privacy_budgets,
                 machines=KnownMachines(
@@ -81,6 +89,16 @@ class Feeds:
         has_changed = states != self._reported_states
         self._reported_states = states
         return StateReport(replace(report.state, sources=sources), report.urgent or (has_changed and not metered))
+
+
+def _source_file(setup: WorkerSetup, source: str) -> Path | None:
+    """Return where a source keeps what outlasts a restart. A node that keeps no evidence keeps no windows either."""
+    file = Path(setup.state_dir, "jobs", setup.job, "sources", source)
+    if setup.sources[source].traits.gives == "photos" or setup.alarms is None or setup.alarms.evidence_days:
+        return file
+    with suppress(OSError):
+        file.unlink()
+    return None
 
 
 def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: FeedPlan) -> EventPublisher:

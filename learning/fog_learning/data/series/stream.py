@@ -20,6 +20,15 @@ class Window(NamedTuple):
     values: np.ndarray[Any, Any]
 
 
+class Run(NamedTuple):
+    """The latest rows of a stretch without a gap, of shape (rows, features), and the time of the last."""
+
+    time: float
+    rows: np.ndarray[Any, Any]
+    length: int
+    """That of the whole stretch, which decides when the next window is due."""
+
+
 class WindowStream:
     """Collects the readings of one series, which must come in the order of their times.
 
@@ -39,6 +48,8 @@ class WindowStream:
         self._rows: deque[list[float]] = deque(maxlen=windowing.length)
         self._run_length = 0
         self._last_row_time = -inf
+        self._earlier: Run | None = None
+        self._earlier_until = inf
 
     @property
     def late_readings(self) -> int:
@@ -72,6 +83,15 @@ class WindowStream:
         first_row = self._run_length + 1 - self._windowing.length
         return self._resampler.completion_time(1 + (-first_row if first_row < 0 else -first_row % self._windowing.step))
 
+    def run(self) -> Run | None:
+        if not self._run_length:
+            return self._earlier
+        return Run(self._last_row_time, np.array(self._rows, np.float64)[-self._run_length :], self._run_length)
+
+    def resume(self, run: Run, until: float) -> None:
+        """Let the next complete row continue the run of an earlier stream, unless its time is after `until`."""
+        self._earlier, self._earlier_until = run, until
+
     def _append_resampled(self, rows: list[Row]) -> list[Window]:
         return [window for row in rows for window in self._append(row.tick * self._windowing.period, row.values)]
 
@@ -98,6 +118,11 @@ class WindowStream:
         if not all(map(isfinite, row)):
             self._run_length = 0
             return []
+        if self._earlier is not None:
+            if time <= self._earlier_until:
+                self._rows.extend(self._earlier.rows.tolist())
+                self._run_length = self._earlier.length
+            self._earlier = None
         self._rows.append(row)
         self._run_length += 1
         first_row = self._run_length - self._windowing.length
