@@ -16,6 +16,7 @@ from fog_agent.shared.source_config import SensorTopics, SourceConfig
 from fog_agent.sources.base import Example, MachineHealth, SensorHealth
 from fog_agent.worker.alarms.service import AlarmService
 from fog_agent.worker.events.messages import Answer
+from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import Sensitivity
 from fog_common.bus.base import BrokerConfig
 from fog_common.wire.api.requests import ListAlarms, ListMachines, ReadAttention
@@ -47,7 +48,7 @@ class Pumps:
         self.scores = dict.fromkeys(names, 0.1)
         self.cause = "flow"
         self.events = {}
-        self.sensitivity, self.on_answers = Sensitivity(), None
+        self.sensitivity, self.on_answers, self.roles = Sensitivity(), None, SourceRoles()
 
     def condition(self):
         health = {
@@ -153,10 +154,7 @@ class WatchedWorld(ServingWorld):
         self.told = []
         """The titles of the messages."""
         patch.setattr(Notifier, "add", lambda _, notice: self.told.append(notice.title))
-        self.watching = {
-            name: WatchingNode(self.nodes[name], folder / name, *machines)
-            for name, machines in (("node-1", "ab"), ("node-2", "c"))
-        }
+        self.watching = self._make_nodes(patch, folder)
         names = [*self.watching, *["node-3"] * withholding]
         self.reports = {name: (live_source(name, "pump", kind="mqtt", events=None),) for name in names}
         report_sources(patch, self.reports)
@@ -178,6 +176,12 @@ class WatchedWorld(ServingWorld):
             self.add_model(signature=PUMP_MODEL), method={"name": "serve", "sources": ["pump"]}, nodes={"select": {}}
         )
         self.wait(10.0)
+
+    def _make_nodes(self, patch, folder):
+        return {
+            name: WatchingNode(self.nodes[name], folder / name, *machines)
+            for name, machines in (("node-1", "ab"), ("node-2", "c"))
+        }
 
     def node_of(self, machine):
         return next(each for each in self.watching.values() if machine in each.pumps.scores)

@@ -16,8 +16,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from blake3 import blake3
 
 from fog_agent.shared.state_files import encode_state, read_state
+from fog_common.bus.tls import is_loopback
 from fog_common.compat.version import version
 from fog_common.crypto.aes_support import has_aes
 from fog_common.energy.battery import battery_folder
@@ -28,6 +30,7 @@ from fog_common.system.sysfs import parse_int, read_int, read_string
 from fog_common.telemetry.node_speed import NodeSpeed, speed_facts
 from fog_common.wire.control.messages import Profile
 from fog_common.wire.serving.sources import can_announce
+from fog_common.wire.serving.takeover import NamedSource
 from fog_common.wire.versions import MIN_PEER_VERSION
 
 if TYPE_CHECKING:  # a worker starts sooner without it
@@ -81,6 +84,7 @@ def measure_profile(
         labels=config.labels,
         sources={name: source.kind for name, source in config.sources.items()} or msgspec.UNSET,
         source_topics={name: filters for name, filters in topics.items() if can_announce(filters)} or msgspec.UNSET,
+        named_sources=_named_sources(config, root) or msgspec.UNSET,
         event_brokers=tuple(name for name, broker in config.brokers.items() if broker.publish_under) or msgspec.UNSET,
         evidence_viewers=msgspec.UNSET if config.policy.alarms is None else config.policy.capture.labellers,
         links=dict(config.links),
@@ -109,6 +113,17 @@ def _read_certificate(config: AgentConfig) -> bytes:
     if config.identity is None:
         return b""
     return read_certificate_der(config.identity.certificate, "identity.certificate")
+
+
+def _named_sources(config: AgentConfig, root: Path) -> dict[str, NamedSource]:
+    named = {name: NamedSource(source.machine) for name, source in config.sources.items() if source.machine}
+    for name, source in config.sources.items():
+        if source.mqtt is not None and source.names_machines:
+            broker = config.brokers[source.mqtt.broker].connection()
+            host = machine_id(root) or config.node if is_loopback(broker.host) else broker.host.lower()
+            origin = msgspec.msgpack.encode((host, broker.port, sorted(source.mqtt.filters)))
+            named[name] = NamedSource(origin=blake3(origin).hexdigest(6))
+    return named
 
 
 def machine_id(root: Path = Path("/")) -> str:

@@ -67,6 +67,8 @@ class PeriodState(Struct, frozen=True):
     count: int = 0
     size_bytes: int = 0
     is_complete: bool = False
+    is_paused: bool = False
+    """Another node has the machine, so no refit learns from these rows."""
 
 
 _decode_entry = msgspec.msgpack.Decoder(Entry).decode
@@ -121,7 +123,7 @@ class LessonStore:
         machine = (state or entries[-1]).machine
         recording = (
             None
-            if state is None
+            if state is None or state.is_paused
             else PeriodRecording(state.period, state.is_complete, state.count, partial(self.parts, machine))
         )
         return MachineData(machine.place, machine.series, lessons, recording)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from fog_common.wire.serving.deployment import Signature
@@ -122,4 +122,17 @@ class WakeableSource(Source, Protocol):
 
     def wake(self) -> None:
         """Make the present or the next call of `examples` return."""
+        ...
+
+
+@runtime_checkable
+class ListeningSource(Source, Protocol):
+    """A source that stays open for the machines that another node watches. Its only machine has the empty name."""
+
+    def stand_by(self, machines: Collection[str]) -> None:
+        """Give no examples of these machines, and of all others again."""
+        ...
+
+    def heard(self) -> Collection[str]:
+        """Return those of them from which a message has come."""
         ...

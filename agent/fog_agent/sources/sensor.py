@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from math import inf
 from typing import Final, TypeVar
 
@@ -21,6 +21,7 @@ from fog_agent.sources.base import Example, MachineHealth, Reading, SensorHealth
 from fog_agent.sources.sensor_filters import SensorFilters
 from fog_agent.sources.sensor_messages import Message
 from fog_agent.sources.sensor_payloads import MAX_PAYLOAD_BYTES
+from fog_agent.sources.sensor_standby import StandbyMessages
 from fog_agent.sources.sensor_state import SensorState
 from fog_agent.sources.sensor_store import SensorStore
 from fog_agent.sources.site_connections import SiteSubscription
@@ -35,7 +36,6 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MAX_INBOX_BYTES: Final = 16 << 20
-MESSAGE_OVERHEAD_BYTES: Final = 300
 MIN_STATUS_GAP_S: Final = 0.5
 LIVE_WAIT_S: Final = 2.5
 QUIET_SHARE: Final = 0.1
@@ -44,7 +44,7 @@ MAX_UNREAD_MESSAGES: Final = 256
 
 
 class Sensor:
-    """A `WakeableSource` of readings.
+    """A `WakeableSource` and `ListeningSource` of readings.
 
     Raises:
         ConfigError: A file with a password or a certificate cannot be read.
@@ -77,6 +77,7 @@ class Sensor:
         self._inbox: list[Message | float] = []
         """The messages that wait, and among them the monotonic times at which the connection came back."""
         self._inbox_bytes = 0
+        self._standby = StandbyMessages(topics)
         self._lost = 0
         self._received = 0
         self._is_connected = False
@@ -96,6 +97,7 @@ class Sensor:
     def examples(self, signature: Signature, timeout_s: float, limit: int) -> Sequence[Example]:
         with self._working:
             self._state.set_model(signature)
+            self._standby.set_model(signature)
         examples = self._wait_for(lambda: self._state.take_examples(time.monotonic(), limit), timeout_s, True)
         # A machine must be live by the time that it is answered, or its answer would be forgotten at once.
         answered = {example.details["series"]: MachineHealth("live") for example in examples if example.details}
@@ -124,6 +126,20 @@ class Sensor:
                 last_fault=self._state.faults.last,
             )
         return SensorHealth(**asdict(health), machines=self._machines) if self._machines else health
+
+    def stand_by(self, machines: Collection[str]) -> None:
+        with self._working:
+            self._process_inbox()
+            with self._changed:
+                earlier, self._standby.machines = {*self._standby.machines}, machines
+                self._state.forget(earlier.symmetric_difference(machines))
+                for name in earlier.difference(machines):
+                    self._inbox += self._standby.take(name, time.monotonic(), time.time())
+            self._update_status(time.monotonic())
+
+    def heard(self) -> Collection[str]:
+        with self._changed:
+            return {*self._standby.heard}
 
     def wake(self) -> None:
         with self._changed:
@@ -210,8 +226,7 @@ class Sensor:
     def _on_event(self, event: BusEvent) -> None:
         with self._changed:
             if isinstance(event, Received):
-                self._add_message(event)
-                if self._messages_may_wait and len(self._inbox) < MAX_UNREAD_MESSAGES:
+                if not self._add_message(event):
                     return
             elif isinstance(event, Connected):
                 if self._was_connected:
@@ -220,6 +235,7 @@ class Sensor:
                 self._connection_problem = self._refusal(event.refused)
             elif isinstance(event, Disconnected):
                 self._is_connected = False
+                self._standby.clear()
                 reason = event.reason.replace("broker.password", "its password_file")
                 self._connection_problem = reason.replace("broker.", f"brokers.{self._broker_name}.")
             else:
@@ -227,19 +243,27 @@ class Sensor:
             self._is_woken |= not isinstance(event, Received)
             self._changed.notify()
 
-    def _add_message(self, event: Received) -> None:
-        if self._filters.is_copy(event.topic, event.payload, time.monotonic()):
-            return
-        self._received += 1
-        self._message_at = time.monotonic()
+    def _add_message(self, event: Received) -> bool:
+        """Return whether the reading thread must wake."""
+        now = time.monotonic()
+        if self._filters.is_copy(event.topic, event.payload, now):
+            return False
         payload = event.payload[: MAX_PAYLOAD_BYTES + 1]  # enough to tell that it is too large
-        size = len(payload) + len(event.topic) + MESSAGE_OVERHEAD_BYTES
-        if self._inbox_bytes + size > MAX_INBOX_BYTES:
+        message = Message(event.topic, payload, event.retain, now, time.time())
+        if self._standby.machines:
+            heard_before = len(self._standby.heard)
+            if self._standby.keep(message):
+                self._is_woken |= len(self._standby.heard) > heard_before
+                return self._is_woken
+        self._received += 1
+        self._message_at = now
+        if self._inbox_bytes + message.size > MAX_INBOX_BYTES:
             # All go at once, so that those which follow have no holes and can still fill a window.
             self._lost += len(self._inbox)
             self._inbox, self._inbox_bytes = [], 0
-        self._inbox.append(Message(event.topic, payload, event.retain, self._message_at, time.time()))
-        self._inbox_bytes += size
+        self._inbox.append(message)
+        self._inbox_bytes += message.size
+        return not self._messages_may_wait or len(self._inbox) >= MAX_UNREAD_MESSAGES
 
     def _refusal(self, filters: Sequence[str]) -> str:
         if not filters:

@@ -214,6 +214,9 @@ class ExampleMaker:
         for watch in self._watches.values():
             watch.restart()
 
+    def forget(self, machines: Collection[str]) -> None:
+        self._watches = {name: each for name, each in self._watches.items() if {"", name}.isdisjoint(machines)}
+
     def is_live(self, now: float) -> bool:
         return any(watch.is_live(now) for watch in self._watches.values())
 

@@ -19,6 +19,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_MACHINE_CHARS, MAX_PROBLEM_CHARS
 from fog_common.wire.text import printable
 
+MESSAGE_OVERHEAD_BYTES: Final = 300
 MAX_TOPICS: Final = 2048
 MAX_NAMES: Final = 8192
 MAX_ID_FIELDS: Final = 16
@@ -51,6 +52,11 @@ class Message(NamedTuple):
     retained: bool
     arrived_at: float
     wall_time: float
+
+    @property
+    def size(self) -> int:
+        """About the bytes that it takes in memory."""
+        return len(self.payload) + len(self.topic) + MESSAGE_OVERHEAD_BYTES
 
 
 class RawReading(NamedTuple):

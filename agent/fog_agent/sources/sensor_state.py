@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -115,6 +115,12 @@ class SensorState:
         self.faults.add("flood", "messages came faster than they were read, and the oldest were dropped")
         if self._maker is not None:
             self._maker.restart()
+
+    def forget(self, machines: Collection[str]) -> None:
+        """Drop the windows of these machines. The empty name stands for all."""
+        if self._maker is not None:
+            self._maker.forget(machines)
+        self._has_delivered &= "" not in machines
 
     def take_readings(self) -> list[Reading]:
         readings, self._readings = self._readings, []

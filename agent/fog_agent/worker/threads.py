@@ -336,6 +336,7 @@ class Worker:
             case Assign(desired):
                 self._share.expected_bytes = desired.memory_bytes
                 core.on_assign(now, desired)
+                self._set_machine_roles()
                 if self.monitor is not None:
                     self.monitor.wake()
             case Throttle(duty, reason):
@@ -626,6 +627,7 @@ class Worker:
             from fog_agent.worker.events.feeds import Feeds
 
             self._feeds = Feeds(self, self._setup, deployment.model, serving_settings)
+            self._set_machine_roles()
             if self._setup.alarms is not None:
                 from fog_agent.worker.alarms.service import AlarmService
 
@@ -639,6 +641,10 @@ class Worker:
                 )
                 self._alarms.start()
             self._feeds.start(self._on_source_changed)
+
+    def _set_machine_roles(self) -> None:
+        if self._feeds is not None and self.core.desired is not None and (deployment := self.core.desired.deployment):
+            self._feeds.set_roles(deployment.machine_roles or {})
 
     def _on_source_changed(self) -> None:
         self._inbox.put(SourceChanged())

@@ -10,14 +10,14 @@ from math import inf
 from typing import Final
 
 from fog_common.wire.api.states import OFFLINE
-from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport, WatchReport
+from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport, Episode, WatchReport
 from fog_common.wire.text import duration_words, format_list
 from fog_coordinator.alarms import machine_table, notifier, records, watch_table
 from fog_coordinator.alarms.machine_states import WATCHED_STATES, Condition, MachineStates
 from fog_coordinator.alarms.machine_table import MachineTable, Watch
 from fog_coordinator.alarms.node_settings import NodeSettings
 from fog_coordinator.alarms.notifier import Notifier
-from fog_coordinator.alarms.records import AlarmRecord, AlarmRecords
+from fog_coordinator.alarms.records import AlarmRecord, AlarmRecords, Witness
 from fog_coordinator.alarms.verdicts import Verdicts
 from fog_coordinator.alarms.watch_table import WatchTable
 from fog_coordinator.fleet.fleet_state import FleetState
@@ -42,7 +42,7 @@ class AlarmController:
             return (body for _, body in tables.get(table, []))
 
         self._effects = effects = fleet_state.effects
-        self._nodes = fleet_state.node_table
+        self._nodes, self._jobs = fleet_state.node_table, fleet_state.job_table
         self._wall_clock = wall_clock
         self.records = AlarmRecords(rows(records.TABLE), effects)
         self.table = MachineTable(rows(machine_table.TABLE), effects)
@@ -56,6 +56,8 @@ class AlarmController:
         self._suspected_since: dict[tuple[str, str, str], float] = {}
         """By kind, machine and model, what becomes an alarm if it lasts."""
         self._orphaned_since: dict[int, float] = {}
+        self._alarmed_at: dict[tuple[str, str], float] = {}
+        """By machine and model, when each alarm that goes on was last confirmed by a report."""
         self._asked: dict[str, int] = {}
         self._next_sweep_at = self._next_ask_at = 0.0
         self._next_prune_at: float | None = None
@@ -82,7 +84,8 @@ class AlarmController:
                 if episode.machine.source in sources and (episode.machine, episode.kind) not in unmissed:
                     machine = episode.machine.full_name(node.node, node.profile.site)
                     periods = self.watches.periods.get(episode.model, {}) if self.watches.running(episode.model) else {}
-                    self.records.add_episode(node.node, node.profile.site, episode, time, periods.get(machine))
+                    witness = self._witness(node, episode, self._alarmed_at.get((machine, episode.model), time))
+                    self.records.add_episode(node.node, node.profile.site, episode, time, periods.get(machine), witness)
             self._announce(time)
             self.notifier.send_due(now)
         outdated = (each for each in workers.values() if not self.settings.are_applied(time, node.node, each))
@@ -110,6 +113,11 @@ class AlarmController:
             report = self.states.reports.get((watch.job, watch.node))
             is_behind = report is not None and report.has_more and condition.state in WATCHED_STATES
             by_machine.setdefault((watch.machine, watch.model), set()).add("unknown" if is_behind else condition.state)
+        ongoing = ((each.machine, each.model) for each in self.records.recent.values() if each.ended_at is None)
+        time, earlier = self.unix_time(now), self._alarmed_at
+        self._alarmed_at = {
+            key: time if "alarm" in by_machine.get(key, ()) else earlier.get(key, time) for key in ongoing
+        }
         self._raise_alarms(now, conditions, by_machine)
         self._end_alarms(now, by_machine, {watch.node for watch, each in conditions.items() if each.state == "unknown"})
         self._announce(self.unix_time(now))
@@ -146,6 +154,11 @@ class AlarmController:
                 watch = self.watches.running(each.model)
                 if watch and watch.job == each.job and each.machine not in self.watches.periods.get(each.model, ()):
                     self.watches.begin_period(each.model, each.machine, time, watch.learning_s)
+
+    def _witness(self, node: Node, episode: Episode, alarmed_at: float) -> Witness | None:
+        entry = self._jobs.serving_entry(episode.model)
+        machine = self.states.shared_machine(entry.job.id, node.profile.site, episode.machine) if entry else None
+        return None if machine is None else Witness(machine.node == node.node, alarmed_at)
 
     def _send(self, node: Node, receipt: AlarmReceipt) -> None:
         self._effects.emit(SendToNode(node.node, node.profile.site, receipt))

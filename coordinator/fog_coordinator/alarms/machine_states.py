@@ -29,19 +29,21 @@ from fog_coordinator.alarms.machine_table import MachineTable, Watch
 from fog_coordinator.placement.node_selection import matching_nodes
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobTable
-from fog_coordinator.state.jobs.source_reports import MAX_REPORT_AGE_S, sources_on
+from fog_coordinator.state.jobs.source_reports import MAX_REPORT_AGE_S, role_states, sources_on
 from fog_coordinator.state.jobs.worker_reports import READY, worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_coordinator.state.serving.machines import MachineKey, SharedMachine
 
 RESTART_GRACE_S: Final = 60.0
 LOADING_GRACE_S: Final = 900.0
-WATCHED_STATES: Final = frozenset(("alarm", "unsettled", "unlearned", "watched", "normal", "withheld"))
+WATCHED_STATES: Final = frozenset(("alarm", "unsettled", "unlearned", "partial", "watched", "normal", "withheld"))
 
 _REASONS: Final[dict[str, str]] = {
     "unwatched": "its source gives the model nothing",
     "unsettled": "its answers waver between normal and alarm",
     "unlearned": "the model has not learned it, and judges it by the fleet's baseline; record it and train again",
+    "partial": "it is partly watched, until its long window has filled",
     "starting": "the model waits for its first input",
     "watched": "the model runs, but has not lately said whether it is good",
 }
@@ -91,7 +93,8 @@ class MachineStates:
                     counts[machine.source] += 1
                     self._add_watch(job, node, machine)
             # A source stands for its machines only until they have names.
-            for unnamed in {MachineId(machine.source) for machine in machines} - machines.keys():
+            wholes = {MachineId(machine.source, name) for machine in machines for name in ("", machine.name)}
+            for unnamed in wholes - machines.keys():
                 if unnamed in known:
                     self._table.remove_watch(known[unnamed])
 
@@ -99,10 +102,12 @@ class MachineStates:
         """Follow the jobs, and return the condition of each machine."""
         running = [entry.job for entry in self._jobs.placed if entry.job.state == RUNNING and entry.job.source_names]
         for job in running:
+            self._follow_moves(job)
             for node in self._wanted_nodes(job):
                 known = {machine.source for machine in self._table.watches.get((job.id, node.node), ())}
                 for source in sorted(sources_on(job, node).keys() - known):
-                    self._add_watch(job, node, MachineId(source))
+                    if not self._is_shared(job, node, source):
+                        self._add_watch(job, node, MachineId(source))
         conditions = {watch: self._condition(now, watch) for watch in self._table.all_watches()}
         watched = {
             (watch.model, watch.machine) for watch, each in conditions.items() if each and each.state in WATCHED_STATES
@@ -118,7 +123,62 @@ class MachineStates:
             elif condition.state in WATCHED_STATES:
                 self._table.put_watch(replace(watch, is_forgotten=False))
         self.reports = {key: report for key, report in self.reports.items() if key in self._table.watches}
-        return kept
+        return self._once_each(kept)
+
+    def shared_machine(self, job: str, site: str, machine: MachineId) -> SharedMachine | None:
+        serving = found.serving if (found := self.job(job)) else None
+        return serving.machines.by_key.get(MachineKey(site, machine.source, machine.name)) if serving else None
+
+    def standby_nodes(self, watch: Watch) -> tuple[str, ...]:
+        """Return the other nodes that could watch the machine now."""
+        job, machine = self.job(watch.job), self.shared_machine(watch.job, watch.site, watch.id)
+        if job is None or machine is None:
+            return ()
+        return tuple(
+            node.node
+            for node in filter(None, map(self._nodes.get, sorted(machine.roles.keys() - {watch.node})))
+            if role_states(job, node).get(watch.id.source, {}).get(watch.id.name, "down") != "down" and not node.leaving
+        )
+
+    def _follow_moves(self, job: Job) -> None:
+        """Give each shared machine a row on its own node, and none on those that stand by."""
+        assert job.serving is not None
+        placement = job.serving.machines
+        if not placement.machines:
+            return
+        present, forgotten = set[MachineKey](), set[MachineKey]()
+        for watch in [watch for watch in self._table.all_watches() if watch.job == job.id]:
+            if machine := self.shared_machine(job.id, watch.site, watch.id):
+                forgotten.update([machine.key] * watch.is_forgotten)
+                present.update([machine.key] * (watch.node == machine.node))
+                if watch.node != machine.node and machine.roles.get(watch.node) != "watch":
+                    self._table.remove_watch(watch)
+            elif not watch.id.name and (node := self._nodes.get(watch.node)) and self._is_shared(job, node, watch.id.source):
+                self._table.remove_watch(watch)
+        for key, machine in placement.by_key.items():
+            if key not in present and (node := self._nodes.get(machine.node)) and key.source in sources_on(job, node):
+                self._add_watch(job, node, MachineId(key.source, key.name), key in forgotten)
+
+    def _is_shared(self, job: Job, node: Node, source: str) -> bool:
+        """Whether other rows stand for the source: those of the placed machines, or of a member that reads the same."""
+        if job.involves(node.node):
+            return job.serving is not None and bool(job.serving.machines.roles.get(node.node, {}).get(source))
+        named = (node.profile.named_sources or {}).get(source)
+        return named is not None and any(
+            (member.profile.site, (member.profile.named_sources or {}).get(source)) == (node.profile.site, named)
+            for member in filter(None, map(self._nodes.get, job.roster))
+        )
+
+    def _once_each(self, conditions: dict[Watch, Condition]) -> dict[Watch, Condition]:
+        """A machine that is moving is shown with its new node, unless only the old one watches it."""
+        best: dict[object, tuple[tuple[bool, bool], Watch]] = {}
+        for watch, condition in conditions.items():
+            machine = self.shared_machine(watch.job, watch.site, watch.id)
+            key = watch if machine is None else (watch.job, watch.site, watch.id)
+            rank = (condition.state in WATCHED_STATES, machine is not None and machine.node == watch.node)
+            if key not in best or rank > best[key][0]:
+                best[key] = (rank, watch)
+        return {watch: conditions[watch] for _, watch in best.values()}
 
     def fresh_report(self, now: float, job: str, node: Node) -> ReceivedReport | None:
         report, worker = self.reports.get((job, node.node)), node.workers.get(job)
@@ -139,10 +199,10 @@ class MachineStates:
         wanted = matching_nodes(selection, others) if selection.count is None else ()
         return [*filter(None, map(self._nodes.get, job.roster)), *wanted]
 
-    def _add_watch(self, job: Job, node: Node, machine: MachineId) -> None:
+    def _add_watch(self, job: Job, node: Node, machine: MachineId, is_forgotten: bool = False) -> None:
         if job.serving is not None:
-            kind = sources_on(job, node)[machine.source]
-            self._table.put_watch(Watch(job.id, job.serving.model, node.node, node.profile.site, machine, kind))
+            kind, site = sources_on(job, node)[machine.source], node.profile.site
+            self._table.put_watch(Watch(job.id, job.serving.model, node.node, site, machine, kind, is_forgotten))
 
     def _condition(self, now: float, watch: Watch) -> Condition | None:
         """Return None if somebody has stopped the model."""
@@ -156,7 +216,7 @@ class MachineStates:
         if watch.id.source not in (node.profile.sources or ()):
             remedy = "add it under `sources` in its agent.yaml"
             return Condition("unwatched", f"{node.node} has no source {watch.id.source}; {remedy}", 0.0)
-        if node.drain:
+        if node.drain and not (job.serving and node.node in job.serving.machines.handing_over):
             return Condition("unwatched", f"{node.node} is drained", 0.0)
         if not (node.online and self.is_connected) or node.awaits_heartbeat:
             return Condition("unknown", f"{node.node} cannot be reached")

@@ -5,13 +5,21 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from fog_common.wire.serving.alarms import MachineSettings, SignedSettings, WatchReport, WatchSettings, settings_digest
-from fog_coordinator.alarms.machine_table import MachineTable
+from fog_common.wire.serving.alarms import (
+    MachineId,
+    MachineSettings,
+    SignedSettings,
+    WatchReport,
+    WatchSettings,
+    settings_digest,
+)
+from fog_coordinator.alarms.machine_table import MachineTable, Watch
 from fog_coordinator.alarms.records import AlarmRecords
 from fog_coordinator.alarms.verdicts import Verdicts
 from fog_coordinator.alarms.watch_table import WatchTable
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.serving.machines import MachineKey
 
 
 class NodeSettings:
@@ -56,12 +64,26 @@ class NodeSettings:
                 thresholds[number] = version.card.threshold.score
         return thresholds
 
+    def _shared_watches(self, job: Job, node: str) -> dict[MachineId, Watch]:
+        """A node that stands by has the settings already, so that they hold from its first answer."""
+        if job.serving is None or node not in job.serving.machines.roles:
+            return {}
+        watches = (watch for name in job.roster for watch in self._table.watches.get((job.id, name), {}).values())
+        by_key = job.serving.machines.by_key
+        return {
+            watch.id: watch
+            for watch in watches
+            if (machine := by_key.get(MachineKey(watch.site, watch.id.source, watch.id.name))) and node in machine.roles
+        }
+
     def _content(self, time: float, job: str, node: str) -> bytes:
         machines = {}
         for machine_id, name in self._table.tuned.get(node, {}).items():
             sensitivity = self._table.sensitivity(name)
             machines[machine_id] = MachineSettings(machine_id, sensitivity.threshold, sensitivity.hold_s)
-        for machine_id, watch in self._table.watches.get((job, node), {}).items():
+        entry = self._fleet_state.job_table.get(job)
+        shared = self._shared_watches(entry.job, node) if entry is not None else {}
+        for machine_id, watch in (shared | self._table.watches.get((job, node), {})).items():
             name = watch.machine
             sensitivity = self._table.sensitivity(name)
             is_closed: dict[str, bool] = {}
@@ -82,7 +104,6 @@ class NodeSettings:
                 learning.period if learning else None,
             )
         changed = tuple(machines[each] for each in sorted(machines) if machines[each] != MachineSettings(each))
-        entry = self._fleet_state.job_table.get(job)
         thresholds = self.learned_thresholds(entry.job) if entry is not None else {}
         verdicts = self._verdicts.to_send(entry.job.serving.model, node) if entry and entry.job.serving else ()
         return msgspec.msgpack.encode(WatchSettings(changed, thresholds, verdicts))

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from heapq import nsmallest
-from typing import Any, Final
+from math import inf
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -29,6 +30,8 @@ MIN_RISE_S: Final = 60.0
 REFIT_GRACE_S: Final = 120.0
 REPORT_DELAY_S: Final = 3.0
 """How long a recurrence usually takes to reach the coordinator, including its hold time."""
+WITNESS_SLACK_S: Final = 10.0
+"""Two nodes that watch one machine see a fault begin and end within this time of each other."""
 _PROVISIONAL_TEXT: Final = "it counts as normal, unless you close it with --fault or --expected"
 _REVIEW_TEXT: Final = f"it is among the most unusual that its machine has learned; {_PROVISIONAL_TEXT}"
 
@@ -41,6 +44,15 @@ class Part(Struct, array_like=True, gc=False):
     revision: int = 0
     count: int = 0
     ended_at: float | None = None
+
+
+class Witness(NamedTuple):
+    """The node that reports an episode of a machine which other nodes name too."""
+
+    has_machine: bool
+    """Otherwise the machine has moved on, or is about to."""
+    alarmed_at: float
+    """When any node last said that the machine is in alarm."""
 
 
 class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
@@ -166,7 +178,13 @@ class AlarmRecords:
         self._effects.write(JournalRow(TABLE, (record.number,), msgspec.msgpack.encode(record)))
 
     def add_episode(
-        self, node: str, site: str, episode: Episode, time: float, period: MachinePeriod | None = None
+        self,
+        node: str,
+        site: str,
+        episode: Episode,
+        time: float,
+        period: MachinePeriod | None = None,
+        witness: Witness | None = None,
     ) -> None:
         """Take a report of an episode, which may be a repetition or overtaken. No time of it may lie after `time`."""
         causes = tuple(printable(cause) for cause in episode.causes)
@@ -182,9 +200,11 @@ class AlarmRecords:
         )
         if period and episode.kind == "anomaly" and period.covers(new.started_at, episode.version):
             new.provisional, new.is_learned = True, period.ended_at is not None
+        lasts_until = episode.ended_at or time
         if (record := self._by_episode.get((node, episode.key))) is None:
-            record = self._joined(new, episode.ended_at or time)
-            part = self._add_part(record, Part(node, episode.key))
+            seen = self._seen_elsewhere(new, lasts_until, witness)
+            record = seen or self._joined(new, lasts_until)
+            part = self._add_part(record, Part(node, episode.key, count=episode.count if seen else 0))
         else:
             part = next(part for part in record.parts if (part.node, part.key) == (node, episode.key))
             if episode.revision <= part.revision:
@@ -192,14 +212,20 @@ class AlarmRecords:
             if (began_at := _news_since_closing(record, part, episode)) is not None:
                 new.started_at = min(began_at, time)
                 self.end(record, new.started_at)
-                record = self._add(new)
-                part = self._add_part(record, Part(node, episode.key, count=min(part.count, episode.count - 1)))
+                seen = self._seen_elsewhere(new, lasts_until, witness) if witness and not witness.has_machine else None
+                seen = None if seen is record else seen
+                record = seen or self._add(new)
+                count = episode.count if seen else min(part.count, episode.count - 1)
+                part = self._add_part(record, Part(node, episode.key, count=count))
+        if witness is not None and witness.has_machine and None in (part.ended_at, episode.ended_at):
+            _take_over(record, node, min(lasts_until, time))
         if episode.ended_at is None:
             part.ended_at = None
         else:  # a node that was stopped learns of an end only when it runs again
             known_end = part.ended_at if episode.count <= part.count else None
             part.ended_at = max(record.started_at, min(episode.ended_at, known_end or time))
-        record.count += max(0, episode.count - part.count)
+        if witness is None or witness.has_machine or all(each.node == node for each in record.parts):
+            record.count += max(0, episode.count - part.count)
         part.revision, part.count = episode.revision, max(part.count, episode.count)
         record.span_s, record.reason = episode.span_s, printable(episode.reason)
         is_highest = (episode.peak or 0.0) >= (record.peak or 0.0)
@@ -245,6 +271,26 @@ class AlarmRecords:
                 return record
         return self._add(new)
 
+    def _seen_elsewhere(self, new: AlarmRecord, lasts_until: float, witness: Witness | None) -> AlarmRecord | None:
+        """Return the record of what another node has seen at the same time. Even a closed one takes a second witness."""
+        for record in self.latest(new.machine, new.model) if witness else ():
+            assert witness is not None
+            ends = {part.node: inf if part.ended_at is None else part.ended_at for part in record.parts if part.key}
+            if (
+                record.kind != new.kind
+                or len(record.parts) >= MAX_PARTS
+                or ends.pop(new.node, -inf) >= new.started_at - 1
+            ):
+                continue
+            end = max(ends.values(), default=-inf) + WITNESS_SLACK_S
+            if record.verdict is not None:  # it must not hide another fault
+                end = min(end, witness.alarmed_at + join_s(record.span_s) + record.span_s)
+                end = end if have_same_cause(record.causes, new.causes) else -inf
+            if new.started_at <= end and record.started_at <= lasts_until + WITNESS_SLACK_S:
+                record.started_at = min(record.started_at, new.started_at)
+                return record
+        return None
+
     def _add(self, record: AlarmRecord) -> AlarmRecord:
         if len(self.by_number) >= MAX_RECORDS:  # a node that floods pushes out only its own records
             ((node, count),) = Counter(each.node for each in self.by_number.values()).most_common(1)
@@ -261,7 +307,7 @@ class AlarmRecords:
 
     def _add_part(self, record: AlarmRecord, part: Part) -> Part:
         if record.parts and record.ended_at is None:  # a second witness of the same occurrence
-            part.count = 1
+            part.count = max(1, part.count)
         record.parts += (part,)
         if part.key:
             self._by_episode[part.node, part.key] = record
@@ -285,6 +331,15 @@ class AlarmRecords:
         for machine in {record.machine for record in records}:
             if kept := [record for record in self.by_machine.pop(machine) if record.number in self.by_number]:
                 self.by_machine[machine] = kept
+
+
+def _take_over(record: AlarmRecord, node: str, time: float) -> None:
+    """From now on this node says when the alarm ends. Its evidence counts, unless a verdict has gone to another."""
+    for part in record.parts:
+        if part.key and part.node != node and part.ended_at is None:
+            part.ended_at = max(time, record.started_at)
+    if record.verdict_state is None:
+        record.node = node
 
 
 def _is_first_rise(record: AlarmRecord, episode: Episode) -> bool:

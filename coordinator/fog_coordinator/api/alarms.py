@@ -223,6 +223,7 @@ def machine_list(core: Core, now: float, conditions: Mapping[Watch, Condition]) 
                 settings_pending=is_unconfirmed or (watch.job, watch.node) in pending,
                 silenced_until=alarms.table.silenced_until(machine, watch.site, time),
                 learning=learning,
+                standby=alarms.states.standby_nodes(watch),
             )
         )
     machines.sort(key=lambda each: (get_args(MachineState).index(each.state), each.machine, each.model))
@@ -238,7 +239,7 @@ def _with_alarms(condition: Condition, records: Iterable[AlarmRecord], time: flo
     """A machine is not normal in a pause of its alarm, such as a clogged pump that rests."""
     for record in records:
         if record.is_from_model and record.is_open and record.may_recur(time):
-            if condition.state in ("normal", "unlearned", "watched"):
+            if condition.state in ("normal", "unlearned", "partial", "watched"):
                 return condition._replace(state="unsettled", reason=f"alarm {record.number} has paused, and may recur")
         elif record.kind == "unwatched" and record.ended_at is None and condition.state in ("unwatched", "starting"):
             return condition._replace(state="unwatched", reason=record.reason) if condition.grace_s else condition

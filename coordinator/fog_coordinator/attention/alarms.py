@@ -24,6 +24,7 @@ _STATES: Final[dict[str, tuple[Severity, str]]] = {
     "withheld": ("warning", "No alarm would be shown"),
     "unsettled": ("warning", "Unsettled"),
     "unlearned": ("warning", "Not learned"),
+    "partial": ("waiting", "Partly watched"),
     "learning": ("waiting", "Still learning, so no alarm is final"),
     "starting": ("waiting", "Not watched yet"),
 }

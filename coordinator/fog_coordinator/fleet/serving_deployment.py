@@ -50,7 +50,7 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
 
 
 def current_deployment(job: Job, node: str, now: float, agent_version: str = "") -> Deployment | None:
-    """Return the node's deployment together with an operator's acceptance of its drift, until that expires."""
+    """Return the node's deployment with its machines' roles, and an operator's acceptance of its drift until that expires."""
     deployment = deployment_of(job, node)
     if deployment is not None and deployment.swaps_in_place and is_before(agent_version, MIN_VERSION_FOR_SMALL_NODES):
         deployment = replace(deployment, swaps_in_place=UNSET)
@@ -61,6 +61,8 @@ def current_deployment(job: Job, node: str, now: float, agent_version: str = "")
             standby=deployment.standby and _without_detector(deployment.standby),
             stable_release=deployment.stable_release and _without_detector(deployment.stable_release),
         )
+    if deployment is not None and job.serving is not None and (roles := job.serving.machines.roles.get(node)):
+        deployment = replace(deployment, machine_roles=roles)
     sent = job.serving.drift_acceptances.get(node) if job.serving is not None else None
     if deployment is None or sent is None or now >= sent.expires_at:
         return deployment

@@ -19,6 +19,7 @@ from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.serving.members import update_members
 from fog_coordinator.serving.rollout_controller import RolloutController
 from fog_coordinator.serving.split_controller import SplitController
+from fog_coordinator.serving.takeover_controller import TakeoverController
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.worker_reports import worker_of
@@ -44,6 +45,7 @@ class Watchdog:
         self.rollout_controller = RolloutController(fleet_state)
         self._split_controller = SplitController(fleet_state)
         """Reviews where serving jobs cut their models to spread the layers over several nodes."""
+        self._takeover_controller = TakeoverController(fleet_state)
         self.connected = True
         self.next_sweep_at: float | None = None
         """The time of the next sweep, or None before the first event."""
@@ -61,6 +63,7 @@ class Watchdog:
                 self.on_node_changed(now, node)
             self.rollout_controller.sweep(now)
             self._split_controller.sweep(now)
+            self._takeover_controller.sweep(now)
         self._sweeps += 1
         sweep_stride = max(1, len(fleet_state.node_table) // NODES_PER_SWEEP)
         is_full_check = self._sweeps >= max(SWEEPS_PER_FULL_CHECK, sweep_stride)
@@ -113,6 +116,8 @@ class Watchdog:
     def on_drain_changed(self, now: float, node: Node) -> None:
         """Handle the start or the end of a node's drain, the orderly removal of its tasks."""
         node.leaving_since = now
+        if self.connected:
+            self._takeover_controller.sweep(now)
         self.on_node_changed(now, node)
         # Sending the node its desired state again makes its workers report their current round.
         self._fleet_state.desired_state.mark_changed(node.node, force=True)

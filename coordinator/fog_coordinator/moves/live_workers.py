@@ -79,7 +79,8 @@ def incarnation_with_grace(now: float, job: Job, assignment: Assignment, node: N
         return 0
     if node is not None and node.leaving and not assignment.movable:
         assignment.gone_since = None
-        return incarnation if is_finishing_round(now, job, assignment, node, rules) else 0
+        is_handing_over = job.serving is not None and node.node in job.serving.machines.handing_over
+        return incarnation if is_handing_over or is_finishing_round(now, job, assignment, node, rules) else 0
     if assignment.movable or not assignment.incarnation or node is None or (incarnation and not node.awaits_heartbeat):
         assignment.gone_since = None
         return incarnation

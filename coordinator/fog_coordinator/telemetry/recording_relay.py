@@ -20,9 +20,11 @@ from fog_common.wire.api.requests import ChangeRecording, ReadRecordings
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.data.recordings import RecordedDataset, RecordingAnswer, RecordingOrder, RecordingQuery
 from fog_common.wire.text import format_list
+from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.security.rate_limit import RateLimit
 from fog_coordinator.state.effects import EffectQueue, SendToNode
 from fog_coordinator.state.nodes.node import Node
+from fog_learning.job.node_profile import NodeProfile
 
 MAX_OPEN_ORDERS: Final = 64
 """Beyond this number, the least recently polled order is dropped."""
@@ -31,16 +33,20 @@ QUERIES_PER_S: Final = 4.0
 RESEND_AFTER_S: Final = 2.0
 ANSWER_TIMEOUT_S: Final = 15.0
 """After this long without an answer from a node, the operator is told that it is absent."""
+EMPTY_AFTER_S: Final = 20.0
+"""If a recording has got nothing in this time, the next node that reads the same machines records too."""
 
 
 class OpenOrder(Struct):
     """One operator's order, with the nodes that it concerns."""
 
     query: RecordingQuery
-    deadline: float
-    resend_at: dict[str, float]
-    """For each of its nodes, when the order is sent next."""
+    choices: list[list[str]]
+    """One node of each list is to carry it out. They are asked in turn."""
     skipped: tuple[str, ...]
+    deadlines: dict[str, float] = {}
+    resend_at: dict[str, float] = {}
+    """For each node that is asked, when the order is sent next."""
     answers: dict[str, RecordingAnswer] = {}
     challenges: dict[str, bytes] = {}
     """What each node with a certificate wants signed with the order."""
@@ -69,12 +75,15 @@ class RecordingRelay:
         open_order = self._open_orders.pop((user, order), None)
         if open_order is None:
             asked, skipped = _choose_nodes(order, _selected_nodes(request, nodes))
-            query = RecordingQuery(user, order, is_admin)
-            open_order = OpenOrder(query, now + ANSWER_TIMEOUT_S, dict.fromkeys(asked, now), skipped)
+            choices = _equivalent_nodes(order, [nodes[name] for name in asked])
+            open_order = OpenOrder(RecordingQuery(user, order, is_admin), choices, skipped)
         self._open_orders[user, order] = open_order
         if len(self._open_orders) > MAX_OPEN_ORDERS:
             del self._open_orders[next(iter(self._open_orders))]
-        results = {name: self._poll(now, open_order, nodes[name]) for name in open_order.resend_at if name in nodes}
+        results: dict[str, NodeRecordings | None] = {}
+        for names in open_order.choices:
+            results |= self._poll_in_turn(now, open_order, [nodes[name] for name in names if name in nodes])
+        results = dict(sorted(results.items(), key=lambda item: item[0]))
         return RecordingReport(
             nodes=tuple(result for result in results.values() if result is not None),
             pending=tuple(name for name, result in results.items() if result is None),
@@ -95,9 +104,19 @@ class RecordingRelay:
                     open_order.challenges[answer.node] = answer.challenge
                     open_order.resend_at[answer.node] = 0.0
 
+    def _poll_in_turn(self, now: float, order: OpenOrder, nodes: Sequence[Node]) -> dict[str, NodeRecordings | None]:
+        """Return the result of the first node that has not failed, or else those of all."""
+        failures: dict[str, NodeRecordings | None] = {}
+        for node in nodes:
+            if (result := self._poll(now, order, node)) is None or not _has_failed(result):
+                return {node.node: result}
+            failures[node.node] = result
+        return failures
+
     def _poll(self, now: float, open_order: OpenOrder, node: Node) -> NodeRecordings | None:
         """Return the node's answer or why none will come, or None if it is too early to say."""
-        is_late = now >= open_order.deadline
+        is_late = now >= open_order.deadlines.setdefault(node.node, now + ANSWER_TIMEOUT_S)
+        open_order.resend_at.setdefault(node.node, now)
         if (answer := open_order.answers.get(node.node)) is not None:
             # The node's announcement follows in a moment. Whoever sees a data set here can then name it at once.
             is_announced = all(_is_announced(dataset, node) for dataset in answer.datasets)
@@ -154,6 +173,28 @@ def _choose_nodes(order: RecordingOrder, selected: Sequence[Node]) -> tuple[list
     if order.name and not asked:
         raise ConfigError(f"no selected node has recorded a data set {order.name}; `fogctl data recordings` lists them")
     return asked, ()
+
+
+def _equivalent_nodes(order: RecordingOrder, nodes: Sequence[Node]) -> list[list[str]]:
+    """Group the nodes that would record the same named machines. One that has begun goes first, and then the strongest."""
+    groups: dict[object, list[str]] = {}
+    for node in sorted(
+        nodes,
+        key=lambda node: (
+            not is_available(node),
+            order.name not in (node.profile.recordings or ()),
+            -NodeProfile(node.node, node.profile).flops,
+        ),
+    ):
+        named = (node.profile.named_sources or {}).get(order.source) if order.action == "start" else None
+        groups.setdefault((node.profile.site, named) if named else node.node, []).append(node.node)
+    return [*groups.values()]
+
+
+def _has_failed(result: NodeRecordings) -> bool:
+    latest = [dataset.recordings[-1] for dataset in result.datasets if dataset.recordings]
+    is_empty = any(each.count == 0 and each.duration_s - each.left_s >= EMPTY_AFTER_S for each in latest)
+    return bool(result.refusal or result.absent or is_empty)
 
 
 def _is_announced(dataset: RecordedDataset, node: Node) -> bool:

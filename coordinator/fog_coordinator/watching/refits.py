@@ -227,6 +227,10 @@ class Refits:
         newest = {record.node: at for record, at in sorted(stored, key=lambda pair: pair[1])}
         if not (nodes := self._choose_nodes(news, newest)) or self._is_starting():
             return ""
+        # Of two nodes' changes to one machine only one would count, so a node that has handed one over refits alone.
+        watched = {(each.machine, each.node) for each in self._core.alarms.conditions if each.job == self._job.id}
+        if earlier := {record.node for record, _ in stored if (record.machine, record.node) not in watched} & nodes:
+            nodes, periods = {min(earlier)}, []
         times = [at for record, at in stored if record.node in nodes]
         if times and self._now < min(max(times) + QUIET_S, min(times) + MAX_GATHERING_S):
             return ""

@@ -9,11 +9,11 @@ from typing import Final
 import msgspec
 
 from fog_common.errors import ConfigError, FogError
-from fog_common.wire.api.alarms import WatchStatus
+from fog_common.wire.api.alarms import Machine, WatchStatus
 from fog_common.wire.api.attention import AttentionItem
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.jobs import JobSummary
-from fog_common.wire.api.requests import ListJobs, ListModels, ListNodes, ListWatches
+from fog_common.wire.api.requests import ListJobs, ListMachines, ListModels, ListNodes, ListWatches
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ONLINE, RUNNING
 from fog_common.wire.text import format_list
@@ -37,6 +37,7 @@ def status(session: Session) -> None:
         jobs = client.ask(ListJobs(active=True)).jobs
         models = [_served_model(client, job, job.serving) for job in jobs if job.serving is not None]
         watches = _running_watches(client)
+        alone = _without_second_node(client) if any(job.serving and job.serving.sources for job in jobs) else []
         next_step = "" if jobs or watches else _first_step(client, nodes)
     other_jobs = [job for job in jobs if job.serving is None]
     if attention is None:
@@ -48,6 +49,8 @@ def status(session: Session) -> None:
         lines += ["Watches:", *(line for each in watches for line in _indented(f"{each.model}: {each.line}", "  "))]
     if others := [model for model in models if all(model.model != each.model for each in watches)]:
         lines += ["Served models:", *(line for model in others for line in _indented(model.text, "  "))]
+    if alone:
+        lines += _indented(f"No second node can take over {format_list(alone, 4)}; see `fogctl docs takeover`")
     if other_jobs:
         texts = [f"{job.job}: {job.line}" for job in other_jobs[:MAX_JOBS_SHOWN]]
         if hidden := len(other_jobs[MAX_JOBS_SHOWN:]):
@@ -61,6 +64,7 @@ def status(session: Session) -> None:
         "nodes_online": sum(node.state == ONLINE for node in nodes),
         "models": msgspec.to_builtins(models),
         "jobs": [job.job for job in other_jobs],
+        "no_second_node": alone,
     }
     session.out.result(data, lines, wrap=False)  # commands stay on one line, so that they can be copied
 
@@ -94,6 +98,13 @@ def _running_watches(client: RequestClient) -> list[WatchStatus]:
         return [each for each in client.ask(ListWatches()).watches if each.state != "stopped"]
     except ConfigError:  # the coordinator is too old to have any
         return []
+
+
+def _without_second_node(client: RequestClient) -> list[str]:
+    machines: Sequence[Machine] = ()
+    with contextlib.suppress(ConfigError):  # the coordinator is too old to know machines
+        machines = client.ask(ListMachines()).machines
+    return sorted({each.machine for each in machines if not each.standby})
 
 
 def _served_model(client: RequestClient, job: JobSummary, serving: ServingInfo) -> ServedModel:

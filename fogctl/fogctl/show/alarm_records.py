@@ -66,13 +66,14 @@ def machine_lines(machines: Sequence[Machine]) -> list[str]:
             str(each.open_alarms),
             each.model,
             each.node,
+            format_list(each.standby, 2) or "none",
         )
         for each in machines
     ]
     remarks = [(each.machine, each.learning) for each in machines if each.learning not in each.reason]
     remarks += [(each.machine, each.reason) for each in machines if each.reason]
     remarks += [(each.machine, "its node has yet to confirm a change") for each in machines if each.settings_pending]
-    columns = ("machine", "state", "score", "threshold", "hold", "open alarms", "model", "node")
+    columns = ("machine", "state", "score", "threshold", "hold", "open alarms", "model", "node", "second node")
     return [*format_table(columns, rows), *group_nodes_by_text(remarks)]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import inf
 from typing import Final
@@ -108,8 +108,15 @@ class AlarmKeeper:
                     has_begun |= len(machine.episodes) > count
         return has_begun
 
-    def check(self, now: float, source: str, health: SourceHealth, connecting_grace_s: float) -> list[MachineReport]:
-        """Follow the health of a source, and return the state of each of its machines."""
+    def check(
+        self,
+        now: float,
+        source: str,
+        health: SourceHealth,
+        connecting_grace_s: float,
+        is_muted: Callable[[str], bool] = lambda series: False,
+    ) -> list[MachineReport]:
+        """Follow the health of a source, and return the state of each of its machines that this node watches."""
         at, whole = self.clock.steady(now), MachineHealth(health.state, health.problem)
         by_series = health.machines if isinstance(health, SensorHealth) else {"": whole}
         with self._lock:
@@ -121,7 +128,9 @@ class AlarmKeeper:
                 )
             listed = {report.machine for report in reports}
             for series, machine in list(self._machines[source].items()):
-                if machine.id not in listed and at > machine.answered_at + UNLISTED_S:
+                if is_muted(series):
+                    machine.stand_by(at)
+                elif machine.id not in listed and at > machine.answered_at + UNLISTED_S:
                     machine.end(at)
                     if not machine.episodes:
                         del self._machines[source][series]

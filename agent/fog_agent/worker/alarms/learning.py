@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import threading
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -52,13 +52,18 @@ class LearningRecorder:
         self._machines: dict[tuple[str, str], _Machine] = {}
         self._signature: Signature | None = None
         self._new_periods: Mapping[StoredMachine, LearningPeriod] | None = None
+        self._paused: Collection[str] = ()
         self._lock = threading.Lock()
 
-    def set_periods(self, periods: Mapping[StoredMachine, LearningPeriod]) -> None:
-        self._new_periods = periods
+    def set_periods(self, periods: Mapping[StoredMachine, LearningPeriod], paused: Collection[str] = ()) -> None:
+        """`paused` has the names of the stored machines whose periods another node goes on with."""
+        self._new_periods, self._paused = periods, paused
 
-    def _open_periods(self, periods: Mapping[StoredMachine, LearningPeriod]) -> None:
-        stored = {(each.machine.name, each.period.key): each for each in self._store.periods()} if periods else {}
+    def _open_periods(self, at: float, periods: Mapping[StoredMachine, LearningPeriod]) -> None:
+        states = self._store.periods() if periods or self._paused else []
+        stored = {(each.machine.name, each.period.key): replace(each, is_paused=False) for each in states}
+        if moved := [each for each in states if each.is_paused != self._is_paused(each, periods)]:
+            self._store.add_parts(at, [(replace(each, is_paused=not each.is_paused), []) for each in moved])
         machines = {}
         for machine, period in periods.items():
             key = (machine.place.source, machine.series)
@@ -68,6 +73,9 @@ class LearningRecorder:
             elif not state.is_complete:
                 machines[key] = _Machine(state, self._sampler(machine.place.source, state.count))
         self._machines, self._new_periods, self.problem = machines, None, ""
+
+    def _is_paused(self, state: PeriodState, periods: Mapping[StoredMachine, LearningPeriod]) -> bool:
+        return state.machine.name in self._paused or (state.is_paused and state.machine not in periods)
 
     def follow(self, time: float, source: str, examples: Sequence[Example], signature: Signature) -> None:
         if not (self._machines and signature.baselines):
@@ -93,7 +101,7 @@ class LearningRecorder:
             if due:
                 self._write(at, due, additions)
             if self._new_periods is not None:
-                self._open_periods(self._new_periods)
+                self._open_periods(at, self._new_periods)
             self._compact_one(at)
         except (FogError, OSError) as error:
             self.problem = str(error)

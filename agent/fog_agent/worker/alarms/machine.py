@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from fog_agent.shared.lesson_store import Entry, StoredMachine
 from fog_agent.sources.base import Example, MachineHealth
-from fog_agent.worker.alarms.observations import Finding, Observer
+from fog_agent.worker.alarms.observations import Finding, Observer, has_long_window
 from fog_agent.worker.alarms.sampling import EpisodeSampler, is_sampled
 from fog_agent.worker.alarms.traces import Point, Trace
 from fog_agent.worker.events.changes import ChangeFilter
@@ -155,6 +155,7 @@ class WatchedMachine:
         self._signal: bool | None = None
         self._score: float | None = None
         self._is_learned = True
+        self._lacks_long_window = False
         self._version = 0
         self._observer: Observer | None = None
         self._answers_per_span = 0.0
@@ -170,6 +171,7 @@ class WatchedMachine:
         self._run_length += 1
         self.answered_at, self._version = at, answer.version
         self._is_learned = not observer.signature.baselines or answer.fields.get("learned") is not False
+        self._lacks_long_window = bool(self._learned.long_rows) and not has_long_window(example)
         finding = observer.finding(answer)
         self._score = None if finding is None else finding.ratio
         if self._rules.keeps_evidence and (observer.names or self._score is not None):
@@ -203,10 +205,7 @@ class WatchedMachine:
             return MachineReport(self.id, self._live_state(at, now), score)
         if self._unhealthy_since is None:
             self._unhealthy_since = at
-            self._signal, self._score, self._run_length = None, None, 0
-            self._filter.forget()
-            for live in filter(None, (self._ongoing("anomaly"), self._ongoing("class"))):
-                live.interruption = live.interruption or Interruption(at, at)
+            self._interrupt(at)
         is_connecting = health.state == "connecting"
         is_overdue = at >= self._unhealthy_since + (connecting_grace_s if is_connecting else SILENT_GRACE_S)
         outage = self._ongoing("unwatched")
@@ -215,6 +214,18 @@ class WatchedMachine:
             outage = outage or self._begin(self._unhealthy_since, "unwatched", ())
             outage.change(reason=reason)
         return MachineReport(self.id, "starting" if is_connecting and outage is None else "unwatched")
+
+    def stand_by(self, at: float) -> None:
+        """An alarm is not over just because another node has the machine now."""
+        self._unhealthy_since = None
+        self.end(at, ("unwatched",))
+        self._interrupt(at)
+
+    def _interrupt(self, at: float) -> None:
+        self._signal, self._score, self._run_length = None, None, 0
+        self._filter.forget()
+        for live in filter(None, (self._ongoing("anomaly"), self._ongoing("class"))):
+            live.interruption = live.interruption or Interruption(at, at)
 
     def end(self, at: float, kinds: tuple[EpisodeKind, ...] = ("anomaly", "class", "unwatched")) -> None:
         for live in self.episodes:
@@ -277,6 +288,8 @@ class WatchedMachine:
             return "unsettled"
         if not self._is_learned:
             return "unlearned"
+        if self._lacks_long_window:
+            return "partial"
         return "watched" if self._signal is None or at > self.answered_at + max(STALE_S, self._span_s) else "normal"
 
     @property

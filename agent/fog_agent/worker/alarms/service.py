@@ -28,6 +28,7 @@ from fog_agent.worker.alarms.machine import SourceRules
 from fog_agent.worker.alarms.verdicts import check_verdict, teaching_refusal
 from fog_agent.worker.events.feed import Feed, FeedPlan
 from fog_agent.worker.events.messages import Answer
+from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import SeriesSettings
 from fog_agent.worker.ticks import next_tick
 from fog_common.errors import FogError, Refused, WireError
@@ -54,7 +55,7 @@ TICK_S: Final = 1.0
 UPDATE_EVERY_S: Final = 10.0
 """While nothing but scores changes. The thread then ticks no more often either."""
 CALM_AFTER_S: Final = SILENT_GRACE_S + 2 * TICK_S
-CALM_STATES: Final = ("normal", "watched", "unlearned", "unwatched", "starting")
+CALM_STATES: Final = ("normal", "watched", "partial", "unlearned", "unwatched", "starting")
 PICTURE_TIMEOUT_S: Final = 5.0
 CLOSE_TIMEOUT_S: Final = 3.0
 
@@ -102,6 +103,8 @@ class AlarmService:
         self._settings_fact = f"settings of {model}"
         self._settings = b""
         self._settings_problem = ""
+        self._roles: dict[str, SourceRoles] = {}
+        """Those with which the settings were applied."""
         self._challenge = secrets.token_hex(12)
         self._sent_essentials: object = None
         self._update_at = -inf
@@ -143,6 +146,8 @@ class AlarmService:
             self._apply(self._settings, now)
         elif frame is not None and (frame.job, frame.challenge) == (self._setup.job, self._challenge):
             self._take_settings(frame, now)
+        if any(feed.roles is not self._roles.get(name) for name, feed in self._feeds.items()):
+            self._apply(self._settings, now)
         machines = []
         for name, feed in self._feeds.items():
             health, signature = feed.condition()
@@ -150,9 +155,8 @@ class AlarmService:
                 health = replace(health, state="connecting", problem="the model is not loaded")
             if name in self._faulty_sources:
                 health = replace(health, state="failed", problem="internal error; the worker's log has the details")
-            machines += self._keeper.check(
-                now, name, health, connecting_grace_s(self._setup.sources[name].kind, signature)
-            )
+            grace_s = connecting_grace_s(self._setup.sources[name].kind, signature)
+            machines += self._keeper.check(now, name, health, grace_s, feed.roles.mutes)
         episodes = self._keeper.take_changes()
         receipts = self._take_verdicts(now)
         problem = printable(self._learning_refusal or self._recorder.problem, MAX_PROBLEM_CHARS)
@@ -271,7 +275,7 @@ class AlarmService:
 
     def _apply(self, content: bytes, now: float) -> None:
         settings = decode_checked(_settings_decoder, content, "the settings") if content else WatchSettings()
-        self._settings = content
+        self._settings, self._roles = content, {name: feed.roles for name, feed in self._feeds.items()}
         self._keeper.set_settings(settings.machines)
         self._receipts = {given: self._receipts.get(given) for given in settings.verdicts}
         ahead_s = self._fleet_time(now) - now
@@ -286,11 +290,15 @@ class AlarmService:
         self._set_periods(settings)
 
     def _set_periods(self, settings: WatchSettings) -> None:
-        periods, self._learning_refusal = {}, ""
+        periods, paused, self._learning_refusal = {}, [], ""
         for each in settings.machines:
             if each.learning and (rules := self._rules.get(each.machine.source)):
                 if refusal := teaching_refusal(self._setup) or self._setup.record.refusal(each.machine.source):
                     self._learning_refusal = refusal
                 elif rules.machine_id(series := rules.series_of(each.machine)) == each.machine:
-                    periods[StoredMachine(rules.model, rules.place, series)] = each.learning
-        self._recorder.set_periods(periods)
+                    machine = StoredMachine(rules.model, rules.place, series)
+                    if self._roles[each.machine.source].mutes(series):
+                        paused.append(machine.name)
+                    else:
+                        periods[machine] = each.learning
+        self._recorder.set_periods(periods, paused)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -68,13 +69,17 @@ class KnownMachines:
             with suppress(OSError):  # a full disk must not stop the answers
                 write_durably(self._file, encode_state(self._names))
 
-    def added_to(self, health: SourceHealth) -> SourceHealth:
+    def added_to(
+        self, health: SourceHealth, expected: Collection[str] = (), without: Collection[str] = ()
+    ) -> SourceHealth:
+        """`expected` are missed although the source may never have had them. Other nodes watch those in `without`."""
         machines = dict(health.machines) if isinstance(health, SensorHealth) else {}
-        for name in self._names:
+        for name in (*expected, *self._names):
             if len(machines) < MAX_MACHINES:
                 machines.setdefault(name, _NOT_BACK)
-        if not machines:
+        if not (machines or without):
             return health
+        machines = {name: each for name, each in machines.items() if name not in without}
         problem = health.problem
         absent = sorted(name for name, machine in machines.items() if machine.state != "live")
         if absent and health.state == "live":

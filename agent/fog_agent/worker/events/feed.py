@@ -18,18 +18,20 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from math import inf
+from pathlib import Path
 from typing import Any, Final, Protocol
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from fog_agent.shared.captured_rows import row_id
-from fog_agent.sources.base import Example, SensorHealth, Source, WakeableSource
+from fog_agent.sources.base import Example, ListeningSource, SensorHealth, Source, WakeableSource
 from fog_agent.worker.events.alarm_run import AlarmRun
 from fog_agent.worker.events.blind_spots import BlindRun, KnownMachines
 from fog_agent.worker.events.messages import object_counts
 from fog_agent.worker.events.objects import object_fields
 from fog_agent.worker.events.publisher import Answer, EventPublisher
+from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import Sensitivity
 from fog_agent.worker.events.status import REPEAT_STATUS_S, STARTING
 from fog_agent.worker.events.throughput import Throughput
@@ -50,6 +52,7 @@ from fog_common.wire.serving.sources import (
     reported_counts,
     source_mismatch,
 )
+from fog_common.wire.serving.takeover import RoleState
 from fog_common.wire.text import printable
 from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.flat_answers import flat_answers
@@ -105,7 +108,8 @@ class Feed:
 
     `make_source` and `make_publisher` may raise ConfigError, and are then called again later. The latter is None if the
     job publishes no events. Without `reports_counts`, a detector's counts stay out of `state`. Without
-    `reports_alarms`, so does the hint that nearly all photos are anomalies.
+    `reports_alarms`, so does the hint that nearly all photos are anomalies. In `source_file` the source keeps what
+    outlasts a restart.
     """
 
     def __init__(
@@ -119,7 +123,12 @@ class Feed:
         reports_counts: bool = True,
         machines: KnownMachines | None = None,
         reports_alarms: bool = True,
+        source_file: Path | None = None,
     ) -> None:
+        self.roles = self._wanted_roles = SourceRoles()
+        self.role_states: dict[str, RoleState] = {}
+        self._answered: set[str] = set()
+        self._source_file = source_file
         self._alarm_run = AlarmRun(SOURCE_KINDS[kind].is_video)
         self._reports_alarms = reports_alarms
         self._machines = machines or KnownMachines()
@@ -177,11 +186,19 @@ class Feed:
         if self._wakeable is not None:
             self._wakeable.wake()
 
+    def set_roles(self, roles: SourceRoles) -> None:
+        """They are in `roles` once the thread has applied them."""
+        if roles.by_name != self._wanted_roles.by_name:
+            self._wanted_roles = roles
+            self.wake()
+
     def join(self, timeout_s: float) -> None:
         self._thread.join(timeout_s)
 
-    def state(self) -> SourceState:
-        health = self._health()
+    def state(self) -> SourceState | None:
+        """Return None if other nodes watch all of the source's machines."""
+        if self._wanted_roles.mutes_all(health := self._health()):
+            return None
         if self._reports_alarms:
             health = self._alarm_run.added_to(health)
         if not self._reports_counts:  # it tells when something moves
@@ -199,7 +216,9 @@ class Feed:
         )
 
     def condition(self) -> tuple[SourceHealth, Signature | None]:
-        return self._health(), self._served_version()[1]
+        """Return the health of the machines that this node watches, and the model."""
+        health = self._health()
+        return SensorHealth(machines={}) if self.roles.mutes_all(health) else health, self._served_version()[1]
 
     def whole_picture(self, max_side: int, timeout_s: float) -> bytes | None:
         return None if self._source is None else self._source.whole_picture(max_side, timeout_s)
@@ -231,11 +250,13 @@ class Feed:
 
     def _step(self) -> None:
         self._woken.clear()
+        if self._wanted_roles is not self.roles:
+            self._apply_roles(self._wanted_roles)
         source = self._open()
         self._update_status()
         _, signature = self._served_version()
         if source is None:
-            self._closed.wait(REOPEN_S)
+            self._woken.wait(REOPEN_S if self._opening_problem and not self._closed.is_set() else self._wait_s)
         elif signature is None or self._mismatch(signature):
             self._woken.wait(TICK_S)
         elif examples := source.examples(signature, self._wait_s, self._max_examples):
@@ -243,9 +264,29 @@ class Feed:
 
     @property
     def _wait_s(self) -> float:
-        if self._wakeable is None or self._failure is not None or self._closed.is_set():
+        if (self._wakeable is None and not self._rests) or self._failure is not None or self._closed.is_set():
             return TICK_S
         return max(TICK_S, self._idle_until - time.monotonic())
+
+    @property
+    def _rests(self) -> bool:
+        """Whether the source is closed, because another node watches its machine."""
+        return bool(self.roles.standing_by) and SOURCE_KINDS[self._kind].gives == "photos"
+
+    def _apply_roles(self, roles: SourceRoles) -> None:
+        if self._publisher is not None:
+            self._publisher.set_roles(roles)
+        if isinstance(self._source, ListeningSource):
+            self._source.stand_by(roles.standing_by)
+        self.roles, self._next_status_at, self._states = roles, 0.0, None
+        if self._rests:
+            source, self._source, self._failure = self._source, None, None
+            self._blind_run = BlindRun(SOURCE_KINDS[self._kind].is_video)
+            if source is not None:
+                source.close()
+            if self._source_file is not None:  # the photos from now on are not this node's to catch up on
+                with contextlib.suppress(OSError):
+                    self._source_file.unlink()
 
     def _open(self) -> Source | None:
         """Make the parts that are still missing. Return the source once all are there."""
@@ -253,10 +294,13 @@ class Feed:
             # The publisher comes first, so that its status can say that the source does not open.
             if self._publisher is None and self._make_publisher is not None:
                 publisher = self._make_publisher()
+                publisher.set_roles(self.roles)
                 publisher.start()
                 self._publisher = publisher
-            if self._source is None:
+            if self._source is None and not self._rests:
                 source = self._make_source()
+                if isinstance(source, ListeningSource):
+                    source.stand_by(self.roles.standing_by)
                 source.start()
                 self._source = source
                 self._wakeable = source if isinstance(source, WakeableSource) else None
@@ -282,10 +326,15 @@ class Feed:
         if SOURCE_KINDS[self._kind].gives == "photos":
             for answer in answers:
                 self._alarm_run.follow(answer)
+        for answer in answers if self.roles.by_name is not None else ():
+            (self._answered.discard if answer.is_blind else self._answered.add)(answer.fields.get("series", ""))
         if answers:
             self._counts = None if answers[-1].is_blind else object_counts(answers[-1].fields)
             self._throughput.add(now, len(answers), lag_s=now - answers[0].arrived_at)
-            events = answers if self._publisher is None else self._publisher.add(answers, self.sensitivity.by_series)
+            if self._publisher is None:
+                events = [answer for answer in answers if not self._is_muted(answer)]
+            else:
+                events = self._publisher.add(answers, self.sensitivity.by_series)
             if events:
                 count, latest = self._recent_events
                 self._recent_events = (count + len(events), (*latest, *events[-MAX_EVENTS:])[-MAX_EVENTS:])
@@ -336,10 +385,14 @@ class Feed:
                 new_answers = _answers_of(request.id, group, reply, signatures[reply.version], self._plan)
                 for answer in new_answers:
                     self.sensitivity.apply(answer, signatures[reply.version])
-                if self.on_answers is not None:
-                    self.on_answers(group, new_answers, signatures[reply.version])
+                own = [place for place, answer in enumerate(new_answers) if not self._is_muted(answer)]
+                if self.on_answers is not None and own:
+                    self.on_answers([group[i] for i in own], [new_answers[i] for i in own], signatures[reply.version])
                 answers += new_answers
         return answers
+
+    def _is_muted(self, answer: Answer) -> bool:
+        return self.roles.mutes(answer.fields.get("series", ""))
 
     def _awaits_swap(self, replies: Sequence[InferReply]) -> bool:
         """Whether inputs that do not come again have run out of time while a version loads."""
@@ -408,12 +461,14 @@ class Feed:
         since, reason = self._failure or (inf, None)
         return reason if time.monotonic() >= since + FAILING_AFTER_S else None
 
-    def _source_health(self) -> SourceHealth:
+    def _source_health(self, with_muted: bool = False) -> SourceHealth:
         if problem := self._opening_problem:
             health = SourceHealth(state="failed", problem=_short(problem))
         else:
-            health = self._source.health() if self._source is not None else SourceHealth()
-        return self._machines.added_to(self._blind_run.added_to(health))
+            health = source.health() if (source := self._source) is not None else SourceHealth()
+        roles = self.roles
+        muted = () if with_muted else roles.muted - {""}
+        return self._machines.added_to(self._blind_run.added_to(health), roles.watched - {""}, muted)
 
     def _mismatch(self, signature: Signature | None) -> str | None:
         if signature is None:
@@ -423,9 +478,9 @@ class Feed:
         mismatch = counting_mismatch(signature, self._plan.count_classes, self._plan.min_score)
         return f"the model {mismatch}" if mismatch else None
 
-    def _health(self) -> SourceHealth:
+    def _health(self, with_muted: bool = False) -> SourceHealth:
         """Return the source's health, with what has gone wrong between it and the model."""
-        health = self._source_health()
+        health = self._source_health(with_muted)
         _, signature = self._served_version()
         problem = self._mismatch(signature) or (self._model_problem if health.state == "live" else None)
         if problem:
@@ -440,11 +495,13 @@ class Feed:
             return
         self._next_status_at = now + TICK_S
         health = self._health()
-        self._log_change(health)
+        self._log_change("standing by" if self.roles.mutes_all(health) else health.state, health.problem)
         self._machines.remember(health)
         self._idle_until = next_tick(now, REPEAT_STATUS_S)
         machines = health.machines if isinstance(health, SensorHealth) else {}
-        states = (health.state, bool(health.problem), [(name, each.state) for name, each in machines.items()])
+        tried = self._update_role_states()
+        by_machine = [(name, each.state) for name, each in machines.items()]
+        states = (health.state, bool(health.problem), by_machine, self.role_states)
         if states != self._states and self.on_change is not None:
             self.on_change()
         self._states = states
@@ -456,18 +513,34 @@ class Feed:
             else:
                 problem = "the model is not loaded" if has_tried_loading else STARTING.reason
             health = self._alarm_run.added_to(self._source_health())
-            idle_s = self._publisher.set_status(health, problem and _short(problem), version, signature)
+            idle_s = self._publisher.set_status(health, problem and _short(problem), version, signature, tried)
             self._idle_until = time.monotonic() + idle_s
 
-    def _log_change(self, health: SourceHealth) -> None:
+    def _update_role_states(self) -> list[str]:
+        """Return the muted machines that are live."""
+        if self.roles.by_name is None:
+            self.role_states = {}
+            return []
+        health = self._health(with_muted=True)
+        machines = health.machines if isinstance(health, SensorHealth) else {}
+        live = {name for name, each in machines.items() if each.state == "live"}
+        self._answered &= (live or {""}) if health.state == "live" else set()
+        answered = self._answered if self._publisher is None else self._answered & self._publisher.answered()
+        if self._kind == "folder":  # it may get no photo for days
+            answered = {""}
+        heard = self._source.heard() if isinstance(self._source, ListeningSource) else None
+        self.role_states = self.roles.states(health, answered, heard)
+        return [*live & self.roles.muted]
+
+    def _log_change(self, state: str, problem: str) -> None:
         """Log a change of the source's state, and less and less often if it flaps."""
-        if health.state == self._logged_state:
+        if state == self._logged_state:
             return
-        self._logged_state = health.state
-        count, should_log = self._log_throttle.add(health.state)
+        self._logged_state = state
+        count, should_log = self._log_throttle.add(state)
         if should_log:
-            level = logging.WARNING if health.state in ("silent", "failed") else logging.INFO
-            log.log(level, "source is %s source=%s count=%d %s", health.state, self._name, count, health.problem)
+            level = logging.WARNING if state in ("silent", "failed") else logging.INFO
+            log.log(level, "source is %s source=%s count=%d %s", state, self._name, count, problem)
 
 
 def _stacked_inputs(examples: Sequence[Example]) -> InferTensors:

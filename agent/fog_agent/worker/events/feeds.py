@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import StateReport, WorkerSetup
@@ -16,10 +17,12 @@ from fog_agent.sources.opening import open_source
 from fog_agent.worker.events.blind_spots import KnownMachines
 from fog_agent.worker.events.feed import Feed, FeedPlan
 from fog_agent.worker.events.publisher import Answer, EventPublisher
+from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_agent.worker.monitor.class_tally import may_count_classes
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.source_problems import is_healthy
+from fog_common.wire.serving.takeover import MachineRoles, RoleStates
 
 CLOSE_TIMEOUT_S: Final = 3.0
 
@@ -29,6 +32,8 @@ class Feeds:
 
     def __init__(self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: FeedPlan) -> None:
         is_only_source = len(setup.sources.keys() & plan.sources) == 1
+        files = {name: _source_file(setup, name) for name in setup.sources.keys() & plan.sources}
+        self._configs = setup.sources
         self.by_source = {
             name: Feed(
                 name,
@@ -41,7 +46,7 @@ class Feeds:
                     config,
                     setup.brokers,
                     place=setup.machine_place(name, is_only_source),
-                    file=_source_file(setup, name),
+                    file=files[name],
                 ),
                 partial(_open_publisher, setup, model, name, plan) if plan.events else None,
                 reports_counts="class_counts" not in setup.withhold and not setup.privacy_budgets,
@@ -49,6 +54,7 @@ class Feeds:
                     Path(setup.state_dir, "jobs", setup.job, f"machines-{name}.json"), config.names_machines
                 ),
                 reports_alarms=may_count_classes(setup),
+                source_file=files[name],
             )
             for name, config in setup.sources.items()
             if name in plan.sources
@@ -56,12 +62,20 @@ class Feeds:
         self._feeds: list[Feed] = []
         """Those that have been started."""
         self._reported_states: list[tuple[str, bool]] = []
+        self._roles: MachineRoles = {}
+        self._reported_role_states: RoleStates = {}
 
     def start(self, on_change: Callable[[], None]) -> None:
         for feed in self.by_source.values():
             feed.on_change = on_change
             feed.start()
             self._feeds.append(feed)
+
+    def set_roles(self, roles: MachineRoles) -> None:
+        self._roles = roles
+        for name, feed in self.by_source.items():
+            if (config := self._configs[name]).machine or config.names_machines:
+                feed.set_roles(SourceRoles(roles.get(name), config.machine))
 
     def wake(self) -> None:
         for feed in self._feeds:
@@ -83,12 +97,17 @@ class Feeds:
         return sum(count for count, _ in by_feed), [event for _, events in by_feed for event in events]
 
     def add_to_report(self, report: StateReport, metered: bool) -> StateReport:
-        """Add the sources' states. A change makes the report urgent, unless the link is paid by the byte."""
-        sources = tuple(feed.state() for feed in self.by_source.values())
+        """Add the sources' states. A change makes the report urgent, but on a metered link only if a takeover needs it."""
+        sources = tuple(filter(None, (feed.state() for feed in self.by_source.values())))
+        role_states = {name: feed.role_states for name, feed in self.by_source.items() if name in self._roles}
         states = [(str(source.state), is_healthy(source)) for source in sources]
         has_changed = states != self._reported_states
-        self._reported_states = states
-        return StateReport(replace(report.state, sources=sources), report.urgent or (has_changed and not metered))
+        has_news = role_states != self._reported_role_states
+        self._reported_states, self._reported_role_states = states, role_states
+        return StateReport(
+            replace(report.state, sources=sources, role_states=role_states or UNSET),
+            report.urgent or ((has_changed or has_news) and not metered) or (has_news and any(self._roles.values())),
+        )
 
 
 def _source_file(setup: WorkerSetup, source: str) -> Path | None:

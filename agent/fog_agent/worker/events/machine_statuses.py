@@ -38,6 +38,11 @@ class MachineStatuses:
             self.by_name[name] = MachineStatus(replace(self._topics, **{self._key: name}))
         return [self.by_name.pop(name).topics.status for name in self.by_name.keys() - health.keys()]
 
+    def leave(self, names: Collection[str]) -> list[Topics]:
+        """Stop following these machines, without taking their statuses back."""
+        self.health = {name: each for name, each in self.health.items() if name not in names}
+        return [self.by_name.pop(name).topics for name in self.by_name.keys() & names]
+
     def on_disconnected(self) -> None:
         self.by_name = {name: MachineStatus(status.topics) for name, status in self.by_name.items()}
 

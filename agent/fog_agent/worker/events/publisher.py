@@ -10,7 +10,9 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -22,8 +24,18 @@ from fog_agent.worker.events.discovery import discovery_messages
 from fog_agent.worker.events.disk_queue import DiskQueue, QueuedEvent
 from fog_agent.worker.events.machine_statuses import MachineStatus, MachineStatuses
 from fog_agent.worker.events.messages import MAX_MESSAGE_BYTES, Answer, Topics, event_payload
+from fog_agent.worker.events.other_statuses import HeardStatus, OtherStatuses
+from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import DEFAULT_SETTINGS, SeriesSettings
-from fog_agent.worker.events.status import LOST, REPEAT_STATUS_S, STARTING, STOPPED, condition_of, status_payload
+from fog_agent.worker.events.status import (
+    LOST,
+    REPEAT_STATUS_S,
+    STANDBY,
+    STARTING,
+    STOPPED,
+    condition_of,
+    status_payload,
+)
 from fog_agent.worker.ticks import next_tick
 from fog_common.bus.backoff import Backoff
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Will
@@ -49,6 +61,8 @@ SYNC_EVERY_S: Final = 5.0
 """The shortest time between two syncs of the queue, and so about the most that a power cut loses of it."""
 OLD_AFTER_S: Final = 2.0
 """An event is old once it has waited for between one and two of these periods."""
+ANNOUNCE_AGAIN_S: Final = 1.0
+"""Another node's messages for Home Assistant follow its status within this time."""
 
 
 class EventPublisher:
@@ -104,12 +118,14 @@ class EventPublisher:
         self._machines = MachineStatuses(self._topics, names_machines)
         connection = broker.connection()
         self._address = connection.address_text
-        will = Will(topic=self._topics.status, payload=status_payload(self._topics, LOST, None))
-        backoff = Backoff(max_s=MAX_RECONNECT_WAIT_S)
-        try:
-            self._bus = MqttBus(connection, f"events-{node}", self._on_bus_event, will, backoff=backoff)
-        except ConfigError as error:
-            raise ConfigError(self._in_site_terms(str(error))) from None
+        self._connection = connection
+        self._bus = self._new_bus()
+        self._is_bus_started = False
+        self._roles = SourceRoles()
+        self._other_statuses = OtherStatuses(connection, node, self._on_other_status)
+        self._overwritten: dict[str, float] = {}
+        """By device, when to announce it again, because another node has announced it with its own last will."""
+        self._holds = hold_s is not None and not counts_parts
         self._clock = clock
         self._lock = threading.Lock()
         self._queue = DiskQueue(state_dir / "events" / broker_name / model / source)
@@ -152,7 +168,25 @@ class EventPublisher:
 
     def start(self) -> None:
         """Begin to connect, without blocking."""
-        self._bus.start()
+        self._follow_roles()
+
+    def set_roles(self, roles: SourceRoles) -> None:
+        """Publish nothing more of the muted machines. One that was tried begins with an event of its lasting state."""
+        with self._lock:
+            earlier, self._roles = self._roles, roles
+            for topics in self._machines.leave(() if self._topics.machine else roles.muted):
+                self._discovery = _without_device(self._discovery, topics.device_id)
+                self._announced = _without_device(self._announced, topics.device_id)
+            if self._holds:
+                states = (each for name, each in self._current().items() if earlier.mutes(name))
+                with suppress(TypeError, ValueError):
+                    self._queue.append([event_payload(self._topics, answer) for answer in states])
+            self._published_status = None
+
+    def answered(self) -> set[str]:
+        """Return the series whose answers have lasted for long enough to be in a status."""
+        with self._lock:
+            return {*self._filter.current(), *self._filter.unsettled(self._clock())}
 
     def close(self) -> None:
         """Say in the status that the model was stopped, and disconnect. Undelivered events stay on disk. Idempotent."""
@@ -163,9 +197,10 @@ class EventPublisher:
             stopped = STOPPED._replace(version=self._condition.version)
             waiting = max(0, len(self._queue) - self._unacknowledged)
             payload = status_payload(self._topics, stopped, time.time(), queued=waiting, dropped=self._dropped)
-            for machine in self._machines.by_name.values() if self._is_connected else ():
+            for machine in self._machines.by_name.values() if self._is_connected and not self._is_muted else ():
                 self._publish_retained(machine.topics.status, status_payload(machine.topics, stopped, time.time()))
-        self._bus.close(Will(topic=self._topics.status, payload=payload))
+        self._other_statuses.listen_to(())
+        self._bus.close(None if self._is_muted else Will(topic=self._topics.status, payload=payload))
         with self._lock:
             self._queue.close()
 
@@ -176,8 +211,9 @@ class EventPublisher:
             for answer in answers:
                 self._parts = answer.part or self._parts
                 try:
-                    own_hold_s = settings.get(answer.fields.get("series", ""), DEFAULT_SETTINGS).hold_s
-                    if event := self._filter.event(answer, own_hold_s):
+                    series = answer.fields.get("series", "")
+                    event = self._filter.event(answer, settings.get(series, DEFAULT_SETTINGS).hold_s)
+                    if event and not self._roles.mutes(series):
                         payloads.append(event_payload(self._topics, event))
                         events.append(event)
                 except (TypeError, ValueError) as error:
@@ -188,22 +224,31 @@ class EventPublisher:
         return events
 
     def set_status(
-        self, health: SourceHealth, model_problem: str | None, version: int, signature: Signature | None
+        self,
+        health: SourceHealth,
+        model_problem: str | None,
+        version: int,
+        signature: Signature | None,
+        tried: Collection[str] = (),
     ) -> float:
         """Report how source and model are doing, and do all timed work.
 
+        `health` lacks the muted machines of a placeholder, and `tried` names those of them that are live.
         Call this again soon after an answer or a change, and otherwise after the seconds that it returns.
         """
+        self._follow_roles()
         with self._lock:
             now = self._clock()
             self._condition = condition_of(health, model_problem, None if signature is None else version)
             if not self._condition.is_alive:
                 self._filter.forget()
+            if self._roles.mutes_all(health):
+                self._condition = STANDBY._replace(version=self._condition.version)
             if isinstance(health, SensorHealth):
-                live = {name for name, each in health.machines.items() if each.state == "live"}
+                live = {name for name, each in health.machines.items() if each.state == "live"}.union(tried)
                 self._filter.forget(keep=live or {""})  # until a second id has come, the answers have no series
                 for topic in self._machines.update(health.machines):
-                    if self._may_send:
+                    if self._may_publish_state:
                         self._publish_retained(topic, b"")
             if now >= self._marked_at + OLD_AFTER_S:
                 self._old_count = max(self._old_count, self._marked_count)
@@ -217,12 +262,21 @@ class EventPublisher:
                 self._update_discovery(signature)
             if now >= self._repeat_at:
                 self._published_status = None
+            for device in [device for device, due_at in self._overwritten.items() if now >= due_at]:
+                self._announced = _without_device(self._announced, device)
+                del self._overwritten[device]
             self._send()
             self._send_machine_statuses()
             self._announce()
-            if len(self._queue) or self._queue.problem or self._refusals or self._filter.has_doubts:
+            if (
+                len(self._queue)
+                or self._queue.problem
+                or self._refusals
+                or self._filter.has_doubts
+                or self._overwritten
+            ):
                 return 0.0
-            if not self._is_connected:
+            if not self._may_publish_state:
                 return REPEAT_STATUS_S
             return max(0.0, min(self._repeat_at, self._machines.repeat_at) - now)
 
@@ -263,11 +317,63 @@ class EventPublisher:
         return self._is_connected and not self._is_closed
 
     @property
+    def _is_muted(self) -> bool:
+        """Whether the source's status is that of a machine which another node watches."""
+        return bool(self._topics.machine and self._roles.muted)
+
+    @property
+    def _may_publish_state(self) -> bool:
+        return self._may_send and not self._is_muted
+
+    @property
     def _window(self) -> int:
         """How many events may be unacknowledged."""
         if self._events_topic in self._refusals:
             return 1
         return min(MAX_UNACKNOWLEDGED, MAX_UNACKNOWLEDGED_BYTES // self._event_bytes)
+
+    def _new_bus(self) -> MqttBus:
+        will = Will(topic=self._topics.status, payload=status_payload(self._topics, LOST, None))
+        backoff = Backoff(max_s=MAX_RECONNECT_WAIT_S)
+        try:
+            return MqttBus(self._connection, f"events-{self._topics.node}", self._on_bus_event, will, backoff=backoff)
+        except ConfigError as error:
+            raise ConfigError(self._in_site_terms(str(error))) from None
+
+    def _follow_roles(self) -> None:
+        """A connection has a last will, so a muted source keeps one only until its events are delivered."""
+        is_needed = not self._is_muted or len(self._queue) > 0
+        if is_needed and not self._is_bus_started:
+            self._bus.start()
+        elif self._is_bus_started and not is_needed:
+            unused, self._bus = self._bus, self._new_bus()
+            unused.close()
+            self._on_bus_event(Disconnected(""))
+        self._is_bus_started = is_needed
+        self._other_statuses.listen_to(
+            [replace(self._topics, machine=name or self._topics.machine).status for name in self._roles.watched]
+        )
+
+    def _on_other_status(self, topic: str, other: HeardStatus) -> None:
+        """Replace it, unless both nodes would then go on replacing each other's for ever."""
+        with self._lock:
+            has_ended = other.state in (LOST.state, STOPPED.state)
+            is_outdated = has_ended or (other.state != "live" and self._condition.is_alive)
+            if is_outdated and topic == self._topics.status:
+                self._published_status = None
+                self._send()
+            for name, status in self._machines.by_name.items():
+                if status.topics.status == topic:
+                    self._overwritten[status.topics.device_id] = self._clock() + ANNOUNCE_AGAIN_S
+                    if has_ended or (is_outdated and self._machines.health[name].state == "live"):
+                        status.published = None
+                        self._send_machine_statuses()
+
+    def _current(self) -> dict[str, Answer]:
+        return {name: answer for name, answer in self._filter.current().items() if not self._roles.mutes(name)}
+
+    def _has_unsettled(self) -> bool:
+        return not all(map(self._roles.mutes, self._filter.unsettled(self._clock())))
 
     def _save_queue(self, now: float) -> None:
         are_events_waiting = self._is_catching_up or (len(self._queue) > 0 and not self._is_connected)
@@ -278,8 +384,8 @@ class EventPublisher:
 
     def _follow_answers(self) -> None:
         """Look at what would be too costly to follow with each answer."""
-        self._is_unsettled = self._filter.is_unsettled(self._clock())
-        if current := self._filter.current():
+        self._is_unsettled = self._has_unsettled()
+        if current := self._current():
             newest = list(current.values())[-1]
             outputs = model_outputs(newest)
             if verdict(newest) is None and outputs != self._outputs:
@@ -300,16 +406,16 @@ class EventPublisher:
 
     def _send_status(self) -> None:
         """Publish the status if it has changed. One is under way at a time, so quick changes do not pile up."""
-        if self._awaits_status_puback:
+        if self._awaits_status_puback or self._is_muted:
             return
         if self._status_essentials == self._published_status:
             return
-        self._is_unsettled = self._filter.is_unsettled(self._clock())
+        self._is_unsettled = self._has_unsettled()
         payload = status_payload(
             self._topics,
             self._condition,
             time.time(),
-            self._filter.current(),
+            self._current(),
             unsettled=self._is_unsettled,
             catching_up=self._is_catching_up,
             queued=len(self._queue),
@@ -322,7 +428,7 @@ class EventPublisher:
         self._awaits_status_puback = self._publish(self._topics.status, payload, self._on_status_puback, retain=True)
 
     def _send_machine_statuses(self) -> None:
-        if not self._may_send or not self._machines.by_name:
+        if not self._may_publish_state or not self._machines.by_name:
             return
         now = self._clock()
         current, unsettled = self._filter.current(), self._filter.unsettled(now)
@@ -368,7 +474,7 @@ class EventPublisher:
 
     def _announce(self) -> None:
         for topic, payload in self._discovery.items():
-            if self._may_send and self._announced.get(topic) != payload:
+            if self._may_publish_state and self._announced.get(topic) != payload:
                 self._announced[topic] = payload
                 self._publish_retained(topic, payload)
 
@@ -455,3 +561,7 @@ class EventPublisher:
         reason = reason.replace(self._address, f"the broker {self._broker_name}")
         reason = re.sub(r"\bbroker\.password\b", "broker.password_file", reason)
         return re.sub(r"\bbroker\.(?=[a-z])", f"brokers.{self._broker_name}.", reason)
+
+
+def _without_device(messages: Mapping[str, bytes], device_id: str) -> dict[str, bytes]:
+    return {topic: payload for topic, payload in messages.items() if f"/{device_id}/" not in topic}

@@ -22,7 +22,7 @@ earlier connection, which the broker may publish long after this one has begun.
 class Condition(NamedTuple):
     """How source and model are doing."""
 
-    state: SourceStatus | Literal["no_model", "stopped", "lost"]
+    state: SourceStatus | Literal["no_model", "standby", "stopped", "lost"]
     reason: str
     version: int | None = None
 
@@ -36,6 +36,7 @@ class Condition(NamedTuple):
 
 
 STARTING: Final = Condition("connecting", "the model is starting")
+STANDBY: Final = Condition("standby", "other nodes watch its machines")
 STOPPED: Final = Condition("stopped", "the job or the node's agent was stopped")
 LOST: Final = Condition("lost", "the node has crashed, or has lost its power or its connection to this broker")
 """The last will."""

@@ -9,7 +9,17 @@ from msgspec import Struct
 AlarmKind = Literal["anomaly", "class", "unwatched", "unreachable"]
 Verdict = Literal["normal", "fault", "expected"]
 MachineState = Literal[
-    "alarm", "unwatched", "unknown", "withheld", "unsettled", "unlearned", "learning", "starting", "watched", "normal"
+    "alarm",
+    "unwatched",
+    "unknown",
+    "withheld",
+    "unsettled",
+    "unlearned",
+    "partial",
+    "learning",
+    "starting",
+    "watched",
+    "normal",
 ]
 """The worst comes first. docs/how-to/alarms.md explains them."""
 
@@ -109,6 +119,8 @@ class Machine(Struct, frozen=True, kw_only=True):
     silenced_until: float | None
     learning: str = ""
     """Such as `learning, day 2 of 7`, whatever its state. It is empty outside a learning period."""
+    standby: tuple[str, ...] = ()
+    """The other nodes that could take it over now."""
 
 
 class MachineList(Struct, frozen=True, kw_only=True):

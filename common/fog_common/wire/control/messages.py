@@ -55,6 +55,7 @@ from fog_common.wire.serving.deployment import Deployment, FileState, ServingSta
 from fog_common.wire.serving.devices import DeviceTable
 from fog_common.wire.serving.shared_memory import SharedParts
 from fog_common.wire.serving.sources import MAX_SOURCES, AnnouncedFilters, SourceKind, SourceState
+from fog_common.wire.serving.takeover import NamedSource, RoleStates
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
     MAX_ITEMS,
@@ -144,6 +145,7 @@ class Profile(NodeFacts, frozen=True):
     """The operators who may see the evidence of alarms. It is unset unless the node has `policy.alarms`."""
     source_topics: Annotated[dict[Id, AnnouncedFilters], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
     """The topic filters of the node's sensors, by name, except those with very many or long ones."""
+    named_sources: Annotated[dict[Id, NamedSource], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
 
     @property
     def reports_alarms(self) -> bool:
@@ -298,6 +300,8 @@ class WorkerState(Struct, frozen=True):
     """The cameras and sensors that feed the job's model on this node."""
     has_own_process: bool | UnsetType = UNSET
     """Set by a serving worker outside the shared process, for which `DesiredJob.shared_memory` saves nothing."""
+    role_states: RoleStates | UnsetType = UNSET
+    """For each source in `Deployment.machine_roles`. One that only stands by is not among `sources`."""
 
 
 class Heartbeat(Struct, frozen=True, tag="Heartbeat"):

@@ -44,7 +44,7 @@ Score = Annotated[float, Meta(ge=0, le=MAX_SCORE)]
 ThresholdFactor = Annotated[float, Meta(ge=0.01, le=1e6)]
 HoldTime = Annotated[float, Meta(ge=0, le=86_400)]
 EpisodeKind = Literal["anomaly", "class", "unwatched"]
-ReportedState = Literal["alarm", "unwatched", "unsettled", "unlearned", "starting", "watched", "normal"]
+ReportedState = Literal["alarm", "unwatched", "unsettled", "partial", "unlearned", "starting", "watched", "normal"]
 
 
 class MachineId(Struct, frozen=True, array_like=True, order=True):

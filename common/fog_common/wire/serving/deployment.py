@@ -26,6 +26,7 @@ from fog_common.wire.data.media import DeclaredImage, ImageInput, SoundInput, Te
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.monitoring import DriftAcceptance, MonitorState
 from fog_common.wire.serving.split import NodeSplit, SplitState
+from fog_common.wire.serving.takeover import MachineRoles
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
     MAX_ITEMS,
@@ -483,6 +484,8 @@ class Deployment(Struct, frozen=True):
     """Set when an operator has said that what the node sees now is normal."""
     swaps_in_place: bool | UnsetType = UNSET
     """The node has memory for only one version. It drops that before it loads another, and requests wait meanwhile."""
+    machine_roles: MachineRoles | UnsetType = UNSET
+    """It has an entry for each source whose machines another node of the job may have too."""
 
     @property
     def releases(self) -> tuple[Release, ...]:

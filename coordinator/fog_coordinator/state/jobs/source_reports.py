@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS, SourceKind, SourceState, reported_counts
+from fog_common.wire.serving.takeover import RoleStates
 from fog_common.wire.text import printable
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, worker_of
@@ -40,15 +41,28 @@ def believed_sources(job: Job, node: Node, worker: WorkerState) -> list[SourceSt
 
 
 def current_sources(job: Job, node: Node) -> tuple[list[SourceState], list[str]]:
-    """Return the reports that hold now, and the names of the node's sources for which there is none.
+    """Return the reports that hold now, and the names of the sources that should have one but do not."""
+    reports = believed_sources(job, node, worker) if (worker := current_worker(job, node)) else []
+    reported = {report.name for report in reports}
+    return reports, [name for name in sources_on(job, node) if name not in reported and not stands_by(job, node, name)]
 
-    The last report of an offline node, or of a worker that hangs or has ended, says nothing about the present.
-    """
+
+def current_worker(job: Job, node: Node) -> WorkerState | None:
+    """The last report of an offline node, or of a worker that hangs or has ended, says nothing about the present."""
     worker = worker_of(job, node)
     is_current = node.online and worker is not None and worker.phase == READY and worker.age_s <= MAX_REPORT_AGE_S
-    reports = believed_sources(job, node, worker) if worker is not None and is_current else []
-    reported = {report.name for report in reports}
-    return reports, [name for name in sources_on(job, node) if name not in reported]
+    return worker if is_current else None
+
+
+def role_states(job: Job, node: Node) -> RoleStates:
+    worker = None if node.awaits_heartbeat else current_worker(job, node)
+    return (worker.role_states or {}) if worker else {}
+
+
+def stands_by(job: Job, node: Node, source: str) -> bool:
+    """Whether other nodes are to watch all machines that this source shares with them."""
+    roles = job.serving.machines.roles.get(node.node, {}).get(source, {}) if job.serving else {}
+    return bool(roles) and "watch" not in roles.values()
 
 
 def _checked_report(report: SourceState, kind: SourceKind, broker: str | None) -> SourceState:

@@ -497,6 +497,12 @@ class Rollout(Struct):
         for node in self.lagging.keys() & self.spared:
             self.lagging[node].reason = SPARED_REASON
 
+    def stop_sparing(self, node: str) -> None:
+        """Let a metered node get the version after all, since it now has a machine that may have changed."""
+        self.spared = tuple(name for name in self.spared if name != node)
+        if node in self.lagging and self.lagging[node].reason == SPARED_REASON:
+            self.lagging[node] = NodeTransition(self.lagging[node].fallback)
+
     def _enter_phase(self, phase: RolloutPhase) -> None:
         self.phase = phase
         self.quiet_s = 0.0

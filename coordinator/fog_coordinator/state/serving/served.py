@@ -18,6 +18,7 @@ from fog_common.wire.serving.deployment import EarlyExit, Export, Release
 from fog_common.wire.serving.monitoring import DriftAcceptance
 from fog_common.wire.serving.shared_memory import MemoryNeed
 from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativeInt, ShortStr
+from fog_coordinator.state.serving.machines import MachinePlacement
 from fog_coordinator.state.serving.memory import NodeMemory, need_of_all, need_of_any, two_sessions_bytes
 from fog_coordinator.state.serving.rollout import Rollout
 from fog_coordinator.state.serving.splits import SplitState
@@ -77,6 +78,7 @@ class ServingJobState(Struct):
     memory: Annotated[dict[Id, NodeMemory], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     drift_acceptances: Annotated[dict[Id, SentAcceptance], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     """The last acceptance that each node was sent."""
+    machines: MachinePlacement = field(default_factory=MachinePlacement)
 
     @property
     def all_versions(self) -> tuple[ServedVersion, ...]:

@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 from fog_agent.shared.source_config import SensorTopics, SiteBroker
 from fog_agent.sources import sensor as sensor_module
 from fog_agent.sources.sensor import Sensor
+from fog_agent.sources.sensor_messages import MESSAGE_OVERHEAD_BYTES
 from fog_common.wire.data.windows import Windowing
 from fog_learning.serving.inference.arrays import tensor_array
 from foglearn.fleet.broker import Broker
@@ -50,7 +51,7 @@ def test_readings_flow_again_after_a_restart_of_the_broker(broker):
 
 
 def test_a_flood_drops_the_oldest_messages_and_no_window_spans_the_hole(broker, monkeypatch):
-    monkeypatch.setattr(sensor_module, "MAX_INBOX_BYTES", 10 * (sensor_module.MESSAGE_OVERHEAD_BYTES + 10))
+    monkeypatch.setattr(sensor_module, "MAX_INBOX_BYTES", 10 * (MESSAGE_OVERHEAD_BYTES + 10))
     model = signature_of("flow", windows=Windowing(4, 4))
     with listening(broker) as (sensor, publisher):
         publisher.publish("p/flow", 99)

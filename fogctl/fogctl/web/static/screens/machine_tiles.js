@@ -9,11 +9,11 @@ const FIRST_TILES = 48;
 
 export const multiple = (score) => `${score.toFixed(score < 10 ? 1 : 0)} ×`;
 
-const tile = ({ machine, job, node, model, state, reason, score, learning, open_alarms: open, silenced_until: until }) => html`
+const tile = ({ machine, job, node, model, state, reason, score, learning, standby, open_alarms: open, silenced_until: until }) => html`
   <a key="${job} ${node} ${machine}" class=${tone(state)} href=${machinePath(machine)} title=${reason}>
     <b>${machine}</b>
     <span>${badge(state)} ${score != null && `${multiple(score)} the threshold`}</span>
-    <span class="muted">${model} on ${node}</span>
+    <span class="muted">${model} on ${node}${standby?.length ? "" : ", no second node"}</span>
     ${learning && html`<span>${learning}</span>`}
     ${open > 0 && html`<span class="alarm">${count(open, "open alarm")}</span>`}
     ${until && html`<span>silenced until ${when(until)}</span>`}

@@ -85,11 +85,14 @@ class Collector:
     def start(self):
         pass
 
+    def set_roles(self, roles):
+        pass
+
     def add(self, answers, settings):
         for answer in answers:
             self.answers.put(answer)
 
-    def set_status(self, health, model_problem, version, signature):
+    def set_status(self, health, model_problem, version, signature, tried):
         self.statuses.put((health, model_problem))
         return 0.0
 

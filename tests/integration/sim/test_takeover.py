@@ -1,0 +1,190 @@
+"""A machine that several nodes name is watched by one, and moves when that one fails."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from itertools import groupby
+
+import pytest
+from msgspec.structs import replace
+
+from fog_sim.faults import Schedule, random_schedule
+from support.few import tiered_cases
+from support.takeover_fleet import NODES, WINDOW_S, TakeoverWorld
+
+QUIET = 0.1
+FAULTS = ("kill_worker", "kill_agent", "power_loss", "stop", "cut", "black_hole", "half_open", "drain")
+SETTLE_S = 45
+
+
+@pytest.fixture
+def world(monkeypatch, tmp_path):
+    return TakeoverWorld(monkeypatch, tmp_path)
+
+
+def stages(seen):
+    return [watchers for watchers, _ in groupby(seen)]
+
+
+def test_each_machine_has_one_node_and_the_others_stand_by(world):
+    holders = world.holders()
+    assert Counter(holders.values()) == dict.fromkeys(NODES, 2)
+    assert world.states() == dict.fromkeys(holders, "normal") and not world.attention()
+    assert all(sorted([each.node, *each.standby]) == [*NODES] for each in world.machines().values())
+    assert {name: each.node for name, each in world.machines().items()} == holders
+
+
+@pytest.mark.parametrize(
+    ("profiles", "shares"),
+    [
+        ({"node_2": {"cores": 64}}, {"node-2": 6}),
+        ({"node_3": {"named_sources": {}}}, {"node-1+node-3": 3, "node-2+node-3": 3}),
+    ],
+)
+def test_a_strong_node_takes_more_and_one_that_names_no_machines_is_left_alone(monkeypatch, tmp_path, profiles, shares):
+    assert Counter(TakeoverWorld(monkeypatch, tmp_path, **profiles).holders().values()) == shares
+
+
+@pytest.mark.parametrize("fault", ["kill_agent", "power_loss", "black_hole"])
+def test_a_machine_moves_once_with_its_settings_and_its_alarm_and_stays_when_its_node_is_back(world, fault):
+    before = world.holders()
+    victim = before["a"]
+    other = next(name for name in before if before[name] == victim and name != "a")
+    world.request("machines.set", machine=other, threshold=4)
+    world.wait(10)
+    world.plant.update({"a": 5.0, other: 2.0})
+    world.request("alarms.silence", machine=other, duration_s=1000)
+    world.wait(20)
+    world.inject_fault(fault, victim, 120)
+    seen = world.follow("a", 200)
+
+    successor = seen[-1]
+    assert successor in {*NODES} - {victim} and 2 + [successor in each for each in seen].index(True) <= 30 + WINDOW_S
+    assert all(successor in each for each in seen[35:])
+    assert {name for name, node in world.holders().items() if node != before[name]} == {"a", other}
+    event = world.watching[world.holders()[other]].pumps.events[other]
+    assert event["silenced"] and not event["anomaly"]
+    (alarm,) = world.alarms()
+    assert (alarm.node, alarm.count, alarm.ended_at, len(world.told)) == (successor, 1, None, 1)
+    world.plant["a"] = QUIET
+    ended_at = world.kernel.now
+    world.wait(8)
+    assert world.alarms()[0].ended_at == pytest.approx(ended_at, abs=3)
+
+
+@pytest.mark.parametrize("fault", ["drain", "stop"])
+def test_a_drain_leaves_no_gap(world, fault):
+    victim = world.holders()["a"]
+    world.inject_fault(fault, victim, 100)
+    seen = world.follow("a", 40)
+    assert all(seen) and seen[-1] in {*NODES} - {victim}
+    assert world.watching[victim].service is None and not world.alarms()
+
+
+def test_a_closed_alarm_that_goes_on_after_a_move_is_not_told_again_but_a_much_later_one_is(world):
+    world.plant["a"] = 5.0
+    world.wait(10)
+    world.request("alarms.close", alarms=[1], verdict="expected")
+    world.inject_fault("power_loss", world.holders()["a"], 2000)
+    world.wait(60)
+    assert len(world.alarms()) == len(world.told) == 1 and world.states()["a"] == "alarm"
+
+    (last,) = {*NODES} - {world.holders()["a"]} - {name for name in NODES if not world.nodes[name].alive}
+    world.watching[last].pumps.out_of_reach = {"a"}
+    world.inject_fault("power_loss", world.holders()["a"], 2000)
+    world.wait(600)
+    world.watching[last].pumps.out_of_reach = set()
+    world.wait(20)
+    assert [alarm.open for alarm in world.alarms() if alarm.kind == "anomaly"] == [False, True]
+
+
+def test_two_nodes_that_watch_for_a_while_give_one_record_and_one_message(world):
+    victim = world.holders()["a"]
+    world.inject_fault("cut", victim, 200)
+    world.wait(40)
+    for _ in range(3):
+        for world.plant["a"] in (5.0, QUIET):
+            world.wait(10)
+    assert len(world.watchers("a")) == 2
+    world.request("alarms.close", alarms=[1], verdict="expected")
+    world.wait(250)
+    (alarm,) = world.alarms()
+    assert alarm.count == 3 and [title.split()[1] for title in world.told] == ["1:", "1"]
+    assert len(world.watchers("a")) == 1 and victim not in world.watchers("a")
+
+
+def test_a_machine_leaves_a_node_that_loses_it_but_not_one_whose_sensor_is_dead(world):
+    before = world.holders()
+    world.plant["b"] = None
+    world.watching[before["a"]].pumps.out_of_reach = {"a"}
+    world.wait(100)
+    world.plant["b"] = QUIET
+    world.wait(30)
+    after = world.holders()
+    assert after.pop("a") in {*NODES} - {before["a"]} and after.items() < before.items()
+    assert before["a"] not in world.machines()["a"].standby and not world.alarms("open")
+
+
+def test_a_node_that_drops_its_inputs_sheds_a_machine_that_does_not_come_back(world):
+    before = world.holders()
+    for second in range(0, 600, 5):
+        world.reports.update({name: (replace(each[0], answers=second, dropped=second),) for name, each in world.reports.items()})
+        world.wait(5)
+        assert all(world.holders().values())
+    moves = [line for line in world.log("s") if "too slow" in line]
+    assert 0 < len(moves) <= 2 * len(before)
+
+
+def test_nothing_moves_without_the_coordinator_or_for_its_restart(world):
+    before = world.holders()
+    world.inject_fault("kill_coordinator", seconds=100)
+    world.inject_fault("power_loss", before["a"], 1000)
+    assert stages(world.follow("a", 90)) == [""]
+    world.wait(45)
+    assert all(node == before[name] for name, node in world.holders().items() if before[name] != before["a"])
+    assert len(world.watchers("a")) == 1 and all(len(each.standby) == 1 for each in world.machines().values())
+
+
+def test_a_metered_node_gets_machines_only_if_no_other_can_have_them(world):
+    first, second, metered = NODES
+    world.request("node.set", node=metered, link="metered")
+    world.inject_fault("power_loss", first, 1000)
+    world.wait(40)
+    assert Counter(world.holders().values()) == {second: 4, metered: 2}
+    world.inject_fault("power_loss", second, 1000)
+    world.wait(40)
+    assert {*world.holders().values()} == {metered} and not any(each.standby for each in world.machines().values())
+
+
+@pytest.mark.parametrize("seed", tiered_cases(range(1000), 1, 10))
+def test_no_machine_stays_unwatched_or_watched_twice(world, seed):
+    """Faults last for up to two minutes, so most checks fall into some of them."""
+    rng, began_at = random.Random(seed), world.kernel.now
+    kinds = (*FAULTS, "kill_coordinator", "restart_broker")
+    faults = random_schedule(seed, NODES, horizon_s=200, faults=rng.randint(2, 6), max_duration_s=120, kinds=kinds).faults
+    world.inject(Schedule(faults))
+    changes = [at for each in faults for at in (each.at, each.at + each.seconds)]
+    losses = {rng.randrange(200): (rng.choice(NODES), set(rng.sample([*world.plant], rng.randint(0, 6)))) for _ in "12"}
+    changes += losses
+    world.plant["a"], online, checks = 5.0, set(), 0
+    for second in range(int(max(changes)) + 3 * SETTLE_S):
+        world.kernel.run(began_at + second)
+        if second in losses:
+            node, world.watching[node].pumps.out_of_reach = losses[second]
+        core = world.coordinator.core
+        now_online = {name for name in NODES if core and core.node_table.get(name).online}
+        changes += [second] * bool(now_online - online)  # a node may take its time to connect again
+        online = now_online
+        active = [each for each in faults if each.at <= second <= each.at + each.seconds]
+        if any(0 <= second - at < SETTLE_S for at in changes) or not all(each.node for each in active):
+            continue
+        reached = online - {each.node for each in active if each.kind != "kill_worker"}
+        for machine in world.plant:
+            able = [name for name in reached if machine not in world.watching[name].pumps.out_of_reach]
+            watchers = reached.intersection(world.watchers(machine))
+            assert len(watchers) == 1 or not able, (second, machine, watchers, faults, losses)
+            checks += 1
+
+    assert checks and online == {*NODES} and all(len(world.watchers(name)) == 1 for name in world.plant)
+    assert [(alarm.count, alarm.ended_at) for alarm in world.alarms() if alarm.kind == "anomaly"] == [(1, None)], (faults, world.log("s"), world.coordinator.core.alarms.records.by_number)
