@@ -54,7 +54,7 @@ TIERS ?= demo site test test-rest test-flower test-python310 test-python313 test
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources bench-node soak-node test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources bench-node bench-takeover soak-node test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -85,6 +85,7 @@ help:
 	@echo "make bench-loop   drift alarms, the gate on labels, their cost, cycles under kills, and random labels (about an hour; ARGS=cost)"
 	@echo "make bench-sources  a camera's lag, CPU, accuracy and recovery, and the throughput of sensors and events (about 25 minutes; ARGS=--help)"
 	@echo "make bench-node   memory and CPU of sensor and camera models on a small node (about 15 minutes; PARTS=node-still for one)"
+	@echo "make bench-takeover  three nodes with 30 machines and a camera are killed, cut off and drained (about 12 minutes)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
 	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"
 	@echo "make chaos   6 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (hours; SEED=N for other schedules)"
@@ -204,6 +205,9 @@ bench-sources: $(READY) build/mediamtx/.ready
 
 bench-node: $(READY) build/mediamtx/.ready
 	$(WITH_MEDIAMTX) $(BIN)/python -m bench --only $(or $(PARTS),node-sensors node-silence node-cameras node-still)
+
+bench-takeover: $(READY) build/mediamtx/.ready
+	$(WITH_MEDIAMTX) $(BIN)/python -m bench.small_node.takeover
 
 soak-node: $(READY) build/mediamtx/.ready
 	$(WITH_MEDIAMTX) $(BIN)/python -m bench.small_node.hall $(ARGS)

@@ -59,6 +59,7 @@ nav:
           - how-to/record.md
           - how-to/watch.md
           - how-to/alarms.md
+          - how-to/takeover.md
           - how-to/notifications.md
           - how-to/events.md
       - Train:

@@ -50,8 +50,8 @@ def sensor(topic: str) -> dict[str, Any]:
 class Site(TlsFleet):
     """Its agents have the defaults of an installed one, and report alarms."""
 
-    def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
-        super().__init__(folder, 2, start_agents=False, metrics=False, log_level="INFO")
+    def __init__(self, folder: Path, stack: contextlib.ExitStack, nodes: int = 2) -> None:
+        super().__init__(folder, nodes, start_agents=False, metrics=False, log_level="INFO")
         self.prefixes: dict[str, Sequence[str]] = {}
         """What to put before the command of a process, so that it runs another release."""
         self.machines: Mapping[str, Rows] = {}
@@ -76,7 +76,7 @@ class Site(TlsFleet):
     def add_node(self, node: str, sources: Mapping[str, Any], **options: Any) -> None:
         plant = {"host": self.plant.host, "port": self.plant.port, "publish_under": "alarms"}
         defaults = {"heartbeat_s": 5.0, "shares_machine": False, "policy": ALARM_POLICY}
-        self.start_agent(node, sources=sources, brokers={"plant": plant}, **defaults | options)
+        self.start_agent(node, sources=sources, **defaults | {"brokers": {"plant": plant}} | options)
         self.wait_for(f"{node} online", lambda: (node, "online") in ((n.node, n.state) for n in self.api.nodes()))
 
     def add_camera(self, clip: Path) -> dict[str, Any]:
@@ -166,13 +166,13 @@ class Site(TlsFleet):
 
 
 @contextlib.contextmanager
-def running_site() -> Iterator[Site]:
+def running_site(nodes: int = 2) -> Iterator[Site]:
     """Start a site without nodes. After an error its folder is kept, with the logs."""
     folder = Path(tempfile.mkdtemp(prefix="foglearn-node-"))
     folder.chmod(0o711)  # a mosquitto that root has started reads its files as another user
     try:
         with contextlib.ExitStack() as stack:
-            yield Site(folder, stack)
+            yield Site(folder, stack, nodes)
     except Exception as error:
         error.add_note(f"The logs are in {folder}.")
         raise

@@ -21,6 +21,7 @@ from fog_agent.shared.source_config import SensorTopics, SourceConfig
 from fog_agent.sources.base import Example, MachineHealth, SensorHealth
 from fog_agent.worker.alarms.service import AlarmService
 from fog_agent.worker.events.messages import Answer
+from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import Sensitivity
 from fog_common.bus.base import BrokerConfig
 from fog_common.wire.data.baselines import HISTORY_INPUT, MACHINE_INPUT
@@ -49,7 +50,7 @@ class TableFeed:
 
     def __init__(self, now: float) -> None:
         self.now, self.version = now, 0
-        self.sensitivity = Sensitivity()
+        self.sensitivity, self.roles = Sensitivity(), SourceRoles()
         self.on_answers: Any = None
         self._rows: dict[str, list[Any]] = {}
         self._long_windows: dict[str, LongWindow] = {}

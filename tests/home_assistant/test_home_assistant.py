@@ -18,6 +18,7 @@ from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.sources import SourceHealth
 from support.events import DETECTOR, LIVE, answer, open_publisher
+from support.moving_machine import moving_machine
 
 pytestmark = pytest.mark.slow
 BASELINE = replace(DETECTOR, baselines=Baselines(), windows=Windowing(8, 1))
@@ -81,3 +82,28 @@ def test_home_assistant_shows_an_alarm_with_its_cause_and_threshold(broker, chan
         expect(LIVE, Anomaly="off", Cause="-", Running="on", silenced=False)
     expect(None, Anomaly="unavailable", Running="off")
     assert "template" not in capfd.readouterr().err.lower()
+
+
+@pytest.mark.parametrize("has_placeholder", [False, True])
+def test_home_assistant_follows_a_machine_to_another_node_with_the_same_entities(
+    broker, changes, tmp_path, has_placeholder
+):
+    states = {}
+
+    def expect(anomaly):
+        deadline, wanted = time.monotonic() + 180, {"pump-7 pump-watch Anomaly": "on" if anomaly else "off"}
+        while not wanted.items() <= states.items():
+            assert time.monotonic() < deadline, states
+            machine.answer(anomaly)
+            with suppress(Empty):
+                entity = json.loads(changes.get(timeout=1))
+                states[entity["friendly_name"]] = entity["state"]
+
+    with moving_machine(broker.port, tmp_path, has_placeholder) as machine:
+        expect(False)
+        machine.move()
+        expect(True)
+        machine.publish_late_will()
+        expect(False)
+        expect(True)
+    assert {name.split()[-1] for name in states if name.startswith("pump-7")} == {"Anomaly", "Score", "Running"}

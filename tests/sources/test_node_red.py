@@ -15,16 +15,18 @@ from fog_common.system.ports import free_port
 from fog_common.wire.serving.sources import SourceHealth
 from foglearn.fleet.broker import Broker
 from support.events import CLASSIFIER, DETECTOR, EVENTS, LIVE, Listener, answer, open_publisher
+from support.moving_machine import TOPIC, moving_machine
 from support.source import ROOT
 
 SIGNAL = "test/signal"
 NEW_EVENTS = "test/new-events"
 
 
-def observed_flow(port: int) -> list[dict]:
+def observed_flow(port: int, topic: str) -> list[dict]:
     """Return the example for the broker on this port, with its two outputs published on it."""
     nodes = {node["id"]: node for node in json.loads((ROOT / "examples/node-red/flow.json").read_text())}
     nodes["foglearn-broker"]["port"] = str(port)
+    nodes["foglearn-in"]["topic"] = topic or nodes["foglearn-in"]["topic"]
     output = {"type": "mqtt out", "broker": "foglearn-broker", "qos": "1"}
     nodes["foglearn-events"] |= output | {"topic": NEW_EVENTS}
     whole_message = {"t": "set", "p": "payload", "pt": "msg", "to": '{"code": payload, "signal": signal}'}
@@ -33,7 +35,7 @@ def observed_flow(port: int) -> list[dict]:
 
 
 @pytest.fixture
-def node_red(broker: Broker, tmp_path: Path) -> Iterator[None]:
+def node_red(request: pytest.FixtureRequest, broker: Broker, tmp_path: Path) -> Iterator[None]:
     program = os.environ.get("FOGLEARN_NODE_RED")
     if not program:
         pytest.skip("FOGLEARN_NODE_RED does not name the program node-red")
@@ -47,7 +49,7 @@ def node_red(broker: Broker, tmp_path: Path) -> Iterator[None]:
         "externalModules": {"autoInstall": False, "palette": {"allowInstall": False}},
     }
     (tmp_path / "settings.js").write_text(f"module.exports = {json.dumps(settings)};")
-    (tmp_path / "flow.json").write_text(json.dumps(observed_flow(broker.port)))
+    (tmp_path / "flow.json").write_text(json.dumps(observed_flow(broker.port, getattr(request, "param", ""))))
     command = [program, "--no-telemetry", "--userDir", str(tmp_path), "--settings", str(tmp_path / "settings.js")]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL) as process:
         try:
@@ -102,3 +104,21 @@ def test_the_example_flow_gives_a_fail_safe_signal(broker: Broker, tmp_path: Pat
         finally:
             publisher.close()
         listener.next(SIGNAL, signal="unknown")
+
+
+@pytest.mark.usefixtures("node_red")
+@pytest.mark.parametrize("node_red", [f"{TOPIC}/+"], indirect=True)
+def test_the_example_flow_follows_a_machine_to_another_node(broker: Broker, tmp_path: Path) -> None:
+    with Listener(broker.port) as listener, moving_machine(broker.port, tmp_path) as machine:
+        listener.next(SIGNAL, signal="unknown")
+        machine.answer(False)
+        listener.next(SIGNAL, signal="ok")
+        machine.move()
+        machine.answer(True)
+        listener.next(SIGNAL, signal="alarm")
+        machine.answer(False)
+        listener.next(SIGNAL, signal="ok")
+        machine.publish_late_will()
+        listener.next(f"{TOPIC}/status", state="lost")
+        listener.next(f"{TOPIC}/status", node="pi-2", alive=True)
+        listener.next(SIGNAL, signal="ok")

@@ -153,7 +153,11 @@ class MachineStates:
                 present.update([machine.key] * (watch.node == machine.node))
                 if watch.node != machine.node and machine.roles.get(watch.node) != "watch":
                     self._table.remove_watch(watch)
-            elif not watch.id.name and (node := self._nodes.get(watch.node)) and self._is_shared(job, node, watch.id.source):
+            elif (
+                not watch.id.name
+                and (node := self._nodes.get(watch.node))
+                and self._is_shared(job, node, watch.id.source)
+            ):
                 self._table.remove_watch(watch)
         for key, machine in placement.by_key.items():
             if key not in present and (node := self._nodes.get(machine.node)) and key.source in sources_on(job, node):

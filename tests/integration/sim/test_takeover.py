@@ -9,9 +9,11 @@ from itertools import groupby
 import pytest
 from msgspec.structs import replace
 
+from fog_common.wire.api.requests import CloseAlarms, ListMachines
 from fog_sim.faults import Schedule, random_schedule
 from support.few import tiered_cases
-from support.takeover_fleet import NODES, WINDOW_S, TakeoverWorld
+from support.learning_fleet import CLOG, FAST, SLOW
+from support.takeover_fleet import NODES, WINDOW_S, SharedLearningWorld, TakeoverWorld
 
 QUIET = 0.1
 FAULTS = ("kill_worker", "kill_agent", "power_loss", "stop", "cut", "black_hole", "half_open", "drain")
@@ -129,7 +131,9 @@ def test_a_machine_leaves_a_node_that_loses_it_but_not_one_whose_sensor_is_dead(
 def test_a_node_that_drops_its_inputs_sheds_a_machine_that_does_not_come_back(world):
     before = world.holders()
     for second in range(0, 600, 5):
-        world.reports.update({name: (replace(each[0], answers=second, dropped=second),) for name, each in world.reports.items()})
+        world.reports.update(
+            {name: (replace(each[0], answers=second, dropped=second),) for name, each in world.reports.items()}
+        )
         world.wait(5)
         assert all(world.holders().values())
     moves = [line for line in world.log("s") if "too slow" in line]
@@ -157,12 +161,50 @@ def test_a_metered_node_gets_machines_only_if_no_other_can_have_them(world):
     assert {*world.holders().values()} == {metered} and not any(each.standby for each in world.machines().values())
 
 
+def node_of(world, machine):
+    return world.coordinator.ask(ListMachines(machine)).machines[0].node
+
+
+def newest_alarm(world):
+    return max(each.number for each in world.alarms() if each.kind == "anomaly")
+
+
+def test_a_machine_is_recorded_once_and_each_nodes_verdict_keeps_what_the_other_has_taught(monkeypatch, tmp_path):
+    world = SharedLearningWorld(monkeypatch, tmp_path)
+    world.watch()
+    world.run_until(lambda: world.watch_status.state == "learning")
+    assert sum(bool(node.profile.recordings) for node in world.nodes.values()) == 1
+    world.wait(200)
+    first = node_of(world, "a")
+    world.inject_fault("drain", first, 30)
+    world.run_until(lambda: world.watch_status.state == "watching")
+    second = node_of(world, "a")
+    assert second != first and not world.run_pumps(30)
+
+    assert world.run_pumps(40, a=FAST) == {"a"} and world.judge(newest_alarm(world), "normal").effect == "learned"
+    world.run_pumps(400)
+    assert world.run_pumps(40, a=SLOW) == {"a"}
+    slow = newest_alarm(world)
+    world.run_pumps(400)
+    world.inject_fault("power_loss", second, 60)
+    world.run_pumps(90)
+    assert world.run_pumps(40, a={"speed": 2.0}) == {"a"} and node_of(world, "a") == first
+
+    world.refits.clear()
+    world.coordinator.ask(CloseAlarms((slow, latest := newest_alarm(world)), "normal"))
+    world.run_until(lambda: {world.alarm(number).effect for number in (slow, latest)} == {"learned"})
+    assert sorted(world.refits) == [[name] for name in NODES[:2]]
+    assert [world.run_pumps(40, a=mode) for mode in ({"speed": 2.0}, FAST, SLOW, CLOG)] == [set(), set(), set(), {"a"}]
+
+
 @pytest.mark.parametrize("seed", tiered_cases(range(1000), 1, 10))
 def test_no_machine_stays_unwatched_or_watched_twice(world, seed):
     """Faults last for up to two minutes, so most checks fall into some of them."""
     rng, began_at = random.Random(seed), world.kernel.now
     kinds = (*FAULTS, "kill_coordinator", "restart_broker")
-    faults = random_schedule(seed, NODES, horizon_s=200, faults=rng.randint(2, 6), max_duration_s=120, kinds=kinds).faults
+    faults = random_schedule(
+        seed, NODES, horizon_s=200, faults=rng.randint(2, 6), max_duration_s=120, kinds=kinds
+    ).faults
     world.inject(Schedule(faults))
     changes = [at for each in faults for at in (each.at, each.at + each.seconds)]
     losses = {rng.randrange(200): (rng.choice(NODES), set(rng.sample([*world.plant], rng.randint(0, 6)))) for _ in "12"}
@@ -182,9 +224,10 @@ def test_no_machine_stays_unwatched_or_watched_twice(world, seed):
         reached = online - {each.node for each in active if each.kind != "kill_worker"}
         for machine in world.plant:
             able = [name for name in reached if machine not in world.watching[name].pumps.out_of_reach]
-            watchers = reached.intersection(world.watchers(machine))
-            assert len(watchers) == 1 or not able, (second, machine, watchers, faults, losses)
+            watchers = online.intersection(world.watchers(machine))
+            assert len(watchers) == 1 or not (able or watchers), (second, machine, watchers, faults, losses)
             checks += 1
 
     assert checks and online == {*NODES} and all(len(world.watchers(name)) == 1 for name in world.plant)
-    assert [(alarm.count, alarm.ended_at) for alarm in world.alarms() if alarm.kind == "anomaly"] == [(1, None)], (faults, world.log("s"), world.coordinator.core.alarms.records.by_number)
+    assert [(alarm.count, alarm.ended_at) for alarm in world.alarms() if alarm.kind == "anomaly"] == [(1, None)]
+    assert [alarm.kind for alarm in world.alarms("open")] == ["anomaly"]

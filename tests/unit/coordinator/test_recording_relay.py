@@ -13,6 +13,7 @@ from fog_common.wire.api.requests import ChangeRecording, ReadRecordings
 from fog_common.wire.api.states import OFFLINE, ONLINE
 from fog_common.wire.control.messages import Profile
 from fog_common.wire.data.recordings import RecordedDataset, RecordingAnswer
+from fog_common.wire.serving.takeover import NamedSource
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.telemetry.recording_relay import ANSWER_TIMEOUT_S, RESEND_AFTER_S, RecordingRelay
 
@@ -100,3 +101,18 @@ def test_a_coordinator_without_keys_passes_on_why_the_node_refuses():
     fleet.fetch(0.0)
     fleet.relay.on_answer(RecordingAnswer("pi-1", "t1", refusal="unsigned", challenge=b"first"))
     assert fleet.fetch(0.2).nodes[0].refusal == "unsigned"
+
+
+def test_nodes_that_name_the_same_machines_record_them_once_and_a_refusal_passes_the_order_on():
+    fleet = Fleet()
+    for name, tier in (("pi-1", "edge"), ("pi-2", "fog"), ("pi-3", "edge")):
+        node = fleet.nodes[name]
+        node.profile = replace(node.profile, site="hall", tier=tier, named_sources={"pump": NamedSource("pump-7")})
+    assert fleet.fetch(0.0).pending == ("pi-2",)
+    fleet.relay.on_answer(RecordingAnswer("pi-2", "t1", refusal="no"))
+    assert fleet.fetch(ANSWER_TIMEOUT_S).pending == ("pi-1",)
+    fleet.relay.on_answer(RecordingAnswer("pi-1", "t1"))
+    assert [each.node for each in fleet.fetch(ANSWER_TIMEOUT_S).nodes] == ["pi-1"] and fleet.asked == ["pi-2", "pi-1"]
+
+    fleet.nodes["pi-1"].profile = replace(fleet.nodes["pi-1"].profile, recordings=("day",))
+    assert fleet.fetch(20.0, replace(START, token="t2")).pending == ("pi-1",)

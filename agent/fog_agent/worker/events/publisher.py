@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fog_agent.shared.source_config import SiteBroker
-from fog_agent.sources.base import SensorHealth
+from fog_agent.sources.base import MachineHealth, SensorHealth
 from fog_agent.worker.events.changes import ChangeFilter, model_outputs, verdict
 from fog_agent.worker.events.discovery import discovery_messages
 from fog_agent.worker.events.disk_queue import DiskQueue, QueuedEvent
@@ -63,6 +63,8 @@ OLD_AFTER_S: Final = 2.0
 """An event is old once it has waited for between one and two of these periods."""
 ANNOUNCE_AGAIN_S: Final = 1.0
 """Another node's messages for Home Assistant follow its status within this time."""
+QUIET_START_S: Final = 3.0
+"""So long a shared machine gets no status that says `connecting`. A node that is back may not have it any more."""
 
 
 class EventPublisher:
@@ -122,6 +124,7 @@ class EventPublisher:
         self._bus = self._new_bus()
         self._is_bus_started = False
         self._roles = SourceRoles()
+        self._quiet_until = 0.0
         self._other_statuses = OtherStatuses(connection, node, self._on_other_status)
         self._overwritten: dict[str, float] = {}
         """By device, when to announce it again, because another node has announced it with its own last will."""
@@ -174,6 +177,8 @@ class EventPublisher:
         """Publish nothing more of the muted machines. One that was tried begins with an event of its lasting state."""
         with self._lock:
             earlier, self._roles = self._roles, roles
+            if roles.watched - earlier.watched:
+                self._quiet_until = self._clock() + QUIET_START_S
             for topics in self._machines.leave(() if self._topics.machine else roles.muted):
                 self._discovery = _without_device(self._discovery, topics.device_id)
                 self._announced = _without_device(self._announced, topics.device_id)
@@ -242,12 +247,12 @@ class EventPublisher:
             self._condition = condition_of(health, model_problem, None if signature is None else version)
             if not self._condition.is_alive:
                 self._filter.forget()
-            if self._roles.mutes_all(health):
+            if self._roles.mutes_all(health) and not self._topics.machine:
                 self._condition = STANDBY._replace(version=self._condition.version)
             if isinstance(health, SensorHealth):
                 live = {name for name, each in health.machines.items() if each.state == "live"}.union(tried)
                 self._filter.forget(keep=live or {""})  # until a second id has come, the answers have no series
-                for topic in self._machines.update(health.machines):
+                for topic in self._machines.update(self._shown_machines(health.machines)):
                     if self._may_publish_state:
                         self._publish_retained(topic, b"")
             if now >= self._marked_at + OLD_AFTER_S:
@@ -268,13 +273,9 @@ class EventPublisher:
             self._send()
             self._send_machine_statuses()
             self._announce()
-            if (
-                len(self._queue)
-                or self._queue.problem
-                or self._refusals
-                or self._filter.has_doubts
-                or self._overwritten
-            ):
+            if len(self._queue) or self._queue.problem or self._refusals or self._filter.has_doubts:
+                return 0.0
+            if self._overwritten or now < self._quiet_until:
                 return 0.0
             if not self._may_publish_state:
                 return REPEAT_STATUS_S
@@ -369,6 +370,13 @@ class EventPublisher:
                         status.published = None
                         self._send_machine_statuses()
 
+    def _is_quiet(self, machine: str, state: str) -> bool:
+        return state == "connecting" and machine in self._roles.watched and self._clock() < self._quiet_until
+
+    def _shown_machines(self, machines: Mapping[str, MachineHealth]) -> dict[str, MachineHealth]:
+        shown = self._machines.by_name
+        return {name: each for name, each in machines.items() if name in shown or not self._is_quiet(name, each.state)}
+
     def _current(self) -> dict[str, Answer]:
         return {name: answer for name, answer in self._filter.current().items() if not self._roles.mutes(name)}
 
@@ -406,7 +414,7 @@ class EventPublisher:
 
     def _send_status(self) -> None:
         """Publish the status if it has changed. One is under way at a time, so quick changes do not pile up."""
-        if self._awaits_status_puback or self._is_muted:
+        if self._awaits_status_puback or self._is_muted or self._is_quiet("", self._condition.state):
             return
         if self._status_essentials == self._published_status:
             return
