@@ -107,7 +107,7 @@ class Core:
 
     - A row that is written before a message is emitted is durable before that message leaves.
     - An event usually only schedules the reconciliation of a job, so that changes close in time share one view.
-    - A node's silence does not count against it while the coordinator is disconnected from the broker.
+    - A node's silence does not count against it while the coordinator's own link is lost or in doubt.
     - `validate_state` checks the invariants of the job table, which hold after every event.
 
     **After a crash** a new Core is built from the journal, and its first event schedules a reconciliation of all placed
@@ -261,6 +261,11 @@ class Core:
         self.ensure_started(now)
         self._trace.add(now, "disconnected")
         self._watchdog.connected = self.alarms.states.is_connected = False
+
+    def on_link_doubt(self, now: float, is_in_doubt: bool) -> None:
+        """Treat a connection on which not even a probe arrives like a lost one, until something arrives again."""
+        self._trace.add(now, "disconnected" if is_in_doubt else "connected", text="by the probes")
+        self._watchdog.connected = self.alarms.states.is_connected = not is_in_doubt
 
     def on_presence(self, now: float, presence: Presence) -> None:
         """Handle the news that a node has gone online or offline. An unknown node is asked to announce itself."""

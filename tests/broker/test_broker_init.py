@@ -25,6 +25,7 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.identity.keyring import Keyring
 from fog_common.system.ports import free_port
 from fog_common.wire import topics
+from fog_coordinator.messaging.exchange import inbox_filters
 from fog_coordinator.security.broker_users import BrokerUsers, TemporaryUser
 from fog_coordinator.security.user_directories import COMMAND_TOPIC, RESPONSE_TOPIC
 from fog_coordinator.shell.config import load_config as coordinator_config
@@ -190,12 +191,7 @@ def test_only_operators_send_requests_and_only_a_node_sets_its_presence(lan: Pat
         Someone(lan, "agent-pi-1.yaml") as node,
         Someone(lan, "fogctl-operator.yaml") as operator,
     ):
-        watched = [
-            topics.PRESENCE.filter(fleet="main"),
-            topics.REQUEST.filter(fleet="main"),
-            *topics.inbox_filters("main", "cloud", "coordinator", "ctl"),
-        ]
-        assert isinstance(coordinator.connect(*watched), Connected)
+        assert isinstance(coordinator.connect(*inbox_filters("main")), Connected)
         assert isinstance(node.connect(), Connected)
         assert isinstance(operator.connect(), Connected)
         node.publish(topics.REQUEST.format(fleet="main", sender="pi-1", kind="request~1"))
@@ -210,6 +206,9 @@ def test_only_operators_send_requests_and_only_a_node_sets_its_presence(lan: Pat
         operator.publish(topics.PRESENCE.format(fleet="main", node="pi-1"))
         operator.publish(request)
         assert coordinator.heard_until(request) == [request]
+        probe = topics.to_coordinator("main", "coordinator", topics.PROBE)
+        coordinator.publish(probe)
+        assert coordinator.heard_until(probe) == [probe]
 
 
 def test_a_device_sends_requests_as_itself_and_receives_only_its_replies(lan: Path) -> None:

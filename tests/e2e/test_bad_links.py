@@ -4,19 +4,20 @@ on real TCP.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import pytest
 
-from fog_common.wire.api.requests import SetNode
+from fog_common.wire.api.requests import ListNodes, SetNode
 from foglearn.client import Client
 from foglearn.demo.bad_network import Proxy, ProxyLink
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE
 from support.broker import require_program
 
-from .conftest import SecureFleet
+from .conftest import ASK_S, PATIENCE_S, SecureFleet
 
 FLAP, THIN = "agent-1", "agent-2"
 KEEPALIVE_S = 4
@@ -99,3 +100,24 @@ def test_an_upload_that_outlasts_two_keepalives_keeps_its_connection(site: Site)
 
     assert link.accepted == connections
     assert size < link.up.bytes - bytes_before < 1.3 * size
+
+
+def test_a_coordinator_whose_link_is_silent_declares_nobody_gone(site: Site) -> None:
+    """Nodes expire after 8 s here, and the coordinator gives up its silent connection after 12 s."""
+    fleet, client, broker = site.fleet, site.client, site.fleet.broker_config
+    link = site.links[FLAP].proxy.link("coordinator", broker.host, broker.port)
+    fleet.kill("coordinator")
+    through_link = {"host": broker.host, "port": link.port, "keepalive_s": 6}
+    fleet.start_coordinator(broker=through_link, heartbeat_s=1.0)
+    fleet.wait_for_nodes(client, 3)
+    before, connections = {node.node: node.since for node in client.ask(ListNodes()).nodes}, link.accepted
+
+    link.black_hole()
+    deadline = time.monotonic() + PATIENCE_S
+    while link.accepted == connections:
+        assert time.monotonic() < deadline, "the coordinator keeps its silent connection"
+        time.sleep(ASK_S)
+    link.heal()
+
+    fleet.wait_for_nodes(client, 3)
+    assert {node.node: node.since for node in client.ask(ListNodes()).nodes} == before

@@ -54,6 +54,7 @@ class CoordinatorHost:
         self.now = time.time()
         self.clock_error_s = 0.0
         self.published = list[ControlMessage]()
+        self._probe: Received | None = None
         self._request_count = 0
         self.service: Any = None
         patch.setattr(
@@ -88,11 +89,16 @@ class CoordinatorHost:
                 database.execute(f"CREATE TRIGGER full_{table} {refusal}" if full else f"DROP TRIGGER full_{table}")
 
     def publish(self, topic: str, payload: bytes, qos: int = 0) -> None:
-        self.published.append(messages.decode(payload))
+        if topics.parse(topic).kind == topics.PROBE:
+            self._probe = Received(topic, payload)
+        else:
+            self.published.append(messages.decode(payload))
 
     def wait(self, seconds: float) -> None:
+        """To the coordinator, one long wait looks as if its process had been frozen."""
         self.now += seconds
-        self.service._process_batch(None)
+        probe, self._probe = self._probe, None
+        self.service._process_batch(probe)
 
     def send(self, topic: str, message: ControlMessage) -> list[Any]:
         """Deliver a message, and return the messages that the coordinator publishes in response."""

@@ -14,6 +14,7 @@ A node's inbox is the set of topics addressed to it. The last level, the *kind*,
 - `infer~{model}` and `answer~{model}`: inference requests of devices (MQTT clients that run no agent), and the replies.
 - `feedback~{model}`: the true labels that devices send for earlier requests.
 - `enrol`: the messages of a node that joins (see `fog_common.wire.security.enrolment`).
+- `probe`: an empty message from the coordinator to itself, which tests its link.
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ BULK: Final = "bulk"
 FILES: Final = "files"
 CONTROL: Final = "ctl"
 ENROL: Final = "enrol"
+PROBE: Final = "probe"
 ALL_SITES: Final = "all"
 SESSION_SEPARATOR: Final = "~"
 """Separates user and session in the name of a client, as in `alice~s1`. A topic's `{sender}` is only the user."""

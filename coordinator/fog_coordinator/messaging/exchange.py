@@ -48,6 +48,7 @@ from fog_coordinator.files.uploads import FilePeer
 from fog_coordinator.jobs.node_revocation import REVOKED_DESIRED
 from fog_coordinator.jobs.personalised_results import validate_personalised_models
 from fog_coordinator.messaging import request_dispatch
+from fog_coordinator.messaging.link_proof import LinkProof
 from fog_coordinator.messaging.result_intake import ReceivedResult, ResultIntake
 from fog_coordinator.registry.result_files import ResultFiles, result_files
 from fog_coordinator.retraining.controller import step_loops
@@ -136,12 +137,13 @@ class Exchange:
         Args:
             fleet: The name of the deployment, which is part of its MQTT topics.
             incarnation: A number that grows with every start of the coordinator.
-            publish: Sends a frame of a chunked transfer, given as topic and payload, with QoS 0.
+            publish: Sends a probe or a frame of a chunked transfer, given as topic and payload, with QoS 0.
             space: Where large incoming blobs are kept.
         """
         self._core = core
         self._fleet = fleet
         self._publish = publish
+        self._link_proof = LinkProof(fleet, core, publish)
         self._codec = ControlCodec(f"coordinator-{incarnation}")
         self._rate_limit = RateLimit(CONTROL_BURST_BYTES, CONTROL_BYTES_PER_S)
         self._max_payload = 0
@@ -226,6 +228,10 @@ class Exchange:
 
     def on_bus(self, now: float, event: BusEvent) -> None:
         """Handle an event of the broker connection. Raise WireError, with a `reason`, for a message that is dropped."""
+        if isinstance(event, Received):
+            self._link_proof.on_message(now, event.topic)
+        elif isinstance(event, Connected | Disconnected):
+            self._link_proof.on_connection(now, isinstance(event, Connected))
         match event:
             case Connected(max_payload, denied_filters):
                 self._max_payload = max_payload
@@ -239,6 +245,8 @@ class Exchange:
                 self._core.on_disconnected(now)
                 self._core.broker_users.on_disconnected()
                 self._result_intake.on_disconnected(now)
+            case Received(self._link_proof.topic):
+                pass
             case Received(user_directories.RESPONSE_TOPIC, payload):  # the broker answers a command about its users
                 self._core.on_broker_users(now, payload)
             case Received(topic, payload):
@@ -261,6 +269,7 @@ class Exchange:
                     raise
 
     def on_timer(self, now: float) -> None:
+        self._link_proof.check(now)
         self._core.broker_users.on_timer(now)
         due_at = self._core.next_timer()
         if due_at is not None and due_at <= now:

@@ -65,10 +65,12 @@ class ReadOnlyExchange(Exchange):
         return min((time for time in times if time is not None), default=None)
 
     def on_timer(self, now: float) -> None:
+        self._link_proof.check(now)
         self._core.broker_users.on_timer(now)
         if self._next_sweep_at is not None and now >= self._next_sweep_at:
             self._next_sweep_at = now + self._core.rules.sweep_s
-            self._core.node_table.expire_silent_nodes(now)
+            if self._core.alarms.states.is_connected:
+                self._core.node_table.expire_silent_nodes(now)
             self._core.alarms.conditions = self._core.alarms.states.update_watches(now)
 
     def on_bus(self, now: float, event: BusEvent) -> None:

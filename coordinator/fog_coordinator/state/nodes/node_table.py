@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import takewhile
+from math import inf
 from typing import Final
 
 from msgspec import UNSET
@@ -54,7 +55,7 @@ class NodeTable:
         self.seals_jobs = credentials.seals_jobs
         """Whether new jobs are encrypted end to end, so that their nodes need certificates."""
         self.listening_since = 0.0
-        """The time at which the coordinator last connected to the broker."""
+        """The time at which the coordinator last connected to the broker, or could hear it again."""
         self.records = records or OperatorRecords()
         self.public_keys = dict(keys)
         """The public key that was enrolled last for each node. It outlives the node, so that older keys never count
@@ -266,6 +267,11 @@ class NodeTable:
     def offline_deadline(self, node: Node) -> float:
         """Return the time after which the node counts as offline if it stays silent."""
         return node.silent_since + self._timeout_s(node)
+
+    def next_deadline(self) -> float:
+        """Return the earliest `offline_deadline` of the nodes that are not offline, or infinity."""
+        longest_silent = (next(iter(nodes.values())) for nodes in self._by_last_seen.values() if nodes)
+        return min(map(self.offline_deadline, longest_silent), default=inf)
 
     def _timeout_s(self, node: Node) -> float:
         return self._slow_offline_after_s if node.slow_heartbeats else self.offline_after_s

@@ -60,7 +60,8 @@ def test_reads_go_on_and_changes_are_refused_until_there_is_room(machine: Coordi
     assert not machine.ask(ReadTop()).error and not machine.ask(ListModels()).error
     assert full in machine.ask(Ping()).body.disk and full in machine.ask(ReadJob("first")).body.problems[0]
     assert full in machine.service._scrape(machine.now, False).problems[0]
-    machine.wait(60.0)
+    for _ in range(25):
+        machine.wait(1.0)
     assert machine.ask(ListNodes()).body.nodes[0].state == "offline"
     assert {type(message) for message in machine.published} <= {Reply, Identify}
     machine.fill_disk(False)
