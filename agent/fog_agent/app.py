@@ -34,6 +34,7 @@ from fog_agent.daemon.supervisor import AgentLimits
 from fog_agent.daemon.worker_processes import WorkerProcesses
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.config import AgentConfig, datasets, read_config, state_dir
+from fog_agent.shared.disk_id import ensure_disk_id
 from fog_common.cli import error_exit, json_envelope, standard_streams
 from fog_common.compat.version import version
 from fog_common.errors import ConfigError, FogError
@@ -69,13 +70,15 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
         log.warning("%s", text)
     config = prepare_for_renewal(config, state_folder.folder)
     dataset_paths = datasets(config)
+    disk_id = ensure_disk_id(state_folder.folder)
     sampler = NodeSampler.from_config(config, state_folder.folder, DAEMON_WAIT_S)
 
     def measure_profile() -> Profile:
         """Describe this node's hardware and data sets. `meter.source` says whether energy is measured or modelled."""
-        return hardware_probes.measure_profile(
+        profile = hardware_probes.measure_profile(
             config, state_folder.folder, dataset_paths, sampler.meter.source, battery=sampler.battery()
         )
+        return replace(profile, disk_id=disk_id or msgspec.UNSET)
 
     nonce = secrets.token_hex(6)  # tells this process apart from other runs of the agent
     limits = AgentLimits(

@@ -338,6 +338,8 @@ class Labeller:
         """Return an alarm's curves or photos, or erase them. If that fails, `problem` says why."""
         if alarm.kind not in ("anomaly", "class"):
             return Evidence(problem="an alarm of this kind has no evidence")
+        if alarm.evidence_problem:
+            return Evidence(problem=alarm.evidence_problem)
         try:
             servers = _one_for_each_node(servers_of(client, alarm.model))
         except ConfigError:

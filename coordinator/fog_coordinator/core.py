@@ -33,6 +33,7 @@ from fog_common.wire.control.messages import (
 )
 from fog_common.wire.security.revoked_operators import RevokedOperators
 from fog_common.wire.tensors import Buffer
+from fog_coordinator.alarms import lost_disks
 from fog_coordinator.alarms.controller import AlarmController
 from fog_coordinator.files.stored_files import StoredFiles
 from fog_coordinator.fleet.ca_change import CaChange
@@ -232,6 +233,8 @@ class Core:
         )
         self.ca_change = CaChange(fleet_state, self.enrolments, self.operators, self.wall_clock)
         self.alarms = AlarmController(nonce, fleet_state, readable_tables, self.wall_clock)
+        losses = (body for _, body in readable_tables.get(lost_disks.TABLE, []))
+        self.lost_disks = lost_disks.LostDisks(losses, fleet_state, self.alarms)
         self.rollout_controller.faults = FaultKeeper(self.alarms.verdicts, self.models, self.registrar, self.files)
         self._trace = DebugTrace()
         self._payload_limits_due_at: float | None = None
@@ -286,15 +289,17 @@ class Core:
         self.ensure_started(now)
         self._trace.add(now, "announce", announce.node, text=announce.nonce)
         known_node = self.node_table.get(announce.node)
-        old_payload_limit = known_node.profile.payload_bytes if known_node is not None else 0
+        old_profile = known_node.profile if known_node is not None else None
+        old_payload_limit = old_profile.payload_bytes if old_profile is not None else 0
         self.ca_change.pin_key(known_node)
         node, profile_changed = self.node_table.on_announce(now, announce)
+        has_new_disk = self.lost_disks.on_announce(now, node.node, old_profile, node.profile)
         # All nodes of this node's jobs must adapt the size of their chunks. That work visits every node, so it is
         # delayed by `pace_s` for each, and changes that arrive meanwhile are handled with it.
         if node.profile.payload_bytes != old_payload_limit:
             self._payload_limits_due_at = self._payload_limits_due_at or now + len(self.node_table) * self.rules.pace_s
         # A flood of announcements must not keep the disk busy. A skipped row is written later, with the counters.
-        if known_node is None or (profile_changed and now - node.persisted_message_at >= 1.0):
+        if known_node is None or has_new_disk or (profile_changed and now - node.persisted_message_at >= 1.0):
             self._fleet_state.effects.write(node.row())
         self._unknown_nodes.forget(node.node)
         self._announcement_queue.on_answer(node.node)
@@ -474,6 +479,7 @@ class Core:
             self.enrolments.sweep(now)
             self.ca_change.sweep(now)
             self.alarms.on_timer(now)
+            self.lost_disks.sweep()
             self.ingress.remove_revoked(now)  # an adopted or resumed job may bring back an old table
         for job, nodes in self._fleet_state.take_jobs_to_reconcile(now):
             self.adoption.adopt_serving_tables(now, self.job_table[job.id])
@@ -584,6 +590,7 @@ class Core:
 
     def remove_node(self, now: float, name: str) -> None:
         self._trace.add(now, "remove", name)
+        self.lost_disks.on_departure(now, name)
         self._fleet_state.effects.write(*self.node_table.remove(name))
 
     def fail_job(self, now: float, name: str, reason: str) -> None:
@@ -636,6 +643,7 @@ class Core:
     def revoke(self, now: float, name: str, operator: str) -> None:
         """Ban a node from the fleet for good, at an operator's request."""
         self._trace.add(now, "revoke", name)
+        self.lost_disks.on_departure(now, name)
         node_revocation.revoke(now, name, operator, self._fleet_state, self._watchdog)
 
     def revoke_operator(self, now: float, name: str, operator: str) -> tuple[str, ...]:

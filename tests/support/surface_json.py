@@ -294,7 +294,7 @@ def run_certificate_commands(collector: KeyCollector) -> None:
     """Run the commands for certificates, with canned replies, since a simulated coordinator issues none."""
     from fog_common.wire.api.requests import ReadRevocationList
 
-    token = SimpleNamespace(node="pi-1", tier="edge", site="home", made_at=0.0, expires_at=0.0)
+    token = SimpleNamespace(node="pi-1", tier="edge", site="home", made_at=0.0, expires_at=0.0, on_disk=())
     revoked = ReadRevocationList.reply_type(pem="", nodes=(), unknown=())
     collector.client = nullcontext(SimpleNamespace(ask=lambda request: revoked))
     collector.patch.setattr(

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from fog_agent.shared.alarm_policy import alarm_store_file
 from fog_agent.shared.alarm_store import MAX_TABLE_BYTES, transaction
+from fog_agent.shared.disk_id import read_disk_id
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS, GivenVerdict, LearningPeriod
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording
@@ -80,6 +81,7 @@ class LessonStore:
 
     def __init__(self, state_dir: Path) -> None:
         self.file = alarm_store_file(state_dir).with_name("lessons.sqlite")
+        self._state_dir = state_dir
 
     def machines(self, model: str) -> list[MachineData]:
         """Return those that have a verdict or a learning period."""
@@ -94,10 +96,11 @@ class LessonStore:
         by_machine: dict[str, list[Entry]] = {name: [] for name in periods}
         for entry in entries:
             by_machine.setdefault(entry.machine.name, []).append(entry)
-        machines = (self._machine(own, periods.get(name)) for name, own in by_machine.items())
+        disk_id = read_disk_id(self._state_dir)
+        machines = (self._machine(own, periods.get(name), disk_id) for name, own in by_machine.items())
         return [each for each in machines if each.lessons or each.recording]
 
-    def _machine(self, entries: list[Entry], state: PeriodState | None) -> MachineData:
+    def _machine(self, entries: list[Entry], state: PeriodState | None, disk_id: str) -> MachineData:
         period, by_key = state and state.period.key, {entry.key: entry for entry in entries}
         judged = {key for each in entries if each.given and each.given.verdict for key in each.given.episodes}
         unasked = [each for each in entries if not each.given and each.period == period and each.key not in judged]
@@ -124,7 +127,7 @@ class LessonStore:
         recording = (
             None
             if state is None or state.is_paused
-            else PeriodRecording(state.period, state.is_complete, state.count, partial(self.parts, machine))
+            else PeriodRecording(state.period, state.is_complete, state.count, partial(self.parts, machine), disk_id)
         )
         return MachineData(machine.place, machine.series, lessons, recording)
 

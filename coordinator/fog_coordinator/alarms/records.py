@@ -134,7 +134,7 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
         return what + (f", {self.count} times" if self.count > 1 else "") + (f"; {self.reason}" if self.reason else "")
 
     def to_api(self) -> Alarm:
-        derived: dict[str, Any] = {"open": self.is_open, "effect_text": "", "conflicts": ()}
+        derived: dict[str, Any] = {"open": self.is_open, "effect_text": "", "conflicts": (), "evidence_problem": ""}
         if state := self.verdict_state:
             derived |= {"effect_text": state.text(self.machine, self.node), "conflicts": state.others}
         elif self.provisional and self.verdict is None:

@@ -10,7 +10,7 @@ from fog_common.wire.api.alarms import VerdictEffect
 from fog_common.wire.serving.verdicts import Effect, GivenVerdict
 from fog_common.wire.text import format_list
 
-Stage = Effect | Literal["sent", "stored", "refused", "unteachable", "rolled_back"]
+Stage = Effect | Literal["sent", "stored", "refused", "unteachable", "rolled_back", "lost"]
 """A node answers a `sent` verdict, which is then `stored` or `refused`. A refit gives it one of the effects."""
 
 _STAGES: Final[dict[Stage, tuple[VerdictEffect, str]]] = {
@@ -37,11 +37,20 @@ _STAGES: Final[dict[Stage, tuple[VerdictEffect, str]]] = {
         "none",
         "{model} has no baseline for each machine, and cannot learn from it; `fogctl watch` makes a model that can",
     ),
+    "lost": ("none", "{model} learns nothing from it, because its evidence is gone; answer the next alarm like it"),
     "rolled_back": ("none", "the version that had it was rolled back; to try again, give the verdict once more"),
 }
 _DROPPED: Final = "what it had taught was dropped when {machine} was learned anew"
+_STAYS: Final = (
+    "its evidence is gone, so what an earlier verdict has taught stays; `fogctl alarms relearn {machine}` drops that"
+)
 _TAKEN_BACK: Final = "the verdict is taken back, and {model} keeps nothing of it"
 _CONFLICTING_FAULT: Final = "it conflicts with {others}, which was called normal and is not learned for that reason"
+
+
+def is_waiting(stage: Stage) -> bool:
+    """Whether a verdict has yet to take effect, for which it needs its evidence."""
+    return _STAGES[stage][0] in ("pending", "conflict", "untested")
 
 
 class VerdictState(Struct, omit_defaults=True, gc=False):
@@ -55,10 +64,16 @@ class VerdictState(Struct, omit_defaults=True, gc=False):
     version: int = 0
     """The first in which it has had this stage."""
     others: tuple[int, ...] = ()
+    has_taught: bool = False
+    """Whether the model had learned an earlier verdict on this alarm when this one was given."""
 
     @property
     def effect(self) -> VerdictEffect:
         return _STAGES[self.stage][0]
+
+    @property
+    def is_in_model(self) -> bool:
+        return self.stage == "learned" or (self.has_taught and self.stage in ("sent", "stored", "lost"))
 
     def without_outcome(self, if_normal: Stage) -> Stage:
         """Return the stage of a stored verdict that no version will have. A fault is still a test on its node."""
@@ -68,6 +83,8 @@ class VerdictState(Struct, omit_defaults=True, gc=False):
         template, given = _STAGES[self.stage][1], self.given
         if self.stage == "ignored" and given.verdict != "expected":
             template = _DROPPED if given.verdict else _TAKEN_BACK
+        elif self.stage == "lost" and self.has_taught:
+            template = _STAYS
         elif self.stage == "test" and self.others:
             template = _CONFLICTING_FAULT
         others = format_list([f"alarm {number}" for number in self.others]) or "another alarm"

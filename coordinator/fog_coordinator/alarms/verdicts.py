@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -13,7 +13,7 @@ from fog_common.wire.api.alarms import Verdict
 from fog_common.wire.serving.verdicts import MAX_SENT_VERDICTS, GivenVerdict, Outcome, VerdictReceipt, alarm_of
 from fog_common.wire.text import printable
 from fog_coordinator.alarms.records import AlarmRecord, AlarmRecords
-from fog_coordinator.alarms.verdict_state import Stage, VerdictState
+from fog_coordinator.alarms.verdict_state import Stage, VerdictState, is_waiting
 
 MAX_AHEAD_S: Final = 60.0
 """An operator signs the time that the coordinator has just told it."""
@@ -50,12 +50,24 @@ class Verdicts:
     def __init__(self, records: AlarmRecords) -> None:
         self._records = records
         self._pending = {number for number, record in records.by_number.items() if record.effect == "pending"}
+        self.has_lost_evidence: Callable[[AlarmRecord], bool] = lambda _: False
+        """`LostDisks` sets it."""
 
     def give(self, record: AlarmRecord, given: GivenVerdict) -> None:
         needs_refit = given.verdict != "expected" or record.provisional or record.verdict_state is not None
-        record.verdict_state = VerdictState(given, needs_refit=needs_refit)
+        has_taught = record.verdict_state is not None and record.verdict_state.is_in_model
+        record.verdict_state = VerdictState(given, needs_refit=needs_refit, has_taught=has_taught)
         self._pending.add(record.number)
         self._records.save(record)
+        self.follow_evidence([record])
+
+    def follow_evidence(self, records: Iterable[AlarmRecord]) -> None:
+        """End the verdicts that wait for evidence which is lost, and resume those whose evidence is back."""
+        for record in records:
+            if (state := record.verdict_state) and state.stage == "lost":
+                self.set_stage(record, "stored" if state.stored_at else "sent")
+            elif state:
+                self.set_stage(record, state.stage, state.version, state.others)
 
     def waiting(self, model: str, stage: Stage) -> Iterator[tuple[AlarmRecord, VerdictState]]:
         """Yield the verdicts that are `sent`, or those that are `stored`."""
@@ -78,6 +90,8 @@ class Verdicts:
                 self.set_stage(record, "refused" if state.refusal else "stored" if state.needs_refit else "ignored")
 
     def set_stage(self, record: AlarmRecord, stage: Stage, version: int = 0, others: tuple[int, ...] = ()) -> None:
+        if is_waiting(stage) and self.has_lost_evidence(record):
+            stage, version, others = "lost", 0, ()
         if (state := record.verdict_state) is None or (state.stage, state.others) == (stage, others):
             return
         state.stage, state.version, state.others = stage, version, others
@@ -107,7 +121,7 @@ class Verdicts:
         return {
             (record.node, record.number): record.machine
             for record, state in self._of_model(model)
-            if state.given.verdict == "fault" and state.stage not in ("refused", "no_evidence")
+            if state.given.verdict == "fault" and state.stage not in ("refused", "no_evidence", "lost")
         }
 
     def waived_faults(self, model: str) -> list[int]:

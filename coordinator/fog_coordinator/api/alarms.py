@@ -54,7 +54,7 @@ def require_alarm(core: Core, number: int) -> AlarmRecord:
 
 def described(core: Core, record: AlarmRecord) -> Alarm:
     """Say what a pending verdict waits for."""
-    alarm, state = record.to_api(), record.verdict_state
+    alarm, state = core.lost_disks.with_loss(record, record.to_api()), record.verdict_state
     if state is None or state.effect != "pending":
         return alarm
     node, progress = core.node_table.get(record.node), core.alarms.watches.progress(record.model)

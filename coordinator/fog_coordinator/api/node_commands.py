@@ -1,4 +1,4 @@
-"""The coordinator's handlers for requests to drain, remove, configure and revoke a node (ADR 35).
+"""The coordinator's handlers for requests to enrol, drain, remove, configure and revoke a node (ADR 35).
 
 A node's *record* is what operators have set for it: its tier (thing, edge, fog or cloud), its site (its local network)
 and its rights, such as the right to aggregate. A request grants the rights in `rights` and withdraws those in
@@ -12,10 +12,12 @@ from msgspec.structs import replace
 
 from fog_common import config
 from fog_common.errors import ConfigError, Refused
+from fog_common.identity.interfaces import CertificateHolder
 from fog_common.ids import validate_id
 from fog_common.wire.api.access_control import MAX_LABELS, RIGHTS, NodeRecord, NodeRevoked, NodeUpdated, RevocationList
+from fog_common.wire.api.enrolment import EnrolmentTokenList
 from fog_common.wire.api.fleet import NodeDrained
-from fog_common.wire.api.requests import DrainNode, SetNode
+from fog_common.wire.api.requests import DrainNode, EnrolNodes, SetNode
 from fog_common.wire.api.states import OFFLINE
 from fog_coordinator.api.nodes import movable_tasks_on, require_node
 from fog_coordinator.core import Core
@@ -59,6 +61,13 @@ def remove(core: Core, now: float, name: str) -> None:
             )
     core.enrolments.withdraw_token(name)
     core.remove_node(now, name)
+
+
+def enrol(core: Core, now: float, operator: CertificateHolder | None, request: EnrolNodes) -> EnrolmentTokenList:
+    """Issue the tokens, and say what lies on the disk of each node that is known already."""
+    reply = core.enrolments.enrol(now, operator, request)
+    tokens = (replace(each, on_disk=core.lost_disks.on_disk_of(now, each.node)) for each in reply.tickets)
+    return replace(reply, tickets=tuple(tokens))
 
 
 def set_record(core: Core, now: float, user: str, request: SetNode) -> NodeUpdated:
@@ -172,6 +181,7 @@ def revoke_node(core: Core, now: float, user: str, name: str) -> NodeRevoked:
         node=name,
         jobs=jobs,
         repeated=repeated,
+        on_disk=core.lost_disks.on_disk_of(now, name),
         barred=core.broker_users.is_confirmed(name) if core.broker_users.managed else None,
     )
 

@@ -8,7 +8,8 @@ from typing import Final, get_args
 from fog_common.wire.api.attention import AttentionItem, AttentionList, Severity
 from fog_common.wire.api.states import FAILED, OFFLINE, PAUSED, PREPARING, RUNNING, WAITING
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S
-from fog_common.wire.text import format_list, mask_paths_and_numbers
+from fog_common.wire.text import duration_words, format_list, mask_paths_and_numbers
+from fog_coordinator.alarms.lost_disks import SHOWN_S
 from fog_coordinator.alarms.watch_table import is_refit_job
 from fog_coordinator.api import job_status
 from fog_coordinator.api.nodes import clock_skew_s, node_problems
@@ -40,7 +41,7 @@ def read_attention(core: Core, now: float) -> AttentionList:
         if entry.job.serving is not None and entry.job.state == RUNNING:
             items += ServedModel(core, now, entry.job).items()
     items += [*_offline_items(core), *_link_items(core, now), *_node_items(core, now), *_recording_items(core)]
-    items += certificate_items(core, now)
+    items += [*_lost_disk_items(core, now), *certificate_items(core, now)]
     items += _ca_items(core, now)
     items += [*_failed_job_items(core, now), *_waiting_job_items(core, now)]
     items.sort(key=lambda item: get_args(Severity).index(item.severity))
@@ -131,6 +132,15 @@ def _recording_items(core: Core) -> Iterator[AttentionItem]:
             f"fogctl data recordings {name}",
         )
         yield _item("recording", "warning", text, step, nodes=tuple(nodes))
+
+
+def _lost_disk_items(core: Core, now: float) -> Iterator[AttentionItem]:
+    for disk in core.lost_disks.recent(now):
+        if contents := core.lost_disks.contents(disk):
+            text = f"Gone with the old disk of {disk.node}: {'; '.join(contents)}"
+            left = duration_words(disk.lost_at + SHOWN_S - now)
+            step = NextStep(f"The models keep what they have learned. This note ends in {left}.", "fogctl docs enrol")
+            yield _item("disk", "warning", text, step, nodes=(disk.node,), since=disk.lost_at)
 
 
 def _link_items(core: Core, now: float) -> Iterator[AttentionItem]:

@@ -429,10 +429,11 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
         case RemoveNode():
             if not core.audit.is_repeat(user, request_id, request.command):
                 node_commands.remove(core, now, request.node)
-            # `admitted` says whether the node may join again.
-            return NodeRemoved(node=request.node, admitted=not core.node_table.records.exclusion_reason(request.node))
+            may_join = not core.node_table.records.exclusion_reason(request.node)
+            on_disk = core.lost_disks.on_disk_of(now, request.node)
+            return NodeRemoved(node=request.node, admitted=may_join, on_disk=on_disk)
         case EnrolNodes():
-            return core.enrolments.enrol(now, core.callers.signer_of(user, request_id), request)
+            return node_commands.enrol(core, now, core.callers.signer_of(user, request_id), request)
         case RevokeNode():
             return node_commands.revoke_node(core, now, user, request.node)
         case ListOperators():

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from fog_coordinator.alarms.lost_disks import decode_lost_disk
 from fog_coordinator.alarms.machine_table import decode_machine_row
 from fog_coordinator.alarms.notifier import decode_notice
 from fog_coordinator.alarms.records import decode_alarm
@@ -43,6 +44,7 @@ DECODERS: Final[Mapping[str, Callable[[bytes], Any]]] = {
     "machines": decode_machine_row,
     "notices": decode_notice,
     "watches": decode_watch_row,
+    "losses": decode_lost_disk,
     "checks": msgspec.json.Decoder(CheckModel).decode,
 }
 """The decoder of each journal table.

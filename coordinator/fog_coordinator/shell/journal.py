@@ -75,6 +75,7 @@ VERSIONS = _table(VERSION_ROWS, _text_key("model"), _integer_key("number"))
 ALARMS = _table("alarms", _integer_key("number"))
 MACHINES = _table("machines", _text_key("key"))
 WATCHES = _table("watches", _text_key("key"))
+LOSSES = _table("losses", _text_key("key"))
 NOTICES = _table("notices", _integer_key("number"))
 CHECKS = _table("checks", _integer_key("number"))
 TABLES: Final = {
@@ -99,6 +100,7 @@ TABLES: Final = {
         MACHINES,
         NOTICES,
         WATCHES,
+        LOSSES,
     )
 }
 _META = sql.Table("meta", _metadata, _text_key("name"), sql.Column("value", sql.String(128), nullable=False))
@@ -108,7 +110,7 @@ PROBE_BYTES: Final = 256 * 1024
 _OFFSET_PREFIX: Final = "offset from "
 """The prefix of the rows in _META that hold a clock offset. The rest of the name is the time from which it applies."""
 _TABLES_WITHOUT_FILES: Final = frozenset(
-    table.name for table in (NODES, ROUNDS, LOG, COUNTS, USAGE, AUDIT, ALARMS, MACHINES, NOTICES, WATCHES)
+    table.name for table in (NODES, ROUNDS, LOG, COUNTS, USAGE, AUDIT, ALARMS, MACHINES, NOTICES, WATCHES, LOSSES)
 )
 """The tables that change often and never refer to a stored file."""
 _LOSS_WARNINGS: Final = {
@@ -496,7 +498,9 @@ def _load(connection: Connection) -> JournalTables:
     # If the disk is full, the newer tables could not be added to an older journal.
     existing_tables = sql.inspect(connection).get_table_names()
     for name, table in TABLES.items():
-        is_missing = table in (LABELS, LOOPS, ALARMS, MACHINES, NOTICES, WATCHES) and name not in existing_tables
+        is_missing = (
+            table in (LABELS, LOOPS, ALARMS, MACHINES, NOTICES, WATCHES, LOSSES) and name not in existing_tables
+        )
         rows = () if is_missing else connection.execute(sql.select(table))
         # Each row is its key columns followed by the body. Sort here, because a server would sort by its locale.
         tables[name] = sorted((tuple(row[:-1]), bytes(row[-1])) for row in rows)

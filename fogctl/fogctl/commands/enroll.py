@@ -111,6 +111,9 @@ def enroll(
     session.out.note(
         f"{locations}; a line works once, within {format_duration(request.expires_s)}, and must stay secret until then"
     )
+    for issued in reply.tickets:
+        if issued.on_disk:
+            session.out.note(f"a new disk in {issued.node} will lack {'; '.join(issued.on_disk)}")
     if not alarms:
         session.out.note(
             "for nodes with a camera or sensor, add --alarms; otherwise `fogctl alarms` cannot show theirs"

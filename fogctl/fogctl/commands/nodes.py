@@ -286,7 +286,7 @@ def revoke(session: Session, nodes: NodesArgument) -> None:
             if reply.barred is False:  # a broker that does not answer must not delay the other revocations
                 timeout_s = 0.0
             jobs_text = f", and removed from {', '.join(reply.jobs)}" if reply.jobs else ""
-            return reply, f"revoked{jobs_text}; {broker_outcomes[reply.barred]}"
+            return reply, f"revoked{jobs_text}; {broker_outcomes[reply.barred]}{_lost_text(reply.on_disk)}"
 
         if len(nodes) > 1:  # no task may move to a stolen node whose turn has yet to come
             with suppress(Refused):  # each revocation gets its own answer
@@ -305,9 +305,13 @@ def remove(session: Session, nodes: NodesArgument) -> None:
         def remove_node(name: str) -> tuple[Struct, str]:
             reply = client.ask(RemoveNode(name))
             consequence = "it joins again if its agent starts" if reply.admitted else "it is not admitted any more"
-            return reply, f"removed; {consequence}"
+            return reply, f"removed; {consequence}{_lost_text(reply.on_disk)}"
 
         _run_for_names(session, nodes, remove_node)
+
+
+def _lost_text(on_disk: Sequence[str]) -> str:
+    return f". Gone with its disk: {'; '.join(on_disk)}" if on_disk else ""
 
 
 def _run_for_one(session: Session, name: str, action: Action) -> None:

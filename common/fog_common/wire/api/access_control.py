@@ -97,6 +97,8 @@ class NodeRevoked(Struct, frozen=True, kw_only=True):
     """Whether the broker has confirmed that it blocks the node. It is null if the coordinator cannot manage the
     broker's users.
     """
+    on_disk: tuple[str, ...] = ()
+    """What is gone with its disk, in words: tests of confirmed faults, recordings, and other evidence."""
 
 
 class RevocationList(Struct, frozen=True, kw_only=True):

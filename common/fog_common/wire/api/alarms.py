@@ -73,6 +73,8 @@ class Alarm(Struct, frozen=True, kw_only=True):
     """The same in words, with the remedy. For a provisional alarm without a verdict, it says what happens without one."""
     conflicts: tuple[int, ...] = ()
     """The alarms whose verdicts conflict with this one's, or whose tests are missing."""
+    evidence_problem: str = ""
+    """Why its evidence is gone for good, if the coordinator knows that."""
 
 
 class AlarmList(Struct, frozen=True, kw_only=True):

@@ -18,6 +18,8 @@ class EnrolmentTokenInfo(Struct, frozen=True, kw_only=True):
     secret: bytes
     made_at: float
     expires_at: float
+    on_disk: tuple[str, ...] = ()
+    """What a new disk would lack, in words: tests of confirmed faults, recordings, and other evidence."""
 
     def __repr__(self) -> str:
         """Leave out the secret, so that it cannot end up in a log."""

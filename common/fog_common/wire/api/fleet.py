@@ -135,6 +135,8 @@ class NodeRemoved(Struct, frozen=True, kw_only=True):
     node: str
     admitted: bool
     """It may still join: the fleet is open to any node, or the coordinator's configuration lists it."""
+    on_disk: tuple[str, ...] = ()
+    """What is gone with its disk, in words: tests of confirmed faults, recordings, and other evidence."""
 
 
 class NodeDrained(Struct, frozen=True, kw_only=True):

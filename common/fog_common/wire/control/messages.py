@@ -139,6 +139,8 @@ class Profile(NodeFacts, frozen=True):
     """The names of the data sets that the node has recorded or is recording. It is unset if there are none."""
     cas: Annotated[tuple[ShortStr, ...], Meta(max_length=2)] | UnsetType = UNSET
     """The ids of the CAs that the node trusts, the newest first. It is unset if the agent cannot change them."""
+    disk_id: ShortStr | UnsetType = UNSET
+    """A random id of the agent's state folder. It is unset if the agent is too old, or cannot tell."""
     blind_recordings: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
     """Those of `recordings` whose source gave nothing usable for most of the time. It is unset if there are none."""
     evidence_viewers: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET

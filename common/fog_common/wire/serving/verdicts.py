@@ -102,6 +102,8 @@ class Teaching(Struct, frozen=True, omit_defaults=True):
     """When that period began."""
     count: NonNegativeInt = 0
     """How many of its rows or photos the node had seen."""
+    disk_id: ShortStr = ""
+    """The disk that held those."""
 
     @property
     def finished_period(self) -> str:

@@ -18,7 +18,7 @@ from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.machine import MIN_WINDOWS, MachineFit
 from fog_learning.sums.baseline.period import sample_of
 from fog_learning.sums.baseline.sampling import MachineSample
-from fog_learning.sums.baseline.taught import IsSafe, covering, taught_states
+from fog_learning.sums.baseline.taught import IsSafe, covering, kept_states, taught_states
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording
 from fog_learning.sums.teaching.stored_inputs import unpack_inputs
 
@@ -59,6 +59,9 @@ class ReadingsFitter:
         rows = [np.frombuffer(each.content) for each in sorted(sample.windows, key=lambda each: each.at)]
         short, long = self._in_order(rows, sample) if rows else self._of_inputs(sample)
         return taught_states(base, taught, key, short, long, min(1.0, sample.threshold), self.is_safe, is_asked)
+
+    def keep(self, base: Baseline, taught: Sequence[TaughtState], key: str, earlier: Baseline) -> Sequence[TaughtState]:
+        return kept_states(base, taught, key, earlier, self.is_safe)
 
     def scores(self, base: Baseline, taught: Sequence[TaughtState], sample: AlarmSample) -> Array:
         pairs = zip(all_states(base, taught), self._of_inputs(sample), strict=True)

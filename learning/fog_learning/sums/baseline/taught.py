@@ -66,6 +66,19 @@ def taught_states(
     return _within_bounds(result, is_safe if is_safe(result) else lambda _: True)
 
 
+def kept_states(
+    base: Baseline, taught: Sequence[TaughtState], key: str, earlier: Baseline, is_safe: IsSafe
+) -> Sequence[TaughtState]:
+    """Return `taught` with the states of an earlier baseline that are unusual now, and the long windows of those."""
+    known, _ = all_states(base, taught)
+    missing = [state for state in earlier.states if scores_of(known, arrays_of(state)[0]) > 1 / MARGIN]
+    result = [*taught, *(TaughtState((key,), state) for state in missing)]
+    if missing and base.long:
+        paths = np.vstack([_mixtures(arrays_of(base.long)[0], arrays_of(state)[0], SHARES) for state in missing])
+        result.append(TaughtState((key,), _widened(base.long, paths, 1.0, 1.0), is_long=True))
+    return _within_bounds(result, is_safe if is_safe(result) else lambda _: True)
+
+
 class _Cover:
     """`new` has the states that make these short windows normal, and `long_windows` what those are expected to become.
 

@@ -56,6 +56,11 @@ class PhotoFitter:
         scene = moved_scene(old.scene, photos, threshold, old.scene.photos + 1)
         return [TaughtScene((*old.keys, key)[-MAX_KEPT_VERDICTS:], scene) if each is old else each for each in taught]
 
+    def keep(self, base: Scenes, taught: Sequence[TaughtScene], key: str, earlier: Scenes) -> Sequence[TaughtScene]:
+        scorer = SceneScorer([*base, *(each.scene for each in taught)])
+        missing = (scene for scene in earlier if scorer.score(SceneScorer([scene]).means[0]) > 1)
+        return [*taught, *(TaughtScene((key,), scene) for scene in missing)][:MAX_TAUGHT_SCENES]
+
     def scores(self, base: Scenes, taught: Sequence[TaughtScene], sample: AlarmSample) -> Array:
         scorer = SceneScorer([*base, *(each.scene for each in taught)])
         return np.array([scorer.score(self._patches_of(each.content)) for each in sample.inputs])

@@ -37,6 +37,10 @@ class Fitter(Protocol[BaseT, TaughtT]):
         """
         ...
 
+    def keep(self, base: BaseT, taught: Sequence[TaughtT], key: str, earlier: BaseT) -> Sequence[TaughtT]:
+        """Return `taught` with those states of an earlier baseline that would otherwise be an alarm."""
+        ...
+
     def scores(self, base: BaseT, taught: Sequence[TaughtT], sample: AlarmSample) -> Array:
         """Return the score of each of the sample's `inputs`."""
         ...

@@ -146,9 +146,12 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             held_by=tuple(sorted(held_by))[:MAX_KEPT_VERDICTS],
         )
         if base is not None and not held_by:
-            self.base, self.has_new_base = base, True
+            earlier, self.base, self.has_new_base = self.base, base, True
             at_hand = {lesson.key for lesson in self._data.lessons if lesson.read()}
             self.taught = [each for each in self.taught if not at_hand.issuperset(each.keys)]
+            if before.disk_id not in ("", recording.disk_id):  # only the earlier baseline knows that part of the period
+                self.taught = self._fitter.keep(base, self.taught, before.disk_id, earlier)
+            self.teaching = replace(self.teaching, disk_id=recording.disk_id)
 
     def _uncover_faults(self) -> None:
         """A fault may be confirmed after something like it was learned."""

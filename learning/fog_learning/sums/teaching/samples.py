@@ -61,6 +61,8 @@ class PeriodRecording(Struct, frozen=True):
     """The rows or photos that were seen."""
     read: Callable[[], Sequence[bytes]]
     """It gives the parts that a `PeriodSampler` has made, the oldest first."""
+    disk_id: str = ""
+    """Another disk has another part of the period."""
 
 
 class MachineData(NamedTuple):

@@ -66,6 +66,15 @@ def test_a_camera_holds_few_scenes_and_they_count_for_no_other():
     assert model.scenes_of(0) == BASE and model.scenes_of(1) == model.all_scenes
 
 
+def test_a_period_that_goes_on_with_another_disk_keeps_only_the_scenes_that_it_lacks():
+    before = Teaching(period="p", count=60, disk_id="old")
+    for light, kept in ((1, 1), (0, 0)):
+        data = MachineData(MachinePlace(), "", (), replace(recording(parts(70, light, seed=1)), disk_id="new"))
+        refit = MachineRefit(FITTER, BASE, (), before, data)
+        assert refit.run(True) and refit.has_new_base and len(refit.taught) == kept
+        assert alarm_share(refit.taught, refit.base) <= 0.1 and alarm_share(refit.taught, refit.base, cracked=True) == 1
+
+
 def test_a_confirmed_crack_cannot_be_called_normal():
     lessons = [lesson(1, "fault", parts(5, cracked=True)), lesson(2, "normal", parts(9, cracked=True, seed=1))]
     refit = MachineRefit(FITTER, BASE, (), Teaching(), MachineData(MachinePlace(), "", lessons))
