@@ -84,8 +84,10 @@ def losses(world, later_s=0.0):
 def test_a_new_board_goes_on_with_all_that_was_learned_and_what_is_gone_is_named(world, way):
     ask = world.learned().coordinator.ask
     restart(world, recordings=("summer",))
-    assert world.judge(fault := alarm_of(world, "a", CLOG), "fault", fault="clog").effect == "test"
-    assert world.judge(taught := alarm_of(world, "b", FAST), "normal").effect == "learned"
+    fault = alarm_of(world, "a", CLOG)
+    assert world.judge(fault, "fault", fault="clog").effect == "test"
+    taught = alarm_of(world, "b", FAST)
+    assert world.judge(taught, "normal").effect == "learned"
     waiting = alarm_of(world, "b", SLOW)
     ask(TuneMachine("b", 2.0))
     ask(SilenceAlarms(7200.0, "a"))
@@ -108,9 +110,11 @@ def test_a_new_board_goes_on_with_all_that_was_learned_and_what_is_gone_is_named
     world.run_pumps(30)
     world.judge(world.alarms()[-1].number, "expected")  # or the pump's next alarm would join this one
 
-    assert world.judge(slow := alarm_of(world, "b", SLOW), "normal").effect == "learned"
+    slow = alarm_of(world, "b", SLOW)
+    assert world.judge(slow, "normal").effect == "learned"
     assert not world.alarm(slow).evidence_problem
-    assert world.judge(fast := alarm_of(world, "a", FAST), "normal").effect == "untested"
+    fast = alarm_of(world, "a", FAST)
+    assert world.judge(fast, "normal").effect == "untested"
     assert world.judge(fast, "normal", force=True).effect == "learned"
     assert not world.run_pumps(30, a=FAST, b=FAST)
     assert world.run_pumps(30, a=CLOG, b=SLOW) == {"a"}
