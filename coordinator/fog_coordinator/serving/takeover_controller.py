@@ -22,7 +22,7 @@ from fog_coordinator.placement.takeover import Contender, MachineTimers, Move, b
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.jobs.source_reports import current_sources, current_worker, role_states, sources_on
-from fog_coordinator.state.jobs.worker_reports import worker_of
+from fog_coordinator.state.jobs.worker_reports import REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.serving.machines import MachineKey, MachinePlacement, SharedMachine
 from fog_learning.job.node_profile import NodeProfile
@@ -77,8 +77,13 @@ class _Review:
 
     def run(self) -> None:
         sources, namers = self._find_shared()
-        unready = (name for name in sources if not self._is_ready(self._nodes[name]))
-        self._memory.unready_since = {name: self._memory.unready_since.get(name, self._now) for name in unready}
+        earlier, unready = (
+            self._memory.unready_since,
+            (name for name in sources if not self._is_ready(self._nodes[name])),
+        )
+        self._memory.unready_since = {  # a node that is back after a long time gets the whole grace
+            name: self._now if self._is_gone(self._nodes[name]) else earlier.get(name, self._now) for name in unready
+        }
         self._memory.timers = {key: self._memory.timers.get(key) or MachineTimers() for key in namers}
         self._states = {name: role_states(self._job, self._nodes[name]) for name in sources}
         self._slow_sources = {(name, source) for name in sources for source in self._find_slow(self._nodes[name])}
@@ -127,11 +132,16 @@ class _Review:
         state = serving_state(self._job, node) if current_worker(self._job, node) else None
         return state is not None and bool(state.active_version) and not (node.leaving or node.exclusion_reason)
 
+    def _is_gone(self, node: Node) -> bool:
+        is_overdue = node.stopped or self._now >= node.gone_at + self._fleet_state.rules.move_after_s
+        return node.state == OFFLINE and is_overdue
+
     def _is_lost(self, node: Node) -> bool:
         if node.state == OFFLINE:
-            return node.stopped or self._now >= node.gone_at + self._fleet_state.rules.move_after_s
+            return self._is_gone(node)
         since = self._memory.unready_since.get(node.node, inf)
-        return node.leaving or (node.state != UNKNOWN and self._now >= since + WORKER_GRACE_S)
+        has_refused = (worker := worker_of(self._job, node)) is not None and worker.phase == REFUSED
+        return node.leaving or has_refused or (node.state != UNKNOWN and self._now >= since + WORKER_GRACE_S)
 
     def _find_slow(self, node: Node) -> Iterator[str]:
         for source in current_sources(self._job, node)[0]:
@@ -143,11 +153,19 @@ class _Review:
                 if self._now < since + 2 * PACE_S and answers > 0 and dropped > MAX_DROPPED_SHARE * (answers + dropped):
                     yield source.name
 
-    def _contender(self, key: MachineKey, node: Node) -> Contender:
+    def _shares_outage(self, node: Node, holder: Node | None) -> bool:
+        """If a whole site is cut off, its nodes expire and return one after another, and nothing should move."""
+        if holder is None or holder.state != OFFLINE:
+            return False
+        rules = self._fleet_state.rules
+        is_silent = not node.slow_heartbeats and self._now > node.silent_since + 1.5 * rules.heartbeat_s
+        return is_silent or (holder.gone_at < node.since and self._now < node.since + rules.offline_after_s)
+
+    def _contender(self, key: MachineKey, node: Node, holder: Node | None) -> Contender:
         return Contender(
             node.node,
             self._states[node.node].get(key.source, {}).get(key.name),
-            is_ready=node.node not in self._memory.unready_since,
+            is_ready=node.node not in self._memory.unready_since and not self._shares_outage(node, holder),
             is_lost=self._is_lost(node),
             is_too_slow=(node.node, key.source) in self._slow_sources,
         )
@@ -189,8 +207,8 @@ class _Review:
     # -- decisions -------------------------------------------------------------------------
 
     def _place(self, key: MachineKey, nodes: Sequence[Node]) -> SharedMachine:
-        contenders = {node.node: self._contender(key, node) for node in nodes}
         machine, timers = self._before.by_key.get(key) or SharedMachine(key, "", {}), self._memory.timers[key]
+        contenders = {node.node: self._contender(key, node, self._nodes.get(machine.node)) for node in nodes}
         move = next_move(self._now, machine, contenders, timers, self._start_s)
         if machine.node not in contenders and not (machine.node and move and move.nodes):
             move = Move(self._first_choices(contenders), "")

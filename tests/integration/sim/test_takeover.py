@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.requests import CloseAlarms, ListMachines
-from fog_sim.faults import Schedule, random_schedule
+from fog_sim.faults import Fault, Schedule, random_schedule
 from support.few import tiered_cases
 from support.learning_fleet import CLOG, FAST, SLOW
 from support.takeover_fleet import NODES, WINDOW_S, SharedLearningWorld, TakeoverWorld
@@ -148,6 +148,13 @@ def test_nothing_moves_without_the_coordinator_or_for_its_restart(world):
     world.wait(45)
     assert all(node == before[name] for name, node in world.holders().items() if before[name] != before["a"])
     assert len(world.watchers("a")) == 1 and all(len(each.standby) == 1 for each in world.machines().values())
+
+
+@pytest.mark.parametrize("fault", ["cut", "black_hole"])
+def test_nothing_moves_if_all_nodes_are_cut_off_together(world, fault):
+    before = world.holders()
+    world.inject(Schedule([Fault(place, fault, name, 40 + 2 * place) for place, name in enumerate(NODES)]))
+    assert stages(world.follow("a", 150)) == [before["a"]] and world.holders() == before
 
 
 def test_a_metered_node_gets_machines_only_if_no_other_can_have_them(world):
