@@ -11,10 +11,7 @@ from fog_common.wire.data.baselines import MACHINE_INPUT, MachinePlace
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.images.pixels import Region, fitted_region
-from fog_learning.serving.inference.arrays import array_tensor
-from fog_learning.serving.inference.checks import DTYPES
-from fog_learning.serving.inference.detections import photo_feed
-from fog_learning.serving.inference.media import scaled_pixels
+from fog_learning.serving.inference.frames import frame_tensors
 from fog_learning.serving.inference.messages import InferTensor, InferTensors, pack_texts
 
 if TYPE_CHECKING:
@@ -41,18 +38,9 @@ def seen_region(region: Region, size: tuple[int, int], image_input: ImageInput) 
     return x + left * width, y + top * height, x + right * width, y + bottom * height
 
 
-def model_row(pixels: NDArray[Any], signature: Signature) -> NDArray[Any]:
-    """Turn the result of `fit_image` into one row of the model's input, without the batch axis."""
-    spec = signature.inputs[0]
-    if signature.declared_image:
-        pixels = scaled_pixels(pixels, signature.declared_image)
-    return pixels.astype(DTYPES[spec.datatype], order="C").reshape(signature.file_row_shape)
-
-
 def model_inputs(pixels: NDArray[Any], signature: Signature, place: MachinePlace = MachinePlace()) -> InferTensors:
     """Turn the result of `fit_image` into the inputs of a request."""
-    feed = photo_feed(signature, model_row(pixels, signature)[None])
-    inputs = [array_tensor(spec, feed[spec.name]) for spec in signature.inputs if spec.name in feed]
+    inputs = list(frame_tensors(pixels, signature))
     if baselines := signature.baselines:
         machine = baselines.machine(place.number_in(baselines, ""))
         inputs.append(InferTensor(MACHINE_INPUT, "BYTES", (1,), pack_texts([machine.name])))

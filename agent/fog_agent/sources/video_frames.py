@@ -14,10 +14,11 @@ from numpy.typing import NDArray
 from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.camera import require_pyav, video_kind
 from fog_agent.sources.decoder_messages import PARTS_DROPPED, PartSettings, Report, VideoKind
-from fog_agent.sources.image_rows import WHOLE_IMAGE, model_row
+from fog_agent.sources.image_rows import WHOLE_IMAGE
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.data.images.pixels import Framing
+from fog_learning.serving.inference.frames import model_row
 
 if TYPE_CHECKING:
     from av import VideoFrame

@@ -47,6 +47,8 @@ MIN_VERSION_FOR_INPUT_FEATURES: Final = "0.4.0.dev1"
 """The oldest agent that knows `Signature.input_features`."""
 MIN_VERSION_FOR_SMALL_NODES: Final = "0.4.0.dev2"
 """The oldest agent that has a shared process, and knows `Deployment.swaps_in_place`."""
+MIN_VERSION_FOR_OFFLOAD: Final = "0.4.0.dev3"
+"""The oldest agent that can run a model without cut points for another node, or have another node run it."""
 
 _VERSION_PATTERN: Final = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})(?:\.dev([0-9]{1,9}))?")
 
@@ -144,6 +146,16 @@ def detector_refusal(agent_version: str) -> str | None:
         return (
             f"{_describe_versions(agent_version)}; this detector needs {MIN_VERSION_FOR_DETECTORS} or later: "
             "upgrade the node"
+        )
+    return None
+
+
+def offload_refusal(agent_version: str) -> str | None:
+    """Return why an agent of that version cannot take part in offloading a whole model, or None if it can."""
+    if is_before(agent_version, MIN_VERSION_FOR_OFFLOAD):
+        return (
+            f"{_describe_versions(agent_version)}; `--cut input` needs {MIN_VERSION_FOR_OFFLOAD} or later for this "
+            "model: upgrade the node"
         )
     return None
 

@@ -165,7 +165,9 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
 
 def _may_have_faults(core: Core, job: Job, serving: ServingJobState) -> bool:
     """Where nobody can confirm a fault, as in any fleet of 0.3.0, agreement stays the gate."""
-    if not job.source_names or serving.split_state or not is_anomaly_detector(serving.active.export.signature):
+    if not job.source_names or not is_anomaly_detector(serving.active.export.signature):
+        return False
+    if not serving.entries_hold_whole_model:
         return False
     return any(node.profile.reports_alarms for node in filter(None, map(core.node_table.get, job.roster)))
 

@@ -28,6 +28,7 @@ from fog_common.wire.versions import (
     detector_refusal,
     input_features_refusal,
     is_before,
+    offload_refusal,
     sealing_refusal,
     string_serving_refusal,
     sums_refusal,
@@ -255,6 +256,9 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
         and (incompatibility := _compatibility_refusal(node, job.serving.active)) is not None
     ):
         return incompatibility
+    offloads = job.serving is not None and any(map(job.serving.offloads, job.serving.all_versions))
+    if offloads and (reason := offload_refusal(node.profile.version)):
+        return Refusal("onnx", reason)
     if not node.profile.torch and role not in job.torch_free_roles:
         return Refusal("torch", f"has no torch, which {role} needs")
     if traits_of(job.spec.get("model", {}).get("name")).learns_machines and (

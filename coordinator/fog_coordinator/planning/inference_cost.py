@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
+from math import prod
 from typing import Final
 
 from msgspec import Struct
@@ -27,12 +28,14 @@ from fog_coordinator.planning.training_cost import links_of, objective_value, tr
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.objectives import Cost
 from fog_learning.job.sections import PlacementSection
+from fog_learning.serving.inference.checks import ITEM_BYTES
 from fog_learning.serving.inference.split_settings import (
     Coding,
     CutKeys,
     block_flops,
     blocks_memory_bytes,
     coding_before,
+    frame_bytes,
     row_bytes,
     tensor_before,
 )
@@ -72,6 +75,22 @@ def blocks_fit(export: Export, blocks: Sequence[int], capacity_bytes: int) -> bo
     return 2 * blocks_memory_bytes(export, blocks) <= capacity_bytes
 
 
+def _sent_bytes(export: Export, plan: CutKeys, byte_inputs: bool) -> list[int]:
+    """Return the bytes of a row that enters each block, and last those of its scores, which are not compressed."""
+    if not export.borders:
+        signature = export.signature
+        inputs, outputs = (
+            sum(prod(spec.concrete_shape(1, signature.trial_length)) * ITEM_BYTES[spec.datatype] for spec in specs)
+            for specs in (signature.inputs, () if signature.detector else signature.outputs)
+        )
+        return [frame_bytes(signature.accepted_image) if signature.accepted_image else inputs, outputs]
+    codings: list[Coding] = [
+        *(coding_before(export, block, plan.activations, byte_inputs) for block in range(export.block_count)),
+        "plain",
+    ]
+    return [row_bytes(tensor_before(export, block), coding, plan.activations) for block, coding in enumerate(codings)]
+
+
 class ChainCostModel:
     """Prices the chains that one entry could use for one model version."""
 
@@ -100,22 +119,15 @@ class ChainCostModel:
         self._low_battery = plan.low_battery
         self._tasks = {task.task: task for task in tasks}
         self._entry = tasks[0]
-        self._blocks = len(export.borders)
-        self._fixed_boundaries = [0, *plan.segment_starts(export), len(export.borders)] if plan.cuts else []
+        self._blocks = export.block_count
+        self._fixed_boundaries = [0, *plan.segment_starts(export), self._blocks] if plan.cuts else []
         self._links = links_of(task.profile for task in tasks)  # the network links, for pairs without a measurement
         exit_fractions = {early_exit.block: early_exit.share for early_exit in exits}
-        *exited_before, _ = accumulate((exit_fractions.get(name, 0.0) for name in export.borders), initial=0.0)
+        shares = [exit_fractions.get(name, 0.0) for name in export.borders] or [0.0]
+        *exited_before, _ = accumulate(shares, initial=0.0)
         self._reach_fractions = [*(max(0.0, 1.0 - fraction) for fraction in exited_before), 0.0]
         """The fraction of rows that reach each block."""
-        # How the input of each block is encoded for sending. The scores come last, and are not compressed.
-        codings: list[Coding] = [
-            *(coding_before(export, block, plan.activations, byte_inputs) for block in range(self._blocks)),
-            "plain",
-        ]
-        self._message_bytes = [
-            ENVELOPE_BYTES + row_bytes(tensor_before(export, block), coding, plan.activations)
-            for block, coding in enumerate(codings)
-        ]
+        self._message_bytes = [ENVELOPE_BYTES + size for size in _sent_bytes(export, plan, byte_inputs)]
         """The size of the message that enters each block. The last one is that with the scores."""
         self._cumulative_s = {task.task: list(accumulate(self._block_s(task), initial=0.0)) for task in tasks}
         """For each task, the prefix sums of its blocks' seconds."""
@@ -174,6 +186,8 @@ class ChainCostModel:
         """Return the segment's price, or None if the fixed cuts, or its node's policy or memory, rule it out."""
         task = self._tasks[segment.location]
         is_helper = segment.stage > 0
+        if not self._export.borders:  # the caller has left out the helpers that are too small for it
+            return self._price(segment, previous) if is_helper and task.may_see_inputs else None
         if self._fixed_boundaries:
             spans = list(pairwise(self._fixed_boundaries))
             allowed_spans = spans[1:] if is_helper else spans[:1]

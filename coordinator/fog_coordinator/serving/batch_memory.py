@@ -71,6 +71,8 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     serving = job.serving
     if serving is None or measured.version != serving.active.version or job.spec["resources"]["memory_mb"] is not None:
         return None
+    if serving.is_cut:  # its memory follows from the blocks alone
+        return None
     if job.can_swap(current := job.node_memory(node.node)) and len(serving.held_versions(node.node)) > 1:
         return None  # the node's part in the rollout was decided with the earlier figure
     export = serving.active.export

@@ -18,6 +18,7 @@ from fog_common.wire.api.rollouts import RolloutPolicy
 from fog_common.wire.data.media import DeclaredImage
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.text import format_list, printable
+from fog_common.wire.versions import offload_refusal
 from fog_coordinator.placement.eligible import is_available, version_refusal
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.serving.batch_memory import fit_to_node
@@ -82,9 +83,11 @@ def validate_candidate(
                 f"and {format_list(nodes_lacking_blocks)} would not have all their blocks; pass --canary 0%"
             )
     nodes = (node for node in map(node_table.get, job.roster) if node is not None and is_available(node))
-    refusal_lines = merge_problems(
-        (node.node, reason) for node in nodes if (reason := _node_refusal(job, node, served))
-    )
+    problems = [(node.node, reason) for node in nodes if (reason := _node_refusal(job, node, served))]
+    if job.serving.offloads(served):
+        members = filter(None, (node_table.get(assignment.node) for assignment in job.assignments))
+        problems += [(node.node, too_old) for node in members if (too_old := offload_refusal(node.profile.version))]
+    refusal_lines = merge_problems(problems)
     if refusal_lines:
         raise Refused(
             f"{version.ref} cannot run on {'; '.join(refusal_lines[:3])}; `fogctl node drain NODE` leaves a node out"
@@ -109,7 +112,7 @@ def check_label_gate(serving: ServingJobState) -> None:
     """Raise Refused if the job's nodes cannot compare the accuracy of two versions on labelled requests."""
     if reason := labelling_problem(serving.active.export.signature):
         raise Refused(f"{serving.model}: {reason}")
-    if serving.split_state is not None:
+    if not serving.entries_hold_whole_model:
         raise Refused(
             "the gate on labels needs the whole model on each node; "
             f"serve {serving.model} without a cut and without exits"

@@ -37,6 +37,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
+from fog_coordinator.state.serving.memory import process_need
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.job.node_profile import NodeProfile
@@ -50,14 +51,15 @@ MAX_NAMED_REASONS: Final = 3
 def block_capacity_bytes(job: Job, node: Node) -> int:
     """Return the memory that the job's worker on this node could use for the model's blocks.
 
-    SERVING_WORKER_BYTES is what the worker process needs without them. MAX_SAFE_INTEGER stands for no known limit.
+    The worker's process and its sources need the rest. MAX_SAFE_INTEGER stands for no known limit.
     """
+    process_bytes = process_need(job.node_memory(node.node)).alone_bytes
     if (declared_mb := job.spec["resources"]["memory_mb"]) is not None:
-        return max(0, min(MAX_SAFE_INTEGER, int(declared_mb) * 1_000_000 - SERVING_WORKER_BYTES))
+        return max(0, min(MAX_SAFE_INTEGER, int(declared_mb) * 1_000_000 - process_bytes))
     if node.free_bytes is None:
         return MAX_SAFE_INTEGER
     available_bytes = node.free_bytes + node.reserved_bytes.get(job.id, 0)
-    return max(0, min(MAX_SAFE_INTEGER, available_bytes - SERVING_WORKER_BYTES))
+    return max(0, min(MAX_SAFE_INTEGER, available_bytes - process_bytes))
 
 
 def restore_capacities(job: Job, node_table: NodeTable) -> None:

@@ -32,7 +32,7 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
 from fog_coordinator.state.serving.served import ServedVersion
-from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS, CutChoice, EntryCuts, HelperFailure
+from fog_coordinator.state.serving.splits import MAX_OLDER_CHAINS, CutChoice, EntryCuts, HelperFailure, reserved_bytes
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import PlacementSection
 from fog_learning.serving.inference.split_settings import AUTO
@@ -50,9 +50,11 @@ def describe_chain(job: Job, chain: SegmentChain, export: Export) -> str:
     names = list(export.borders)
     parts = []
     for task in chain.tasks:
-        if (blocks := chain.blocks_of(task, len(names))) and (assignment := job.assignment_of(task)) is not None:
-            if len(blocks) == len(names):
-                span = "all blocks"
+        if (blocks := chain.blocks_of(task, export.block_count)) and (
+            assignment := job.assignment_of(task)
+        ) is not None:
+            if len(blocks) == export.block_count:
+                span = "all blocks" if names else "the whole model"
             else:
                 first, last = names[blocks[0]], names[blocks[-1]]
                 span = first if first == last else f"{first} to {last}"
@@ -290,6 +292,9 @@ class CutChooser:
         assignment = self._job.assignment_of(task)
         if reason := self._pool.refusal(self._node, node) or self._load_failure(task, served.version):
             return reason
+        if self._serving.offloads(served) and not self._split_state.fits_all_blocks(task, served.export):
+            needed_bytes, capacity = reserved_bytes(served.export, [0]), self._split_state.capacities.get(task, 0)
+            return f"{needed_bytes / 1e6:.0f} MB needed for the model, {capacity / 1e6:.0f} MB free"
         if assignment is not None and assignment.incarnation:  # the incarnation is 0 unless a worker runs the task
             return None
         worker = node.workers.get(self._job.id)

@@ -81,6 +81,8 @@ def served_version(
         raise Refused(export.reason)
     if has_sources:
         export = with_input_features(export, version)
+    if split_state is not None and split_state.plan.offloads(export):
+        export = replace(export, blocks={}, borders={}, exits={}, exit_table=None)  # this tells the nodes
     scales = version.card.scales if version.card is not None and export.signature.own_scale else {}
     try:
         exits = () if split_state is None else _choose_exits(export, split_state.plan)
@@ -91,8 +93,6 @@ def served_version(
 
 
 def _choose_exits(export: Export, plan: CutKeys) -> tuple[EarlyExit, ...]:
-    if export.signature.text:
-        raise ConfigError("a model that takes text runs whole on each node; leave out the cut and the exits")
     plan.segment_starts(export)  # raises if the model cannot be cut as planned
     # `exit_loss` is the accuracy that early exits may cost, in percentage points. `exit_blocks` names the parts of
     # the model after which a request may exit. It is empty for none, and None for all.

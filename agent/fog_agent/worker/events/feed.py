@@ -63,6 +63,7 @@ from fog_learning.serving.inference.messages import (
     InferReply,
     InferRequest,
     InferTensors,
+    SourceRequest,
     tensor_bytes,
 )
 
@@ -365,7 +366,7 @@ class Feed:
         """Submit a request for each group of examples, and return an answer for each example that got one."""
         # During a rollout, the version that answers may be dropped before its answer is read.
         signatures = dict(self._worker.served_versions.signatures)
-        requests = [InferRequest(_stacked_inputs(group), self._next_request_id()) for group in groups]
+        requests = [SourceRequest(_stacked_inputs(group), self._next_request_id()) for group in groups]
         replies = self._submit(requests)
         while self._awaits_swap(replies):  # those that were answered come from the cache
             self._record_failure("the model is being loaded")

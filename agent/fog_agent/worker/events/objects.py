@@ -6,15 +6,12 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from msgspec.structs import replace
 
 from fog_agent.sources.base import Example
 from fog_agent.sources.image_rows import region_box
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import counted_classes
-from fog_learning.serving.inference.arrays import tensor_array
-from fog_learning.serving.inference.boxes import detections_in_photo
-from fog_learning.serving.inference.detections import decode_detections
+from fog_learning.serving.inference.boxes import detections_in_photo, frame_detections
 from fog_learning.serving.inference.flat_boxes import flat_detections
 from fog_learning.serving.inference.messages import InferTensors
 
@@ -24,14 +21,11 @@ def object_fields(
 ) -> dict[str, Any]:
     """Return `count`, `counts` and `boxes` for the source's region, with the boxes in pixels of the whole frame.
 
-    `outputs` are the graph's own. `count_classes` and `min_score` are the job's keys.
+    `outputs` are as for `frame_detections`. `count_classes` and `min_score` are the job's keys.
     """
     detector = signature.detector
     assert detector and example.seen and example.region
-    if min_score is not None:
-        signature = replace(signature, detector=replace(detector, min_score=min_score))
-    (found,) = decode_detections(signature, {tensor.name: tensor_array(tensor) for tensor in outputs})
-    found = detections_in_photo(found, example.seen, example.size)
+    found = detections_in_photo(frame_detections(signature, outputs, min_score), example.seen, example.size)
     # The bars that pad a region lie over the rest of the frame, which the model has not seen.
     left, top, right, bottom = region_box(example.region, *example.size)
     boxes = found.boxes.clip((left, top, left, top), (right, bottom, right, bottom))

@@ -400,6 +400,11 @@ class Export(Struct, frozen=True):
     """If set, a node downloads these files in place of `whole`."""
 
     @property
+    def block_count(self) -> int:
+        """A model without cut points counts as one block, which can run on another node only as a whole."""
+        return len(self.borders) or 1
+
+    @property
     def node_files(self) -> tuple[StoredFile, ...]:
         """The files that a node needs to run the full model."""
         return (self.parts.base, self.parts.head) if self.parts else (self.whole,)
@@ -421,7 +426,7 @@ class Release(Struct, frozen=True):
     is_stored: bool = field(default=False, name="present")
     """Whether `export.node_files` are in the node's file store. The node's daemon sets this."""
     split: NodeSplit | None = None
-    """If set, the node runs single blocks of the model and does not need `export.whole`."""
+    """If set, the node runs only some blocks of the model, and needs only their files."""
     exits: Annotated[tuple[EarlyExit, ...], Meta(max_length=MAX_ITEMS)] = ()
     """The early exits that are enabled. They need `split`."""
 
@@ -433,6 +438,8 @@ class Release(Struct, frozen=True):
     def files_of(self, blocks: Iterable[int]) -> tuple[StoredFile, ...]:
         """Return the files of these blocks, and of their exit heads that are enabled."""
         export = self.export
+        if not export.borders:
+            return export.node_files if list(blocks) else ()
         names = list(export.blocks)
         exit_files = {early_exit.block: (export.exits[early_exit.block].file,) for early_exit in self.exits}
         return tuple(

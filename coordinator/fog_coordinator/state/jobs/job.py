@@ -358,7 +358,7 @@ class Job(Struct, dict=True):
         if not serving.is_cut:
             model = serving.model_need(versions, memory, self.max_batch)
         elif assignments := self.assignment_index.on_node(node):
-            model = MemoryNeed(2 * serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0))
+            model = MemoryNeed(serving.split_bytes(assignments[0].task, is_entry=assignments[0].slot >= 0))
         alone_bytes = declared_bytes or max(0, process.alone_bytes + model.alone_bytes)
         if not serving.may_share_process(versions, memory):
             return MemoryNeed(alone_bytes)

@@ -8,7 +8,7 @@ blocks. It passes the activations along a *chain* of *helpers*, also called *seg
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import combinations
 from typing import Annotated, Final
@@ -19,11 +19,18 @@ from fog_common.wire.serving.deployment import Export
 from fog_common.wire.serving.split import NodeSplit, SegmentChain
 from fog_common.wire.types import MAX_FLEET_ITEMS, MAX_ITEMS, Finite, NonNegativeFloat, NonNegativeInt, Task, Text
 from fog_coordinator.planning.hysteresis import Hysteresis
-from fog_coordinator.planning.inference_cost import blocks_fit
-from fog_learning.serving.inference.split_settings import AUTO, CutKeys
+from fog_coordinator.state.serving.memory import need_of_all
+from fog_learning.serving.inference.split_settings import AUTO, CutKeys, blocks_memory_bytes, offloaded_batch
 
 MAX_OLDER_CHAINS: Final = 4
 """The most replaced chains of one version that are kept, whatever the entry reports."""
+
+
+def reserved_bytes(export: Export, blocks: Sequence[int]) -> int:
+    """Return the memory for these blocks, with room for those of another cut or version."""
+    if export.borders or not blocks:
+        return 2 * blocks_memory_bytes(export, blocks)
+    return need_of_all([export, export], offloaded_batch(export)).alone_bytes
 
 
 class CutChoice(Struct):
@@ -137,7 +144,7 @@ class SplitState(Struct, dict=True):
 
     def fits_all_blocks(self, task: str, export: Export) -> bool:
         """Whether the task's node has enough memory for all blocks. It is not checked if the job asks for no cut."""
-        return not self.plan.is_cut or blocks_fit(export, range(len(export.borders)), self.capacities.get(task, 0))
+        return not self.plan.is_cut or reserved_bytes(export, range(export.block_count)) <= self.capacities.get(task, 0)
 
     def entry_split(self, task: str, version: int, export: Export) -> NodeSplit:
         """Return an entry's chains and blocks. With `fallback`, the last chain runs all blocks on the entry itself."""
@@ -164,7 +171,7 @@ class SplitState(Struct, dict=True):
 
         With `cut: auto`, all other blocks from `first_block` on follow if they fit. The task only times those.
         """
-        count = len(export.borders)
+        count = export.block_count
         times_all_blocks = self.plan.cut == AUTO and self.fits_all_blocks(task, export)
         timed_blocks = range(first_block, count) if times_all_blocks else ()
         chain_blocks = [block for chain in chains for block in chain.blocks_of(task, count)]

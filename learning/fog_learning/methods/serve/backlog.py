@@ -11,7 +11,7 @@ from collections.abc import Callable
 from msgspec import Struct, field
 
 from fog_learning.methods.serve.versions import RunningVersion
-from fog_learning.serving.inference.messages import InferRequest
+from fog_learning.serving.inference.messages import InferRequest, InferTensors
 
 
 class Caller(Struct, frozen=True, gc=False):
@@ -58,6 +58,8 @@ class AdmittedRequest(Struct, gc=False):
     """Whether it has already been refused, for example because its deadline passed while its batch was running."""
     has_undecoded_media: bool = field(default=False, name="media")
     """Whether its inputs are still files or texts that have to be decoded."""
+    compressed_frame: InferTensors = ()
+    """What a helper is sent in place of the inputs, once that has been made."""
 
     def can_batch_with(self, other: AdmittedRequest) -> bool:
         return (

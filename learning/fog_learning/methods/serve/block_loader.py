@@ -22,7 +22,7 @@ from fog_common.wire.serving.split import SegmentChain
 from fog_learning.core.op import WEIGHT_PASS_FLOPS
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.versions import gives_same_inference_sessions
-from fog_learning.serving.inference.split_settings import block_flops
+from fog_learning.serving.inference.split_settings import block_flops, offloaded_batch
 
 TIMING_SAMPLES: Final = 3
 """How many ops time a block. The shortest one counts.
@@ -46,8 +46,7 @@ class BlockSpan(Struct, frozen=True, array_like=True, gc=False):
     @classmethod
     def of(cls, chain: SegmentChain, task: str, release: Release) -> BlockSpan:
         """Return the span that `task` computes in `chain`, the sequence of tasks that together run the model."""
-        block_count = len(release.export.borders)  # there is one cut point after each block
-        blocks = chain.blocks_of(task, block_count)
+        blocks = chain.blocks_of(task, release.export.block_count)
         return cls(chain.version, blocks.start, blocks.stop)
 
 
@@ -165,6 +164,9 @@ class BlockLoader(Struct):
         # WEIGHT_PASS_FLOPS is the cost of moving one weight through memory. Loading is charged that for each byte.
         flops = WEIGHT_PASS_FLOPS * sum(file.size_bytes for file in release.files_of(range(span.first, span.end)))
         params: OpParams = {"first": span.first, "end": span.end, "max_batch": plan.max_batch, "flops": flops}
+        if not release.export.borders:
+            max_batch = min(plan.max_batch, offloaded_batch(release.export))
+            params = {**params, "max_batch": max_batch, "run_bytes": plan.run_mb << 20}
         return [RunOpWithArgument("load_blocks", {}, (BLOCK_OP_TAG, "load"), params, argument=release, concurrent=True)]
 
     def on_op_ended(self, event: OpCompleted | OpFailed) -> bool:
@@ -249,10 +251,10 @@ class BlockLoader(Struct):
         It is the block with the longest time relative to its size, since it has to stay in memory.
         """
         seconds = self.times[version].seconds
-        files = list(self.releases[version].export.blocks.values())
+        files_of = self.releases[version].files_of
         blocks = sorted(
             (block for block in self._stored_blocks(version) if block in seconds),
-            key=lambda block_index: -seconds[block_index] / (1 + files[block_index].size_bytes),
+            key=lambda block_index: -seconds[block_index] / (1 + files_of([block_index])[0].size_bytes),
         )
         return [BlockSpan(version, block, block + 1) for block in blocks[:1]]
 

@@ -14,11 +14,12 @@ from typing import Final
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import Ref
+from fog_common.wire.serving.deployment import Export
 from fog_common.wire.serving.split import SegmentChain
-from fog_learning.methods.serve.block_loader import BlockLoader, BlockSpan
+from fog_learning.methods.serve.block_loader import BlockLoader, BlockSpan, LoadedSpan
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 from fog_learning.serving.inference.split_messages import LinkPong
-from fog_learning.serving.inference.split_settings import row_bytes, tensor_before
+from fog_learning.serving.inference.split_settings import offloaded_batch, row_bytes, tensor_before
 
 MIN_TIMEOUT_S: Final = 1.0
 INITIAL_LATENCY_S: Final = 0.5
@@ -46,7 +47,20 @@ class ChainRoute(Struct, frozen=True, gc=False):
     score_bytes: int
     """The size of the model's output for one row. `flops` is also per row."""
     max_rows: int = field(name="most_rows")
-    """How many rows fit into every message along the chain, including the result."""
+    """How many rows fit into every message along the chain, including the result. For a model without cut points,
+    how many go into one run.
+    """
+
+
+def _route(chain: SegmentChain, export: Export, loaded: LoadedSpan) -> ChainRoute:
+    if not export.borders:
+        return ChainRoute(chain, loaded.session, loaded.flops, 0, offloaded_batch(export))
+    score_bytes = row_bytes(export.signature.outputs[0])
+    sent_row_bytes = max(
+        (row_bytes(tensor_before(export, hop.first_block)) + ROW_EXTRA_BYTES for hop in chain.hops), default=0
+    )
+    max_rows = MAX_TENSOR_BYTES // max(1, sent_row_bytes + score_bytes)
+    return ChainRoute(chain, loaded.session, loaded.flops, score_bytes, max_rows)
 
 
 class ChainHealth(Struct):
@@ -97,6 +111,10 @@ class RouteTable(Struct):
 
     def is_ready(self, chain: SegmentChain) -> bool:
         return not self._not_ready_reason(chain)
+
+    def takes_requests(self, chain: SegmentChain) -> bool:
+        pong = self.latest_pongs.get(chain.tasks[-1])
+        return pong is not None and pong.takes_requests
 
     def timeout_s(self, chain: SegmentChain, remaining_s: float, rows: int, blocks: BlockLoader) -> float:
         """Return how long to wait for the result of a batch of `rows` rows on this chain.
@@ -156,16 +174,7 @@ class RouteTable(Struct):
                 if (loaded := blocks.loaded.get(entry_blocks)) is None:
                     reason = blocks.failed.get(entry_blocks, "its own blocks are not loaded yet")
                 else:
-                    score_bytes = row_bytes(release.export.signature.outputs[0])
-                    sent_row_bytes = max(
-                        (
-                            row_bytes(tensor_before(release.export, hop.first_block)) + ROW_EXTRA_BYTES
-                            for hop in chain.hops
-                        ),
-                        default=0,
-                    )
-                    max_rows = MAX_TENSOR_BYTES // max(1, sent_row_bytes + score_bytes)
-                    route = ChainRoute(chain, loaded.session, loaded.flops, score_bytes, max_rows)
+                    route = _route(chain, release.export, loaded)
                     if not chain.hops:
                         self.local_only[version] = route
                     reason = health.backoff_reason if now < health.backoff_until else self._not_ready_reason(chain)

@@ -11,6 +11,8 @@ computation). The op `advance` runs rows through the loaded blocks. The job's pl
 
 from __future__ import annotations
 
+from math import prod
+
 from msgspec import Struct, field
 
 from fog_common.runtime.machine import (
@@ -29,18 +31,27 @@ from fog_common.runtime.machine import (
     Started,
 )
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond, ServedVersions
-from fog_common.wire.serving.deployment import Deployment, ServingState
+from fog_common.wire.serving.deployment import Deployment, ServingState, Signature
 from fog_common.wire.serving.split import SplitState
 from fog_learning.core.costs.cut_codecs import cut_codec_name
 from fog_learning.methods.serve.block_loader import BLOCK_OP_TAG, BlockLoader, BlockSpan, LoadedSpan
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.methods.serve.prober import MAX_QUEUED_PINGS, LinkProber
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.serving.inference.checks import has_varying_cost, is_media, request_problem
+from fog_learning.serving.inference.messages import (
+    MAX_TENSOR_BYTES,
+    InferRefusal,
+    InferRequest,
+    WarnedOutputs,
+    tensor_bytes,
+)
 from fog_learning.serving.inference.op_table import AdvanceResult
 from fog_learning.serving.inference.split_messages import (
     MAX_BATCHES_IN_FLIGHT,
     BatchDeclined,
     ChainResult,
+    ForwardedAnswer,
+    ForwardedRequest,
     ForwardedRows,
     LinkPing,
     LinkPong,
@@ -57,7 +68,7 @@ class ChainPosition(Struct, frozen=True, gc=False):
     span: BlockSpan = field(name="part")
 
 
-class QueuedRows(Struct, frozen=True, gc=False):
+class QueuedRows(Struct, frozen=True, gc=False, tag=True):
     """A message of rows that has been accepted, with the inference session of the blocks that will compute it."""
 
     position: ChainPosition = field(name="leg")
@@ -65,6 +76,24 @@ class QueuedRows(Struct, frozen=True, gc=False):
     forwarded: ForwardedRows = field(name="onward")
     score_bytes: int
     """The size of the model's output for one row."""
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.forwarded.rows.data) + len(self.forwarded.outcomes.scores)
+
+
+class QueuedRequest(Struct, frozen=True, gc=False, tag=True):
+    """Like QueuedRows, for a request that runs through the whole model by itself."""
+
+    position: ChainPosition
+    loaded: LoadedSpan
+    forwarded: ForwardedRequest
+    flops: float
+    """0 if they are unknown, so that the op never runs on the thread that handles messages."""
+
+    @property
+    def size_bytes(self) -> int:
+        return tensor_bytes(self.forwarded.inputs)
 
 
 class HelperTask(Machine, kw_only=True):
@@ -93,13 +122,14 @@ class HelperTask(Machine, kw_only=True):
     """For each entry, the keys of its chains that can be computed here now."""
     pong_serial: int = field(default=0, name="serial")
     """Numbers the LinkPongs, so that their receiver can tell which is the newest."""
-    queue: list[QueuedRows] = field(default_factory=list)
+    queue: list[QueuedRows | QueuedRequest] = field(default_factory=list)
     batch: list[QueuedRows] = field(default_factory=list)
+    running_request: QueuedRequest | None = None
     batch_count: int = field(default=0, name="batches")
 
     def step(self, event: Event, now: float) -> list[Command]:
         commands = self._handle_event(event, now)
-        if self.queue and not self.batch:
+        if self.queue and not (self.batch or self.running_request):
             commands.append(self._begin_batch())
         # The prober has one estimator for each link that it measures.
         if self.prober.estimators and self.blocks.is_idle:
@@ -123,8 +153,10 @@ class HelperTask(Machine, kw_only=True):
 
     def _handle_event(self, event: Event, now: float) -> list[Command]:
         match event:
-            case Delivered(sender, ForwardedRows() as forwarded):
+            case Delivered(sender, ForwardedRows() | ForwardedRequest() as forwarded):
                 return self._admit(sender, forwarded)
+            case OpCompleted(("answer",)) | OpFailed(("answer",)):
+                return [self._on_answered(event)]
             case OpCompleted(("advance",)):
                 batch, self.batch = self.batch, []
                 return [
@@ -165,20 +197,28 @@ class HelperTask(Machine, kw_only=True):
 
     # -- rows ------------------------------------------------------------------------------
 
-    def _admit(self, sender: str, forwarded: ForwardedRows) -> list[Command]:
+    def _admit(self, sender: str, forwarded: ForwardedRows | ForwardedRequest) -> list[Command]:
         position = self.positions.get(forwarded.chain_key)
         if position is None or position.previous_task != sender:
             return [_decline(sender, forwarded, "is not assigned to this chain")]
         if (loaded := self.blocks.loaded.get(position.span)) is None:
             return [_decline(position.entry, forwarded, "has not loaded its blocks")]
         export = self.blocks.releases[position.span.version].export
+        if isinstance(forwarded, ForwardedRequest):
+            runs_all = (position.span.first, position.span.end) == (0, export.block_count)
+            if not (runs_all and sender == position.entry and _request_fits(forwarded, export.signature)):
+                return [_decline(position.entry, forwarded, f"has received a request from {sender} that does not fit")]
+            is_cost_known = not (is_media(forwarded.inputs, export.signature) or has_varying_cost(export.signature))
+            flops = loaded.flops * prod(forwarded.inputs[0].shape[:1]) if is_cost_known else 0.0
+            return self._enqueue(QueuedRequest(position, loaded, forwarded, flops))
         rows = forwarded.rows
         outcomes = forwarded.outcomes
         score_bytes = row_bytes(export.signature.outputs[0])
         # `outcomes` records which rows have finished in earlier helpers, so it is empty if the entry is the sender.
         row_counts_match = not outcomes.statuses if sender == position.entry else outcomes.pending_count == rows.count
         if not (
-            row_counts_match
+            export.borders
+            and row_counts_match
             and rows.fits(tensor_before(export, position.span.first), self.plan.activations)
             and outcomes.fits(score_bytes)
         ):
@@ -187,10 +227,11 @@ class HelperTask(Machine, kw_only=True):
         result_bytes = max(rows.count, len(outcomes.statuses)) * score_bytes
         if max(activation_bytes, result_bytes) > MAX_TENSOR_BYTES:
             return [_decline(position.entry, forwarded, "cannot send the outputs of so many rows")]
-        sizes = [
-            (queued.position.entry, len(queued.forwarded.rows.data) + len(queued.forwarded.outcomes.scores))
-            for queued in self.queue
-        ]
+        return self._enqueue(QueuedRows(position, loaded, forwarded, score_bytes))
+
+    def _enqueue(self, new: QueuedRows | QueuedRequest) -> list[Command]:
+        position = new.position
+        sizes = [(queued.position.entry, queued.size_bytes) for queued in self.queue]
         entry_sizes = [size for entry, size in sizes if entry == position.entry]
         capacity_bytes = self.plan.queue_bytes
         # The limit for all entries is higher than the limit for each, so that no entry alone can fill the queue.
@@ -199,23 +240,30 @@ class HelperTask(Machine, kw_only=True):
             or sum(entry_sizes) >= capacity_bytes
             or sum(size for _, size in sizes) >= capacity_bytes + MAX_TENSOR_BYTES
         ):
-            return [_decline(position.entry, forwarded, "has a full queue")]
-        self.queue.append(QueuedRows(position, loaded, forwarded, score_bytes))
+            return [_decline(position.entry, new.forwarded, "has a full queue")]
+        self.queue.append(new)
         return []
 
     def _begin_batch(self) -> RunOpWithArgument:
         """Start a batch of the oldest queued rows, and of later ones for the same blocks that fit in."""
         first, *others = self.queue
+        self.batch_count += 1
+        if isinstance(first, QueuedRequest):
+            self.running_request, self.queue = first, others
+            return self._answer_op(first)
         self.queue = []
         self.batch = [first]
         rows = first.forwarded.rows.count
         for queued in others:
-            if queued.loaded == first.loaded and rows + queued.forwarded.rows.count <= self.plan.max_batch:
+            if (
+                isinstance(queued, QueuedRows)
+                and queued.loaded == first.loaded
+                and rows + queued.forwarded.rows.count <= self.plan.max_batch
+            ):
                 self.batch.append(queued)
                 rows += queued.forwarded.rows.count
             else:
                 self.queue.append(queued)
-        self.batch_count += 1
         params: OpParams = {
             "flops": first.loaded.flops * rows,
             "batch": self.batch_count,
@@ -228,6 +276,26 @@ class HelperTask(Machine, kw_only=True):
             params,
             argument=[[queued.forwarded.rows] for queued in self.batch],
         )
+
+    def _answer_op(self, queued: QueuedRequest) -> RunOpWithArgument:
+        request = queued.forwarded
+        params: OpParams = {"flops": queued.flops, "batch": self.batch_count, "min_score": self.plan.min_score or 0.0}
+        return RunOpWithArgument("answer", {"session": queued.loaded.session}, ("answer",), params, argument=request)
+
+    def _on_answered(self, event: OpCompleted | OpFailed) -> Send:
+        assert self.running_request is not None
+        entry, request = self.running_request.position.entry, self.running_request.forwarded
+        self.running_request = None
+        if isinstance(event, OpFailed):
+            return _decline(entry, request, "has failed to run the model")
+        match event.result:
+            case InferRefusal() as refusal:
+                answer = ForwardedAnswer(request.batch_id, refusal=refusal)
+            case WarnedOutputs(outputs, warnings):
+                answer = ForwardedAnswer(request.batch_id, outputs, warnings)
+            case outputs:
+                answer = ForwardedAnswer(request.batch_id, outputs)
+        return Send(entry, answer, newest=2 * MAX_BATCHES_IN_FLIGHT)
 
     def _forward_result(self, queued: QueuedRows, result: AdvanceResult) -> Send:
         """Send the unfinished rows to the next task or, if there are none, all scores to the entry.
@@ -283,7 +351,7 @@ class HelperTask(Machine, kw_only=True):
         self.pong_serial += 1
         return Send(
             recipient,
-            LinkPong(ping_number, self.pong_serial, self.ready_chains.get(recipient, ())),
+            LinkPong(ping_number, self.pong_serial, self.ready_chains.get(recipient, ()), takes_requests=True),
             newest=MAX_QUEUED_PINGS,
         )
 
@@ -297,5 +365,14 @@ class HelperTask(Machine, kw_only=True):
         return ServedVersions(self.model, loading_finished=self.blocks.loading_finished)
 
 
-def _decline(recipient: str, forwarded: ForwardedRows, reason: str) -> Send:
+def _request_fits(request: ForwardedRequest, signature: Signature) -> bool:
+    inputs = request.inputs
+    if not inputs or tensor_bytes(inputs) > MAX_TENSOR_BYTES or request_problem(InferRequest(inputs), signature):
+        return False
+    if request.is_frame and not (signature.accepted_image and is_media(inputs, signature) and inputs[0].shape == (1,)):
+        return False
+    return (request.scale is not None) == signature.own_scale
+
+
+def _decline(recipient: str, forwarded: ForwardedRows | ForwardedRequest, reason: str) -> Send:
     return Send(recipient, BatchDeclined(forwarded.batch_id, reason), newest=2 * MAX_BATCHES_IN_FLIGHT)

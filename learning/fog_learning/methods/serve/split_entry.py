@@ -5,6 +5,8 @@ through an early exit. The other rows are sent along a *chain* of *helper* tasks
 blocks and return the *scores*, the model's outputs. A *route* is a chain whose first blocks are loaded on this node. A
 *release* describes one model version, with its ONNX files (`export`) and its chains (`split`).
 
+A helper that runs the whole model may be sent a request as it is, in place of rows (ADR 106).
+
 The task is a pure state machine: it receives events and returns commands, such as running an *op* (a named
 computation). The op `advance` runs rows through this node's blocks, and `infer` through the full model.
 """
@@ -41,6 +43,7 @@ from fog_learning.methods.serve.block_loader import BLOCK_OP_TAG, BlockLoader, B
 from fog_learning.methods.serve.chains import ChainRoute, RouteTable
 from fog_learning.methods.serve.entry import EntryTask
 from fog_learning.methods.serve.prober import MAX_QUEUED_PINGS, LinkProber
+from fog_learning.serving.inference.forwarded_answers import outputs_fit
 from fog_learning.serving.inference.messages import (
     MAX_TENSOR_BYTES,
     InferRefusal,
@@ -48,6 +51,10 @@ from fog_learning.serving.inference.messages import (
     InferTensor,
     InferTensors,
     RefusalReason,
+    RunResult,
+    SourceRequest,
+    WarnedOutputs,
+    tensor_bytes,
 )
 from fog_learning.serving.inference.op_table import AdvanceResult
 from fog_learning.serving.inference.split_messages import (
@@ -57,6 +64,8 @@ from fog_learning.serving.inference.split_messages import (
     ROW_NOT_FINITE,
     BatchDeclined,
     ChainResult,
+    ForwardedAnswer,
+    ForwardedRequest,
     ForwardedRows,
     LinkPing,
     LinkPong,
@@ -72,6 +81,9 @@ MAX_REPORTED_VERSIONS: Final = 8
 """How many loaded versions a report may list."""
 BYTE_INPUT_CHECK_EVERY: Final = 64
 """One in this many batches is inspected to determine `SplitEntryTask.byte_inputs`."""
+MAX_KEPT_FRAMES: Final = 64
+MAX_KEPT_OUTPUT_BYTES: Final = 64 << 10
+"""The limits on `SplitEntryTask.frame_answers`, and on each of them."""
 
 
 class InFlightBatch(Struct, gc=False):
@@ -80,7 +92,10 @@ class InFlightBatch(Struct, gc=False):
     route: ChainRoute = field(name="way")
     requests: list[AdmittedRequest]
     local_outcomes: list[RowOutcomes] = field(name="own")
-    """For each request, which of its rows have already finished on this node, and their scores."""
+    """For each request, which of its rows have already finished on this node, and their scores.
+
+    It is empty for a ForwardedRequest.
+    """
     rows: int
     size_bytes: int
     started_at: float = field(name="began")
@@ -131,6 +146,8 @@ class SplitEntryTask(EntryTask, kw_only=True):
     readiness_polled_at: float = field(default=-RETRY_INTERVAL_S, name="asked_at")
     byte_inputs: bool | None = None
     """Whether the last inspected inputs were integers from 0 to 255, which travel as one byte each. None if unknown."""
+    frame_answers: dict[tuple[int, str], InferTensors] = field(default_factory=dict)
+    """The helpers' latest answers to frames, by version and digest. A still scene repeats its request (ADR 103)."""
 
     def step(self, event: Event, now: float) -> list[Command]:
         commands = super().step(event, now)
@@ -176,6 +193,15 @@ class SplitEntryTask(EntryTask, kw_only=True):
                 return self._on_decoded(event.result, now)
             case OpFailed(("decode",), reason):
                 return self._on_decoded([InferRefusal("failed", reason)] * len(self.batch), now)
+            case OpCompleted(("compress",)):
+                (admitted,), self.batch = self.batch, []
+                admitted.compressed_frame = event.result
+                self.queue.requeue([] if admitted.refused else [admitted])  # its route may have changed meanwhile
+                return self._expire_if_due(now)
+            case OpFailed(("compress",), reason):
+                return self._end_batch([InferRefusal("failed", reason)], now)
+            case Delivered(sender, ForwardedAnswer() as answer):
+                return self._on_forwarded_answer(sender, answer, now)
             case OpCompleted(("advance",)):
                 return self._on_local_blocks_done(event.result[0], now)
             case Delivered(sender, ChainResult(batch_id, outcomes)):
@@ -248,8 +274,13 @@ class SplitEntryTask(EntryTask, kw_only=True):
         return None
 
     def _max_rows(self, first_index: int) -> int:
-        version = self.queue.waiting[first_index].running_version.version
-        return min(self.plan.max_batch, self.routes.best[version].max_rows)
+        first = self.queue.waiting[first_index]
+        route = self.routes.best[first.running_version.version]
+        return 1 if self._is_sent_whole(first, route) else min(self.plan.max_batch, route.max_rows)
+
+    @property
+    def _max_batch(self) -> int:
+        return min(self.plan.max_batch, self.route.max_rows) if self.route else self.plan.max_batch
 
     def _begin_batch(self, now: float, immediately: bool) -> list[Command]:
         """Start a batch. If it is refused at once, go on to the next one."""
@@ -296,13 +327,18 @@ class SplitEntryTask(EntryTask, kw_only=True):
     def _run_batch(self, now: float) -> list[Command]:
         version = self.batch[0].running_version.version
         rows = sum(admitted.rows for admitted in self.batch)
+        route = self.routes.best[version]
+        if self._is_sent_whole(self.batch[0], route):
+            return self._forward_request(route, now)
+        if not self.blocks.releases[version].export.borders:
+            self.route, self.session = route, route.session
+            return [self._infer_op()]
         if self.batch[0].has_undecoded_media:
             argument = (
                 self.blocks.releases[version].export.signature,
                 [admitted.request.inputs for admitted in self.batch],
             )
             return [RunOpWithArgument("decode", {}, ("decode",), {"flops": 0}, argument=argument)]
-        route = self.routes.best[version]
         if rows > route.max_rows:  # too large for the chain's messages, so try this node alone
             route = self.routes.local_only.get(version, route)
         if rows > route.max_rows:
@@ -331,6 +367,64 @@ class SplitEntryTask(EntryTask, kw_only=True):
             RunOpWithArgument("advance", {"session": route.session}, ("advance",), params, argument=[inputs]),
             *timing_ops,
         ]
+
+    def _is_frame(self, admitted: AdmittedRequest) -> bool:
+        signature = self.blocks.releases[admitted.running_version.version].export.signature
+        return isinstance(admitted.request, SourceRequest) and signature.accepted_image is not None
+
+    def _is_sent_whole(self, admitted: AdmittedRequest, route: ChainRoute) -> bool:
+        """Whether it travels as a ForwardedRequest. If the model has blocks, only a frame gains by that."""
+        if not (route.chain.hops and self.plan.sends_only_inputs):
+            return False
+        has_blocks = bool(self.blocks.releases[route.chain.version].export.borders)
+        return not has_blocks or (self._is_frame(admitted) and self.routes.takes_requests(route.chain))
+
+    def _forward_request(self, route: ChainRoute, now: float) -> list[Command]:
+        (admitted,) = self.batch
+        release = self.blocks.releases[route.chain.version]
+        is_frame = self._is_frame(admitted)
+        if is_frame and (outputs := self.frame_answers.get((release.version, admitted.caller.digest))):
+            self._keep_frame_answer(admitted, outputs)
+            return self._end_batch([outputs], now)
+        if is_frame and not admitted.compressed_frame:
+            argument = (release.export.signature, admitted.request.inputs)
+            return [RunOpWithArgument("compress", {}, ("compress",), {"flops": 0}, argument=argument)]
+        self.batch = []
+        inputs = admitted.compressed_frame or admitted.request.inputs
+        message = ForwardedRequest(route.chain.key, self.last_batch_id + 1, inputs, is_frame, release.scale)
+        return self._send(message, route, [admitted], [], admitted.rows, tensor_bytes(inputs), now)
+
+    def _on_forwarded_answer(self, sender: str, answer: ForwardedAnswer, now: float) -> list[Command]:
+        sent_batch = self.in_flight.get(answer.batch_id)
+        if sent_batch is None or sender not in sent_batch.route.chain.tasks or sent_batch.local_outcomes:
+            return []
+        route, (admitted,) = sent_batch.route, sent_batch.requests
+        release = self.blocks.releases.get(route.chain.version)  # it stays as long as the request waits
+        inputs = admitted.compressed_frame or admitted.request.inputs
+        if release and not (answer.refusal or outputs_fit(answer.outputs, inputs, release.export.signature)):
+            return self._on_declined(sender, answer.batch_id, "has sent outputs that do not fit", now)
+        commands = self._expire_if_due(now)
+        del self.in_flight[answer.batch_id]
+        self.routes.record_success(route.chain, now - sent_batch.sent_at)
+        result: RunResult
+        if answer.refusal:
+            result = InferRefusal(answer.refusal.reason, printable(answer.refusal.detail, 1000))
+        else:
+            result = WarnedOutputs(answer.outputs, answer.warnings)
+            if not admitted.refused:
+                self._count_rows("last", admitted.rows)
+                if admitted.compressed_frame and not answer.warnings:
+                    self._keep_frame_answer(admitted, answer.outputs)
+        replies = self._reply_to_computed([(admitted, result)], sent_batch.started_at, now)
+        return commands + replies + self._report_if_drained(route, now)
+
+    def _keep_frame_answer(self, admitted: AdmittedRequest, outputs: InferTensors) -> None:
+        if admitted.caller.digest and tensor_bytes(outputs) <= MAX_KEPT_OUTPUT_BYTES:
+            key = (admitted.running_version.version, admitted.caller.digest)
+            self.frame_answers.pop(key, None)
+            self.frame_answers[key] = outputs
+            if len(self.frame_answers) > MAX_KEPT_FRAMES:
+                del self.frame_answers[next(iter(self.frame_answers))]
 
     def _on_decoded(self, results: list[InferTensors | InferRefusal], now: float) -> list[Command]:
         """Put the decoded requests back into the queue, because their route may have changed during decoding."""
@@ -384,34 +478,35 @@ class SplitEntryTask(EntryTask, kw_only=True):
         if not self.routes.is_ready(route.chain):
             self.queue.requeue([admitted for admitted, _ in unfinished if not admitted.refused])
         elif not all(admitted.refused for admitted, _ in unfinished):
-            self.last_batch_id += 1
             requests = [admitted for admitted, _ in unfinished]
             local_outcomes = [row_outcomes for _, row_outcomes in unfinished]
-            remaining_s = min(admitted.deadline for admitted in requests if not admitted.refused) - now
-            timeout_at = now + self.routes.timeout_s(route.chain, remaining_s, result.pending_rows.count, self.blocks)
-            self.in_flight[self.last_batch_id] = InFlightBatch(
-                route,
-                requests,
-                local_outcomes,
-                result.pending_rows.count,
-                len(result.pending_rows.data),
-                self.batch_started_at,
-                now,
-                timeout_at,
-            )
-            commands.append(
-                Send(
-                    route.chain.hops[0].task,
-                    ForwardedRows(route.chain.key, self.last_batch_id, result.pending_rows),
-                    newest=2 * MAX_BATCHES_IN_FLIGHT,  # older unacknowledged messages are dropped
-                )
-            )
-            commands += self._set_timer(timeout_at)
+            rows = result.pending_rows
+            message = ForwardedRows(route.chain.key, self.last_batch_id + 1, rows)
+            commands += self._send(message, route, requests, local_outcomes, rows.count, len(rows.data), now)
         return commands + self._report_if_drained(route, now)
+
+    def _send(
+        self,
+        message: ForwardedRows | ForwardedRequest,
+        route: ChainRoute,
+        requests: list[AdmittedRequest],
+        local_outcomes: list[RowOutcomes],
+        rows: int,
+        size_bytes: int,
+        now: float,
+    ) -> list[Command]:
+        self.last_batch_id = message.batch_id
+        remaining_s = min(admitted.deadline for admitted in requests if not admitted.refused) - now
+        timeout_at = now + self.routes.timeout_s(route.chain, remaining_s, rows, self.blocks)
+        self.in_flight[message.batch_id] = InFlightBatch(
+            route, requests, local_outcomes, rows, size_bytes, self.batch_started_at, now, timeout_at
+        )
+        # Beyond `newest`, older unacknowledged messages are dropped.
+        return [Send(route.chain.hops[0].task, message, newest=2 * MAX_BATCHES_IN_FLIGHT), *self._set_timer(timeout_at)]
 
     def _on_chain_result(self, sender: str, batch_id: int, outcomes: RowOutcomes, now: float) -> list[Command]:
         sent_batch = self.in_flight.get(batch_id)
-        if sent_batch is None or sender not in sent_batch.route.chain.tasks:
+        if sent_batch is None or sender not in sent_batch.route.chain.tasks or not sent_batch.local_outcomes:
             return []
         route = sent_batch.route
         counts = [local_outcomes.pending_count for local_outcomes in sent_batch.local_outcomes]

@@ -17,9 +17,11 @@ from fog_common.wire.serving.deployment import Signature
 from fog_learning.core.arrays import Array
 from fog_learning.data.images.pixels import Framing, Region
 from fog_learning.models.boxes import Detections
+from fog_learning.serving.inference.arrays import tensor_array
+from fog_learning.serving.inference.detections import decode_detections
 from fog_learning.serving.inference.flat_answers import locates_anomalies
 from fog_learning.serving.inference.messages import InferTensor, InferTensors
-from fog_learning.serving.inference.photo_answers import Box
+from fog_learning.serving.inference.photo_answers import Box, is_photo_answer, unpack_boxes
 
 
 def boxes_in_photos(boxes: Array, seen: Sequence[Region]) -> Array:
@@ -46,6 +48,21 @@ def named_boxes(found: Detections, framing: Framing, class_names: Sequence[str])
     boxes, scores, classes = detections_in_photo(found, *framing)
     objects = zip(classes.tolist(), scores.astype(np.float32).tolist(), boxes.tolist(), strict=True)
     return [Box(class_names[number], score, *edges) for number, score, edges in objects]
+
+
+def frame_detections(signature: Signature, outputs: InferTensors, min_score: float | None) -> Detections:
+    """Return the objects in one frame, from the graph's own outputs or from the boxes of a helper that has run it."""
+    assert signature.detector
+    if is_photo_answer(signature, outputs):
+        (boxes,) = unpack_boxes(outputs)
+        return Detections(
+            np.array([box.edges for box in boxes], np.float32).reshape(-1, 4),
+            np.array([box.score for box in boxes], np.float32),
+            np.array([signature.detector.classes.index(box.name) for box in boxes], np.int64),
+        )
+    signature = signature if min_score is None else with_min_score(signature, min_score)
+    (found,) = decode_detections(signature, {tensor.name: tensor_array(tensor) for tensor in outputs})
+    return found
 
 
 def with_min_score(signature: Signature, min_score: float) -> Signature:

@@ -44,6 +44,7 @@ class InputReview:
 
     def __init__(self, metadata: str, release: Release) -> None:
         """`metadata` is the file's entry TRAINING_TABLE_KEY. It is ignored if it is empty or does not fit the model."""
+        self.metadata = metadata
         try:
             table = msgspec.json.decode(metadata, type=TrainingTable)
         except msgspec.MsgspecError:

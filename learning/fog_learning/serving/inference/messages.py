@@ -114,6 +114,10 @@ class InferRequest(Struct, frozen=True, tag="InferRequest", gc=False):
         return str(blake3(msgspec.msgpack.encode((self.inputs, self.version, self.outputs))).hexdigest())
 
 
+class SourceRequest(InferRequest, frozen=True, gc=False):
+    """A request for a camera or a sensor of the node itself. No client can send one."""
+
+
 UNKNOWN_WORD, AMBIGUOUS_NUMBER, MIXED_UP_ORDER = "unknown_word", "ambiguous_number", "mixed_up_order"
 MAX_WARNINGS: Final = 32
 

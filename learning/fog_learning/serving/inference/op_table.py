@@ -2,7 +2,7 @@
 
 It requests one with the command RunOpWithArgument, passing an `argument` and getting a `result`. A session is a loaded
 model, which stays in the job's worker process and is passed by a ref (a handle). A Release is one version of a model as
-this node must run it, and a Signature describes its inputs and outputs. The last three ops serve a model that is split
+this node must run it, and a Signature describes its inputs and outputs. The last five ops serve a model that is split
 between nodes into blocks of layers, and PackedRows are the encoded rows (examples) that enter a block.
 
 | op          | input refs      | argument               | new ref | result                            |
@@ -14,6 +14,8 @@ between nodes into blocks of layers, and PackedRows are the encoded rows (exampl
 | load_blocks |                 | Release                | session | why they cannot run, or ''        |
 | advance     | session         | lists of PackedRows    |         | an AdvanceResult for each list    |
 | time_blocks | session         | number of runs         |         |                                   |
+| compress    |                 | Signature, a frame     |         | the inputs of a ForwardedRequest  |
+| answer      | session         | ForwardedRequest       |         | a RunResult                       |
 
 `shadow` compares the version that answers requests (active) with another loaded one (standby). `advance` runs rows
 through this node's blocks. `interrupt` takes a session and the number of a batch, and ends that batch before its next
@@ -76,6 +78,7 @@ def _flops(work: Workload, params: Arguments) -> float:
 
 _MODEL_OPS_MODULE: Final = "fog_learning.serving.runtime.model_ops"
 _BLOCK_OPS_MODULE: Final = "fog_learning.serving.runtime.block_ops"
+_OFFLOAD_OPS_MODULE: Final = "fog_learning.serving.runtime.offload_ops"
 # `family` groups the ops in telemetry, `engine` chooses their backend, and `files` gives them the node's file store.
 INFERENCE_OPS: Final = (
     Op(name="load", function=f"{_MODEL_OPS_MODULE}:load", family="load", engine="onnx", flops=_flops, files=True),
@@ -93,4 +96,6 @@ INFERENCE_OPS: Final = (
     ),
     Op(name="advance", function=f"{_BLOCK_OPS_MODULE}:advance", family="infer", engine="onnx", flops=_flops),
     Op(name="time_blocks", function=f"{_BLOCK_OPS_MODULE}:time_blocks", family="load", engine="onnx", flops=_flops),
+    Op(name="compress", function=f"{_OFFLOAD_OPS_MODULE}:compress_frame", family="infer", engine="onnx", flops=_flops),
+    Op(name="answer", function=f"{_OFFLOAD_OPS_MODULE}:answer_forwarded", family="infer", engine="onnx", flops=_flops),
 )

@@ -13,10 +13,12 @@ from math import prod
 from typing import Any, Final, Protocol
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from fog_common.errors import OpError
 from fog_common.system.headroom import memory_shortage
+from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import Release
 from fog_learning.data.images.pixels import Framing
 from fog_learning.data.requests.served_columns import shape_matches
@@ -107,6 +109,7 @@ class ModelSession:
         """Run the self-test. Raises OpError or an error of the runtime if the version cannot run."""
         self.signature = signature = release.export.signature
         self.has_base = bool(release.export.parts)
+        self._release = release
         self._graph = graph
         self._max_batch = max_batch
         self._output_names = [spec.name for spec in signature.outputs]
@@ -148,6 +151,13 @@ class ModelSession:
     def set_max_batch(self, rows: int) -> None:
         """Set the maximum number of rows in one chunk."""
         self._max_batch = rows
+
+    def set_scale(self, scale: Scale) -> None:
+        """Normalise the next inputs as another node does."""
+        if scale != self._release.scale:
+            self._release = replace(self._release, scale=scale)
+            self._scale_inputs = scale_feed(self._release)
+            self.review = self.review and InputReview(self.review.metadata, self._release)
 
     def begin_batch(self, batch: int) -> Terminable:
         """Return the run options for the batch with this number, through which it can be interrupted."""
@@ -264,8 +274,8 @@ class ModelSession:
             for first in range(0, _row_count(feed), max_rows)
         ]
 
-    def _self_test(self) -> None:
-        """Run synthetic inputs, with two rows if the model batches.
+    def example_feed(self, rows: int) -> Feed:
+        """Return synthetic inputs, with this many rows if the model batches.
 
         Other axes of variable length get `trial_length`, a length that the model is known to accept.
         """
@@ -277,13 +287,17 @@ class ModelSession:
             if input_bytes > MAX_TENSOR_BYTES:
                 raise OpError(f"its smallest request has more than {MAX_TENSOR_BYTES >> 20} MB")
             if self.signature.batches:
-                shape[:1] = [2]
+                shape[:1] = [rows]
             # Values from 1 to 0.1 are valid indices once cast to integers, and are safe in a logarithm or a division.
             values = np.linspace(1.0, 0.1, prod(shape), dtype=np.float32).reshape(shape)
             if spec.datatype == "BYTES":
                 feed[spec.name] = np.full(shape, SELF_TEST_STRING, object)
             else:
                 feed[spec.name] = values.astype(DTYPES[spec.datatype])
+        return feed
+
+    def _self_test(self) -> None:
+        feed = self.example_feed(2)
         if self.signature.detector:  # it answers photos even if its raw outputs hold NaN or are too large for an answer
             self._run_chunk(self._split_rows(feed)[0], None)
         elif any(map(has_nan, self.run(feed))):

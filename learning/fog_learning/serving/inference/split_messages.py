@@ -6,6 +6,7 @@ for early exit. An entry may have several alternative chains, each identified by
 
 - ForwardedRows carries a batch from the entry to a segment, and on to the next.
 - ChainResult returns to the entry from the first segment at which all rows have finished.
+- ForwardedRequest takes the place of ForwardedRows if one segment runs the whole model, and ForwardedAnswer returns.
 - LinkPing goes from the entry to a segment, which replies with LinkPong. A segment also sends LinkPong unasked when its
   chains change.
 
@@ -21,11 +22,12 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import PerRequestMessage
+from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import TensorSpec
 from fog_common.wire.serving.split import ChainKeys
 from fog_common.wire.types import NonNegativeInt, Text
 from fog_learning.core.costs.cut_codecs import CutCodec
-from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferRefusal, InferTensors, InputWarnings
 from fog_learning.serving.inference.split_settings import Coding, row_bytes
 
 MAX_BATCHES_IN_FLIGHT: Final = 16
@@ -138,6 +140,27 @@ class ChainResult(PerRequestMessage, frozen=True, tag="Scores", gc=False):
     outcomes: RowOutcomes = field(name="ended")
 
 
+class ForwardedRequest(PerRequestMessage, frozen=True, omit_defaults=True, gc=False, tag="ForwardedRequest"):
+    """The inputs of one request, which is a batch of its own."""
+
+    chain_key: NonNegativeInt
+    batch_id: NonNegativeInt
+    inputs: InferTensors
+    is_frame: bool = False
+    """The inputs are those of `compressed_frame`. A detector answers them with boxes in fractions of its input."""
+    scale: Scale | None = None
+    """The entry's normalisation, for a model with `Signature.own_scale`."""
+
+
+class ForwardedAnswer(PerRequestMessage, frozen=True, omit_defaults=True, gc=False, tag="ForwardedAnswer"):
+    """All outputs of the model for a ForwardedRequest, or its `refusal`."""
+
+    batch_id: NonNegativeInt
+    outputs: InferTensors = ()
+    warnings: InputWarnings = ()
+    refusal: InferRefusal | None = None
+
+
 class BatchDeclined(Struct, frozen=True, tag="Declined", gc=False):
     """A segment's refusal to compute a batch. The user is shown `reason` after the segment's name."""
 
@@ -162,6 +185,16 @@ class LinkPong(Struct, frozen=True, tag="LinkPong", gc=False):
     number: NonNegativeInt
     serial: NonNegativeInt
     ready_chains: ChainKeys = field(default=(), name="ready")
+    takes_requests: bool = False
+    """The segment knows ForwardedRequest. Those of 0.3.0 do not."""
 
 
-SPLIT_MESSAGES: Final = (ForwardedRows, ChainResult, BatchDeclined, LinkPing, LinkPong)
+SPLIT_MESSAGES: Final = (
+    ForwardedRows,
+    ChainResult,
+    ForwardedRequest,
+    ForwardedAnswer,
+    BatchDeclined,
+    LinkPing,
+    LinkPong,
+)

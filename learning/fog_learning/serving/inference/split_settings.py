@@ -18,7 +18,8 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from fog_common.errors import ConfigError
-from fog_common.wire.serving.deployment import Export, TensorSpec
+from fog_common.wire.data.media import ImageInput
+from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, Export, TensorSpec
 from fog_common.wire.serving.split import MAX_HOPS
 from fog_common.wire.types import Ratio, ShortStr, ShortStrs
 from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, check_cut_codec, coded_row_bytes
@@ -32,6 +33,10 @@ INPUT: Final = "input"
 """The cut before the first block."""
 SESSION_MEMORY_FACTOR: Final = 4
 """The memory that an ONNX model needs while it loads, as a multiple of its file size."""
+FRAME_SHARE: Final = 0.18
+"""A compressed frame's share of its raw bytes. With its envelope and its answer, it stays below a fifth."""
+MIN_FRAME_BYTES: Final = 16_000
+"""A smaller frame would save little, and has no pixels to spare."""
 
 Coding = Literal["plain", "float16", "int8", "bytes", "coded"]
 """How rows are encoded for sending.
@@ -49,11 +54,12 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     cut: ShortStr | ShortStrs = NONE
     """Where the model is split between nodes. With `none`, the node that receives a request runs the whole model. With
     `auto`, that node chooses the cuts from measured costs. You can also name up to three blocks, after each of which
-    the next node takes over. `input` is the cut before the first block.
+    the next node takes over. `input` is the cut before the first block. By itself it has another node run the whole
+    model, which works for every model.
     """
     activations: CutCodec = "float32"
     """The codec for activations that cross a cut: `float32`, `float16`, `int8`, or one such as `{quantize: 4}` or
-    `{topk: 0.1}`. With any but `float32`, the answer depends slightly on the cut. Inputs are always sent without loss.
+    `{topk: 0.1}`. With any but `float32`, the answer depends slightly on the cut. It does not apply to inputs.
     """
     helpers: Annotated[int, Meta(ge=1, le=8)] = 3
     """The number of nodes that are kept ready to compute segments of the model for each entry node, the node that
@@ -109,26 +115,25 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         if self.exit_loss != CutKeys().exit_loss and self.exit_blocks == ():
             raise ConfigError("method.exit_loss: no exit is enabled; set `exits: all` or remove the key")
 
+    @property
+    def sends_only_inputs(self) -> bool:
+        """Whether one helper computes all of the model, for every row."""
+        return self.cuts == (INPUT,) and self.exit_blocks == ()
+
+    def offloads(self, export: Export) -> bool:
+        """Whether the model runs as a single block, from its whole file, because its blocks cannot serve (ADR 106)."""
+        return self.sends_only_inputs and (export.signature.own_scale or _why_not_split(export) is not None)
+
     def segment_starts(self, export: Export) -> tuple[int, ...]:
         """Return the index of the first block of each segment after the entry, for cuts that are named.
 
         Raises ConfigError if the model cannot be split that way.
         """
-        if export.signature.has_strings:
-            raise ConfigError("method.cut, method.exits: a model that takes words cannot be split; serve it whole")
-        if export.signature.detector:
-            raise ConfigError("method.cut, method.exits: a model that finds objects cannot be split; serve it whole")
-        if not export.borders and is_anomaly_detector(export.signature):
-            raise ConfigError("method.cut, method.exits: an anomaly detector cannot be split; serve it whole")
-        if export.parts:
+        if self.offloads(export):
+            return (0,)
+        if reason := _why_not_split(export):
             raise ConfigError(
-                "method.cut, method.exits: a model from sums on a pretrained base cannot be split; serve it whole"
-            )
-        # Free axes are input axes of variable length, apart from the batch axis.
-        if not export.borders or has_free_axes(export.signature):
-            raise ConfigError(
-                "method.cut, method.exits: only a chain of blocks with one input can be split, "
-                "such as the result of training on one source; a pushed ONNX file is served whole"
+                f"method.cut, method.exits: {reason}; serve it whole, or on another node with `--cut input` alone"
             )
         cut_points = [INPUT, *export.borders][:-1]  # a cut after the last block would leave nothing to compute
         for name in self.cuts:
@@ -145,6 +150,33 @@ class CutKeys(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
                 "so its first block stays on the entry"
             )
         return starts
+
+
+def _why_not_split(export: Export) -> str | None:
+    signature = export.signature
+    if signature.text:
+        return "a model that takes text cannot be split"
+    if signature.has_strings:
+        return "a model that takes words cannot be split"
+    if signature.detector:
+        return "a model that finds objects cannot be split"
+    if not export.borders and is_anomaly_detector(signature):
+        return "an anomaly detector cannot be split"
+    if export.parts:
+        return "a model from sums on a pretrained base cannot be split"
+    if not export.borders or has_free_axes(signature):
+        return "only a chain of blocks with one input can be split, such as the result of training on one source"
+    return None
+
+
+def offloaded_batch(export: Export) -> int:
+    """Return the most rows in one run of a model without cut points. Photos run singly, which needs the least memory."""
+    return 1 if export.signature.accepted_image else DEFAULT_MAX_BATCH
+
+
+def frame_bytes(image: ImageInput) -> int:
+    """Return the size that a compressed frame should not exceed."""
+    return max(MIN_FRAME_BYTES, int(FRAME_SHARE * prod(image.shape)))
 
 
 def _parse_names(value: str | tuple[str, ...], keyword: str) -> tuple[str, ...]:
@@ -184,6 +216,8 @@ def row_bytes(tensor: TensorSpec, coding: Coding = "plain", activations: CutCode
 
 def block_flops(export: Export) -> list[float]:
     """Return each block's FLOPs per row. If unknown, guess 2 per weight, at 4 bytes of the block's file per weight."""
+    if not export.borders:
+        return [export.flops or export.whole.size_bytes / 2]
     return [cut_point.flops or export.blocks[name].size_bytes / 2 for name, cut_point in export.borders.items()]
 
 

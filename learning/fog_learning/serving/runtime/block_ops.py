@@ -16,8 +16,10 @@ from functools import partial
 from typing import Any, Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from fog_common.files.store import load_file
+from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import Export, Release, StoredFile
 from fog_learning.core.backend import OpResult
 from fog_learning.core.op import Arguments
@@ -33,11 +35,11 @@ from fog_learning.serving.inference.segments import (
     to_uint8_if_lossless,
     unpack_rows,
 )
-from fog_learning.serving.inference.session import Runnable, Terminable, scale_feed
+from fog_learning.serving.inference.session import ModelSession, Runnable, Terminable, scale_feed
 from fog_learning.serving.inference.split_messages import ROW_FAILED, ROW_NOT_FINITE, ROW_PENDING, RowOutcomes
 from fog_learning.serving.providers.choice import GraphSource
 from fog_learning.serving.runtime.backend import SessionBackend
-from fog_learning.serving.runtime.model_ops import describe_load_error
+from fog_learning.serving.runtime.model_ops import describe_load_error, load
 
 GRAPH_FIELD: Final = 7
 """The protobuf field number of the graph in ONNX's ModelProto."""
@@ -104,10 +106,12 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
 
     The argument is a Release, the version of the model that this node must run. An Export describes one ONNX file,
     which is stored as `export.whole`. The result is an error message, or an empty string on success. Sessions share
-    the graphs of large blocks that they have in common.
+    the graphs of large blocks that they have in common. A model without cut points is loaded as by the op `load`.
     """
     release: Release = inputs["argument"]
     blocks = range(int(params["first"]), int(params["end"]))
+    if not release.export.borders:
+        return _load_whole(backend, task, inputs, params) if blocks else ({"session": object(), "result": ""}, {})
     error_prefix = ""
     store = inputs["files"]
     max_batch = int(params["max_batch"])
@@ -150,15 +154,26 @@ def load_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], p
     return {"session": session, "result": ""}, {}
 
 
+def _load_whole(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
+    release: Release = inputs["argument"]
+    if release.export.signature.own_scale and release.scale is None:  # a helper gets the scale with each request
+        release = replace(release, scale=Scale((0.0,), (1.0,)))
+    return load(backend, task, {**inputs, "argument": release}, params)
+
+
 def time_blocks(backend: SessionBackend, task: str, inputs: Mapping[str, Any], params: Arguments) -> OpResult:
     """Run one example row through the blocks as many times as the argument says.
 
     Nothing is measured here. The task reads the op's duration, which is slowed down or simulated like that of any op.
     """
-    session: SegmentSession = inputs["session"]
-    row = session.example_rows(1)
+    session: ModelSession = inputs["session"]
+    run: Callable[[], object]
+    if isinstance(session, SegmentSession):
+        run = partial(session.advance, session.example_rows(1))
+    else:
+        run = partial(session.seconds, session.example_feed(1))
     for _ in range(inputs["argument"]):
-        session.advance(row)
+        run()
     return {"result": None}, {}
 
 

@@ -231,11 +231,16 @@ def _run_single(session: ModelSession, feed: Feed, options: Terminable) -> Infer
         output_bytes = sum(output.nbytes for output in outputs)
         result = _refusal_for_memory(output_bytes) or _output_tensors(session.signature, outputs)
     except Exception as error:
-        cause = str(error) if isinstance(error, BadRun) else type(error).__name__
-        result = InferRefusal("failed", f"the model failed on this request: {cause}")
+        result = run_refusal(error)
     if problem := _feed_problem(session.signature, feed):
         return InferRefusal("bad_input", problem)
     return result
+
+
+def run_refusal(error: Exception) -> InferRefusal:
+    """A runtime's message is left out, because it may quote an input."""
+    cause = str(error) if isinstance(error, BadRun) else type(error).__name__
+    return InferRefusal("failed", f"the model failed on this request: {cause}")
 
 
 def _expected_output_bytes(signature: Signature, feed: Feed) -> int:

@@ -1,0 +1,85 @@
+"""Compresses a source's frame for the helper that runs the model, and restores it there (ADR 106).
+
+A frame has already been fitted to the model's input. It travels as an image file of that size, in place of the first
+input. Each frame is compressed by itself, so that any helper can take over at any frame.
+"""
+
+from __future__ import annotations
+
+from io import BytesIO
+from math import prod
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fog_common.wire.data.media import ImageInput
+from fog_common.wire.serving.deployment import Signature
+from fog_learning.data.images.pixels import BadImage, decode_image
+from fog_learning.serving.inference.arrays import array_tensor, tensor_array
+from fog_learning.serving.inference.checks import DTYPES, photo_machines
+from fog_learning.serving.inference.detections import photo_feed
+from fog_learning.serving.inference.media import IMAGE_FORMATS, scaled_pixels, unscaled_pixels
+from fog_learning.serving.inference.messages import InferTensor, InferTensors, pack_bytes, unpack_bytes
+from fog_learning.serving.inference.split_settings import frame_bytes
+
+JPEG_QUALITIES: Final = (100, 98, 96, 93, 90, 85, 75, 50)
+
+
+def frame_tensors(pixels: NDArray[Any], signature: Signature) -> InferTensors:
+    """Turn the result of `fit_image` into the graph's inputs for one row."""
+    feed = photo_feed(signature, model_row(pixels, signature)[None])
+    return tuple(array_tensor(spec, feed[spec.name]) for spec in signature.inputs if spec.name in feed)
+
+
+def model_row(pixels: NDArray[Any], signature: Signature) -> NDArray[Any]:
+    """Turn the result of `fit_image` into one row of the model's input, without the batch axis."""
+    spec = signature.inputs[0]
+    if signature.declared_image:
+        pixels = scaled_pixels(pixels, signature.declared_image)
+    return pixels.astype(DTYPES[spec.datatype], order="C").reshape(signature.file_row_shape)
+
+
+def compressed_frame(inputs: InferTensors, signature: Signature) -> InferTensors:
+    """Return the file for a frame's `frame_tensors`, followed by the name of its machine if it has one."""
+    image = signature.accepted_image
+    assert image is not None
+    row = tensor_array(inputs[0])[0]
+    if signature.declared_image:
+        row = unscaled_pixels(row, signature.declared_image).round().clip(0, 255)
+    file = _encode(row.astype(np.uint8).reshape(image.shape), frame_bytes(image))
+    return InferTensor(inputs[0].name, "BYTES", (1,), pack_bytes([file])), *_machine(inputs, signature)
+
+
+def restored_frame(inputs: InferTensors, signature: Signature) -> InferTensors:
+    """The reverse of `compressed_frame`. Raises BadImage, for too many pixels before it decodes any."""
+    image = signature.accepted_image
+    assert image is not None
+    (file,) = unpack_bytes(inputs[0].data, 1)
+    try:
+        pixels = decode_image(file, ImageInput(image.size, image.channels), IMAGE_FORMATS, prod(image.size))
+    except BadImage:
+        raise BadImage(f"the frame is not a JPEG or PNG image of {image.size[1]} x {image.size[0]} pixels") from None
+    return *frame_tensors(pixels, signature), *_machine(inputs, signature)
+
+
+def _machine(inputs: InferTensors, signature: Signature) -> InferTensors:
+    return inputs[1:] if photo_machines(inputs, signature) else ()
+
+
+def _encode(pixels: NDArray[Any], max_bytes: int) -> bytes:
+    """Return a small frame without loss, and any other as the best JPEG that fits, or else the smallest."""
+    from PIL import Image
+
+    picture = Image.fromarray(pixels.transpose(1, 2, 0) if len(pixels) == 3 else pixels[0])
+
+    def saved(file_format: str, **options: Any) -> bytes:
+        picture.save(file := BytesIO(), file_format, **options)
+        return file.getvalue()
+
+    if pixels.size <= max_bytes:
+        return saved("PNG", compress_level=1)
+    for quality in JPEG_QUALITIES:
+        if len(content := saved("JPEG", quality=quality, subsampling="4:4:4")) <= max_bytes:
+            break
+    return content
