@@ -72,6 +72,9 @@ PARTS: Final = {
         "privacy.figures:measure", "secure aggregation and differential privacy", on_request=True, needs_data=True
     ),
     "ui": Part("web_page:measure", "the web page", on_request=True),
+    "node-offload": Part(
+        "small_node.offload:measure_offload", "a camera's model on a neighbour", on_request=True, needs_data=True
+    ),
     **{
         f"node-{name}": Part(f"small_node.figures:measure_{name}", description, on_request=True, needs_data=True)
         for name, description in {

@@ -8,6 +8,7 @@ import csv
 import io
 import os
 import random
+import shutil
 import tempfile
 import warnings
 from collections.abc import Iterator, Mapping
@@ -102,6 +103,15 @@ def photo_model(number: int) -> Path:
                 for index, frame in enumerate(islice(_frames(name), 7 * number, 360, 24)):
                     Image.fromarray(frame).save(class_folder / f"{index}.jpg")
             _train(Path(folder, path.stem), path.parent)
+    return path
+
+
+def kept_model(name: str, data: Path, task: str) -> Path:
+    """Return the result file of the default model for a folder of photos."""
+    path = _kept_folder() / f"{name}.safetensors"
+    if not path.exists():
+        with tempfile.TemporaryDirectory() as folder:
+            shutil.move(_train(data, Path(folder), task), path)
     return path
 
 

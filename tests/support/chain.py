@@ -72,9 +72,10 @@ class ManualChain:
     `plan` holds further keys of the job's `method` section.
     """
 
-    def __init__(self, export: Export = BLOCKS.export, **plan: Any) -> None:
+    def __init__(self, export: Export = BLOCKS.export, chain: SegmentChain = CHAIN, **plan: Any) -> None:
         self._job = job_from(serving_job(method={"name": "serve", "cut": "b1,b3", **plan}))
         self._export = export
+        self._chain = chain
         self._fallback = plan.get("fallback", True)
         self._backend = open_backend("standin_sessions", self._job, {}, 1)
         self._files = MemoryFileStore()
@@ -97,10 +98,10 @@ class ManualChain:
         """Start or restart a task, and deploy its blocks. With `fallback`, the entry can also compute all blocks."""
         method, plan = resolve_method(self._job)
         self.machines[task] = method.build(self._job, plan, peer_of(task, incarnation))
-        chains = () if task == SPARE else (CHAIN,)
+        chains = (self._chain,) if task in self._chain.tasks else ()
         if task == ENTRY and self._fallback:
             chains += (SegmentChain(ENTRY, 1),)
-        block_count = len(self._export.borders)
+        block_count = self._export.block_count
         blocks = tuple(sorted({block for chain in chains for block in chain.blocks_of(task, block_count)}))
         release = Release(1, self._export, split=NodeSplit(chains, blocks, blocks))
         self.step(task, Started(tuple(map(peer_of, (ENTRY, FIRST, LAST, SPARE)))))

@@ -292,9 +292,12 @@ class CutChooser:
         assignment = self._job.assignment_of(task)
         if reason := self._pool.refusal(self._node, node) or self._load_failure(task, served.version):
             return reason
-        if self._serving.offloads(served) and not self._split_state.fits_all_blocks(task, served.export):
+        if self._serving.offloads(served):
+            if reason := self._pool.policy_refusal(self._node, node, inputs=True):
+                return reason
             needed_bytes, capacity = reserved_bytes(served.export, [0]), self._split_state.capacities.get(task, 0)
-            return f"{needed_bytes / 1e6:.0f} MB needed for the model, {capacity / 1e6:.0f} MB free"
+            if needed_bytes > capacity:
+                return f"{needed_bytes / 1e6:.0f} MB needed for the model, {capacity / 1e6:.0f} MB free"
         if assignment is not None and assignment.incarnation:  # the incarnation is 0 unless a worker runs the task
             return None
         worker = node.workers.get(self._job.id)

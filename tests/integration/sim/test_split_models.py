@@ -112,7 +112,7 @@ def test_the_scale_of_a_node_stays_on_it():
     files, world = small_export(shape=SHAPE, model={"name": "cnn"}, **card), SplitWorld()
     world.coordinator.add_export("m", files.export, files.contents.values(), card=ModelCard(job="a", model={}, **card))
     world.wait(3.0)
-    assert "its first block stays on the entry" in world.expect_refusal("job.submit", spec=world.job("input"))
+    assert "its first block stays on the entry" in world.expect_refusal("job.submit", spec=world.job("input,c2"))
     world.submit(world.job("auto"))
     assert world.settle().cut().taken == "c1 on pi-1, c2 to head on cloud-1"
     answer = world.infer("pi-1", request := picture_request())

@@ -6,6 +6,8 @@ input. Each frame is compressed by itself, so that any helper can take over at a
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from functools import cache
 from io import BytesIO
 from math import prod
 from typing import Any, Final
@@ -23,7 +25,8 @@ from fog_learning.serving.inference.media import IMAGE_FORMATS, scaled_pixels, u
 from fog_learning.serving.inference.messages import InferTensor, InferTensors, pack_bytes, unpack_bytes
 from fog_learning.serving.inference.split_settings import frame_bytes
 
-JPEG_QUALITIES: Final = (100, 98, 96, 93, 90, 85, 75, 50)
+JPEG_STEPS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 16, 20, 28, 40, 80, 255)
+"""The quantisation steps to choose from, each for all frequencies alike."""
 
 
 def frame_tensors(pixels: NDArray[Any], signature: Signature) -> InferTensors:
@@ -73,13 +76,14 @@ def _encode(pixels: NDArray[Any], max_bytes: int) -> bytes:
 
     picture = Image.fromarray(pixels.transpose(1, 2, 0) if len(pixels) == 3 else pixels[0])
 
-    def saved(file_format: str, **options: Any) -> bytes:
-        picture.save(file := BytesIO(), file_format, **options)
+    @cache
+    def jpeg(step: int) -> bytes:
+        # The usual tables and halved colours drop what an eye does not miss, which may be what a model looks for.
+        picture.save(file := BytesIO(), "JPEG", qtables=[[step] * 64], subsampling="4:4:4")
         return file.getvalue()
 
     if pixels.size <= max_bytes:
-        return saved("PNG", compress_level=1)
-    for quality in JPEG_QUALITIES:
-        if len(content := saved("JPEG", quality=quality, subsampling="4:4:4")) <= max_bytes:
-            break
-    return content
+        picture.save(file := BytesIO(), "PNG", compress_level=1)
+        return file.getvalue()
+    finest = bisect_left(JPEG_STEPS[:-1], True, key=lambda step: len(jpeg(step)) <= max_bytes)
+    return jpeg(JPEG_STEPS[finest])

@@ -35,8 +35,8 @@ SESSION_MEMORY_FACTOR: Final = 4
 """The memory that an ONNX model needs while it loads, as a multiple of its file size."""
 FRAME_SHARE: Final = 0.18
 """A compressed frame's share of its raw bytes. With its envelope and its answer, it stays below a fifth."""
-MIN_FRAME_BYTES: Final = 16_000
-"""A smaller frame would save little, and has no pixels to spare."""
+MAX_LOSSLESS_FRAME_BYTES: Final = 16_000
+"""A frame up to this size would save little, and has no pixels to spare."""
 
 Coding = Literal["plain", "float16", "int8", "bytes", "coded"]
 """How rows are encoded for sending.
@@ -176,7 +176,8 @@ def offloaded_batch(export: Export) -> int:
 
 def frame_bytes(image: ImageInput) -> int:
     """Return the size that a compressed frame should not exceed."""
-    return max(MIN_FRAME_BYTES, int(FRAME_SHARE * prod(image.shape)))
+    raw_bytes = prod(image.shape)
+    return raw_bytes if raw_bytes <= MAX_LOSSLESS_FRAME_BYTES else int(FRAME_SHARE * raw_bytes)
 
 
 def _parse_names(value: str | tuple[str, ...], keyword: str) -> tuple[str, ...]:

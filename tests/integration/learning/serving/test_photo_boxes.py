@@ -267,7 +267,7 @@ def test_a_rollout_notices_that_photos_would_be_answered_differently():
 
 def test_a_detector_is_not_split():
     with pytest.raises(ConfigError, match="finds objects cannot be split; serve it whole"):
-        CutKeys(cut="input").segment_starts(spot_files().export)
+        CutKeys(cut="auto").segment_starts(spot_files().export)
 
 
 def test_a_loaded_detector_takes_paths_and_a_threshold_and_names_a_bad_photo(tmp_path):

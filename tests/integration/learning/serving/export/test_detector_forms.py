@@ -25,11 +25,16 @@ from fog_learning.serving.export.probe import ProbeSession
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.export.writing import write
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
+from fog_learning.serving.inference.boxes import frame_detections
 from fog_learning.serving.inference.checks import has_varying_cost
 from fog_learning.serving.inference.detections import decode_detections
+from fog_learning.serving.inference.forwarded_answers import outputs_fit
+from fog_learning.serving.inference.frames import compressed_frame, restored_frame
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes
 from fog_learning.serving.inference.photo_answers import unpack_boxes
 from fog_learning.serving.inference.session import BadRun
+from fog_learning.serving.inference.split_messages import ForwardedRequest
+from fog_learning.serving.runtime.offload_ops import answer_forwarded
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.training.learner import BOX_FORMS
 from fog_learning.validation.job_reader import job_from
@@ -128,6 +133,22 @@ def test_a_camera_fills_every_input(name):
     _, answer = model.infer(model_inputs(decode_image(PHOTO, model.signature.declared_image), model.signature))
     (found,) = decode_detections(model.signature, {tensor.name: tensor_array(tensor) for tensor in answer.outputs})
     assert found.classes.tolist() == [0, 2]
+
+
+@pytest.mark.parametrize("name", RECOGNISED)
+def test_a_helper_finds_in_a_compressed_frame_what_the_node_would(name):
+    build, declared = RECOGNISED[name]
+    model = pushed(build(), **declared)
+    signature = model.signature
+    frame = model_inputs(decode_image(PHOTO, signature.declared_image), signature)
+    request = ForwardedRequest(0, 1, compressed_frame(frame, signature), is_frame=True)
+    inputs = {"session": model._session, "argument": request}
+    boxes = answer_forwarded(None, "", inputs, {"batch": 1, "min_score": 0})[0]["result"]
+    assert outputs_fit(boxes, request.inputs, signature)
+    raw_outputs = model.infer(restored_frame(request.inputs, signature))[1].outputs
+    there, here = (frame_detections(signature, outputs, None) for outputs in (boxes, raw_outputs))
+    assert there.classes.tolist() == here.classes.tolist() == [0, 2]
+    assert there.boxes == pytest.approx(here.boxes.clip(0, 1)) and there.scores == pytest.approx(here.scores)
 
 
 def test_a_yolo_gets_grey_bars_and_says_so():

@@ -147,10 +147,10 @@ def test_another_precision_is_refused_before_a_node_is_asked(precision):
         export_job_spec(version, precision)
 
 
-def test_only_ridge_without_a_base_can_be_moved_to_a_helper():
+def test_only_ridge_without_a_base_has_a_cut_to_choose():
     ridge, kmeans = (export_source(result_bytes(sums_card(name, PLAIN))).export for name in ("ridge", "kmeans"))
-    keys = CutKeys(cut="input")
-    assert keys.segment_starts(ridge) == (0,)
+    keys = CutKeys(cut="auto")
+    assert keys.segment_starts(ridge) == ()
     with pytest.raises(ConfigError, match="an anomaly detector cannot be split"):
         keys.segment_starts(kmeans)
     with pytest.raises(ConfigError, match="on a pretrained base cannot be split"):
