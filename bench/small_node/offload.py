@@ -112,21 +112,13 @@ def _defects(folder: Path) -> PhotoSet:
 @contextmanager
 def _serving(site: Site, model: Path, source: str) -> Iterator[Callable[[str], list[Event]]]:
     """Serve on both nodes, and yield a function that returns a node's events. Without a fallback, the helper answers."""
-    site.api.models.push(model, source)
-    offload = {"method.cut": "input", "method.fallback": False}
-    jobs = [
-        site.api.serve(
-            source,
-            nodes=[node],
-            sources=source,
-            events="plant",
-            name=f"{source}-{node}",
-            changes=changes,
-            timeout=TIMEOUT_S,
+    jobs, topics = [], {}
+    for node, changes in ((NODE, {"method.cut": "input", "method.fallback": False}), (OTHER_NODE, {})):
+        site.api.models.push(model, name := f"{source}-{node}")
+        jobs.append(
+            site.api.serve(name, nodes=[node], sources=source, events="plant", changes=changes, timeout=TIMEOUT_S)
         )
-        for node, changes in ((NODE, offload), (OTHER_NODE, {}))
-    ]
-    topics = {node: f"alarms/{node}/{source}/{source}" for node in (NODE, OTHER_NODE)}
+        topics[node] = f"alarms/{node}/{name}/{source}"
     site.wait_for(
         "live sources",
         lambda: all(site.latest.get(f"{each}/status", {}).get("state") == "live" for each in topics.values()),

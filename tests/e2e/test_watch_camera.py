@@ -11,7 +11,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from fog_common.wire.api.requests import ReadRollout, StartRollout
 from foglearn import connection
+from foglearn.exporting import roll_out
 from foglearn.fleet.local_fleet import LocalFleet
 from support.pretrained import checkpoint
 
@@ -89,3 +91,23 @@ def test_one_signed_verdict_teaches_a_new_light_through_a_kill_and_a_stain_still
         (stain,) = eventually(lambda: lasting_alarms(2))
         assert api.alarms.close(stain.number, "fault", wait=120).effect == "test"
         assert api.stop_watch("gate").state == "stopped"
+
+        # A neighbour runs the model. Alarms, their photos and the gate on faults stay with the camera's node.
+        camera.is_stained = False
+        fleet.start_agent("cloud-1")
+        job = api.serve("gate", sources="gate", hold=1, changes={"method.cut": "input"}, timeout=300)
+
+        def runs_on(node):
+            cuts = [each.cut for each in job.status().serving.nodes if each.cut]
+            return [cut.taken for cut in cuts] == [f"the whole model on {node}"]
+
+        eventually(lambda: runs_on("cloud-1"))
+        has_taken(15)
+        camera.is_stained = True
+        (again,) = eventually(lambda: [each for each in lasting_alarms(2) if each.number > stain.number])
+        assert eventually(lambda: api.alarms.evidence(again.number).photos)[0].box == (0.75, 0, 1, 0.25)
+        roll_out(client, StartRollout(job.name, "gate:1", {}), timeout_s=300)
+        eventually(lambda: client.ask(ReadRollout(job.name)).phase == "done" and runs_on("cloud-1"))
+        assert "loses no confirmed fault (1 tested)" in client.ask(ReadRollout(job.name)).line
+        fleet.kill("cloud-1")
+        eventually(lambda: runs_on("agent-1"))

@@ -96,7 +96,7 @@ def serve(
             metavar="BLOCKS",
             help=(
                 "Split the model across nodes: auto, none (default), or up to three blocks to cut after, "
-                "such as c1,f1. `input` cuts before the first block."
+                "such as c1,f1. `input` has another node run the whole model, whatever its kind."
             ),
         ),
     ] = None,
