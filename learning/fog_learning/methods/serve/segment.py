@@ -68,7 +68,7 @@ class ChainPosition(Struct, frozen=True, gc=False):
     span: BlockSpan = field(name="part")
 
 
-class QueuedRows(Struct, frozen=True, gc=False, tag=True):
+class QueuedRows(Struct, frozen=True, gc=False):
     """A message of rows that has been accepted, with the inference session of the blocks that will compute it."""
 
     position: ChainPosition = field(name="leg")
@@ -82,7 +82,7 @@ class QueuedRows(Struct, frozen=True, gc=False, tag=True):
         return len(self.forwarded.rows.data) + len(self.forwarded.outcomes.scores)
 
 
-class QueuedRequest(Struct, frozen=True, gc=False, tag=True):
+class QueuedRequest(Struct, frozen=True, gc=False):
     """Like QueuedRows, for a request that runs through the whole model by itself."""
 
     position: ChainPosition
@@ -122,15 +122,18 @@ class HelperTask(Machine, kw_only=True):
     """For each entry, the keys of its chains that can be computed here now."""
     pong_serial: int = field(default=0, name="serial")
     """Numbers the LinkPongs, so that their receiver can tell which is the newest."""
-    queue: list[QueuedRows | QueuedRequest] = field(default_factory=list)
+    queue: list[QueuedRows] = field(default_factory=list)
     batch: list[QueuedRows] = field(default_factory=list)
+    requests: list[QueuedRequest] = field(default_factory=list)
     running_request: QueuedRequest | None = None
     batch_count: int = field(default=0, name="batches")
 
     def step(self, event: Event, now: float) -> list[Command]:
         commands = self._handle_event(event, now)
-        if self.queue and not (self.batch or self.running_request):
-            commands.append(self._begin_batch())
+        if (self.queue or self.requests) and not (self.batch or self.running_request):
+            self.batch_count += 1
+            is_turn_of_requests = self.requests and (not self.queue or self.batch_count % 2)
+            commands.append(self._begin_request() if is_turn_of_requests else self._begin_batch())
         # The prober has one estimator for each link that it measures.
         if self.prober.estimators and self.blocks.is_idle:
             task = self.prober.due_target(now)
@@ -189,6 +192,7 @@ class HelperTask(Machine, kw_only=True):
             case Left(peer):
                 self.live_tasks.discard(peer.task)
                 self.queue = [queued for queued in self.queue if queued.position.entry != peer.task]
+                self.requests = [queued for queued in self.requests if queued.position.entry != peer.task]
                 is_helper = peer.slot < 0
                 return self._on_chains_changed() if is_helper else []
             case RequestReceived(request_id):  # only entries answer clients
@@ -231,7 +235,8 @@ class HelperTask(Machine, kw_only=True):
 
     def _enqueue(self, new: QueuedRows | QueuedRequest) -> list[Command]:
         position = new.position
-        sizes = [(queued.position.entry, queued.size_bytes) for queued in self.queue]
+        waiting: list[QueuedRows | QueuedRequest] = [*self.queue, *self.requests]
+        sizes = [(queued.position.entry, queued.size_bytes) for queued in waiting]
         entry_sizes = [size for entry, size in sizes if entry == position.entry]
         capacity_bytes = self.plan.queue_bytes
         # The limit for all entries is higher than the limit for each, so that no entry alone can fill the queue.
@@ -241,25 +246,20 @@ class HelperTask(Machine, kw_only=True):
             or sum(size for _, size in sizes) >= capacity_bytes + MAX_TENSOR_BYTES
         ):
             return [_decline(position.entry, new.forwarded, "has a full queue")]
-        self.queue.append(new)
+        if isinstance(new, QueuedRows):
+            self.queue.append(new)
+        else:
+            self.requests.append(new)
         return []
 
     def _begin_batch(self) -> RunOpWithArgument:
         """Start a batch of the oldest queued rows, and of later ones for the same blocks that fit in."""
         first, *others = self.queue
-        self.batch_count += 1
-        if isinstance(first, QueuedRequest):
-            self.running_request, self.queue = first, others
-            return self._answer_op(first)
         self.queue = []
         self.batch = [first]
         rows = first.forwarded.rows.count
         for queued in others:
-            if (
-                isinstance(queued, QueuedRows)
-                and queued.loaded == first.loaded
-                and rows + queued.forwarded.rows.count <= self.plan.max_batch
-            ):
+            if queued.loaded == first.loaded and rows + queued.forwarded.rows.count <= self.plan.max_batch:
                 self.batch.append(queued)
                 rows += queued.forwarded.rows.count
             else:
@@ -277,7 +277,8 @@ class HelperTask(Machine, kw_only=True):
             argument=[[queued.forwarded.rows] for queued in self.batch],
         )
 
-    def _answer_op(self, queued: QueuedRequest) -> RunOpWithArgument:
+    def _begin_request(self) -> RunOpWithArgument:
+        queued = self.running_request = self.requests.pop(0)
         request = queued.forwarded
         params: OpParams = {"flops": queued.flops, "batch": self.batch_count, "min_score": self.plan.min_score or 0.0}
         return RunOpWithArgument("answer", {"session": queued.loaded.session}, ("answer",), params, argument=request)
