@@ -6,6 +6,7 @@ input. Each frame is compressed by itself, so that any helper can take over at a
 
 from __future__ import annotations
 
+import zlib
 from bisect import bisect_left
 from functools import cache
 from io import BytesIO
@@ -71,10 +72,15 @@ def _machine(inputs: InferTensors, signature: Signature) -> InferTensors:
 
 
 def _encode(pixels: NDArray[Any], max_bytes: int) -> bytes:
-    """Return a small frame without loss, and any other as the best JPEG that fits, or else the smallest."""
+    """Return a PNG if that fits, as it may for a small or a grey frame, and otherwise the finest JPEG that does."""
     from PIL import Image
 
-    picture = Image.fromarray(pixels.transpose(1, 2, 0) if len(pixels) == 3 else pixels[0])
+    is_small, is_grey = pixels.size <= max_bytes, (pixels == pixels[0]).all()
+    picture = Image.fromarray(pixels[0] if is_grey else pixels.transpose(1, 2, 0))
+    if is_small or is_grey:
+        picture.save(file := BytesIO(), "PNG", compress_level=1, compress_type=zlib.Z_RLE)
+        if is_small or file.tell() <= max_bytes:
+            return file.getvalue()
 
     @cache
     def jpeg(step: int) -> bytes:
@@ -82,8 +88,5 @@ def _encode(pixels: NDArray[Any], max_bytes: int) -> bytes:
         picture.save(file := BytesIO(), "JPEG", qtables=[[step] * 64], subsampling="4:4:4")
         return file.getvalue()
 
-    if pixels.size <= max_bytes:
-        picture.save(file := BytesIO(), "PNG", compress_level=1)
-        return file.getvalue()
     finest = bisect_left(JPEG_STEPS[:-1], True, key=lambda step: len(jpeg(step)) <= max_bytes)
     return jpeg(JPEG_STEPS[finest])

@@ -71,6 +71,13 @@ def test_a_small_frame_arrives_unchanged(image):
     assert restored_frame(compressed_frame(frame, signature), signature) == frame
 
 
+def test_a_grey_camera_loses_nothing_if_that_fits():
+    signature = model_of(ImageInput((224, 224)))
+    frame = frame_tensors(scene(ImageInput((224, 224), 1), 1).repeat(3, 0), signature)
+    sent = compressed_frame(frame, signature)
+    assert tensor_bytes(sent) < 3 * 224 * 224 / 5 and restored_frame(sent, signature) == frame
+
+
 @pytest.mark.parametrize(("size", "kind"), [((4000, 4000), "PNG"), ((225, 224), "JPEG"), ((224, 224), "BMP")])
 def test_a_frame_that_is_too_large_or_of_another_format_is_not_decoded(size, kind, monkeypatch):
     file = InferTensor("input", "BYTES", (1,), pack_bytes([encode_image(Image.new("L", size), kind)]))
