@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import cache
 from typing import Any
 
@@ -11,12 +12,14 @@ from msgspec.structs import replace
 from onnx import TensorProto
 
 from fog_agent.sources.image_rows import model_inputs
+from fog_common.errors import Refused
 from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.consent import NodeAllowList, RowPolicies
 from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
 from fog_common.wire.data.media import ImageInput, SoundInput
+from fog_coordinator.serving.rollout_candidate import check_label_gate
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.data.images.pixels import decode_image
 from fog_learning.methods.serve.chains import RouteTable
@@ -261,3 +264,23 @@ def test_a_rollout_compares_on_the_node_and_moves_the_helper(fallback):
         if (phase := world.request("rollout.status", job="s")["phase"]) == "done":
             break
     assert phase == "done" and world.settle().cut().taken == THERE and answers_as_alone(world, kmeans(2.0))
+
+
+@pytest.mark.parametrize("fallback", [True, False])
+def test_the_gate_on_labels_needs_the_fallback(fallback):
+    files = small_export()
+    files = replace(files, export=replace(files.export, blocks={}, borders={}))
+    serving = SplitWorld().split("input", CLOUD, files, fallback=fallback).coordinator.core.job_table["s"].job.serving
+    with nullcontext() if fallback else pytest.raises(Refused, match="needs the whole model on each node"):
+        check_label_gate(serving)
+
+
+def test_a_coordinator_without_its_journal_leaves_the_helper_at_work():
+    world = SplitWorld().split("input", CLOUD, kmeans(), fallback=False)
+    world.coordinator.kill()
+    world.coordinator.rows.clear()
+    world.coordinator.boot()
+    for _ in range(9):
+        world.wait(10.0)
+        assert answers_as_alone(world, kmeans())
+    assert world.cut().taken == THERE and world.cut().settled
