@@ -491,7 +491,7 @@ class Core:
             self._fleet_state.desired_state.update_payload_limits(self.job_table.placed)
         self._fleet_state.write_due_jobs(now)
         if self._fleet_state.next_admission_at is not None and now >= self._fleet_state.next_admission_at:
-            self._reconciler.admit_waiting_jobs(now)
+            self._admit_waiting_jobs(now)
         self.ending_jobs.drop_overdue(now)
         self.files.on_timer(now)
         self._fleet_state.send_changed_desired(now)
@@ -556,7 +556,7 @@ class Core:
         workload = job.spec["model"].get("registry") or f"{job.rounds} rounds"
         self._fleet_state.log(now, job, f"submitted by {job.user}: {job.method}, {workload}")
         self._fleet_state.prune_ended_jobs()
-        self._reconciler.admit_waiting_jobs(now)
+        self._admit_waiting_jobs(now)
         self._fleet_state.write_job(job)
 
     def stop(self, now: float, job: Job) -> None:
@@ -582,7 +582,7 @@ class Core:
         """Put a paused job back into the queue. `text` is the line for the job's log."""
         self._trace.add(now, "resume", job=job.id)
         pausing.resume(now, job, self._fleet_state, text)
-        self._reconciler.admit_waiting_jobs(now)
+        self._admit_waiting_jobs(now)
 
     def remove_job(self, now: float, job: Job) -> None:
         self._trace.add(now, "remove", job=job.id)
@@ -726,6 +726,10 @@ class Core:
             self._fleet_state.effects.emit(SendToNode(name, candidate_site, Identify()))
 
     # -- the life of a job -----------------------------------------------------------------
+
+    def _admit_waiting_jobs(self, now: float) -> None:
+        self._reconciler.admit_waiting_jobs(now)
+        self._watchdog.place_machines(now)  # so that a node's first table has its roles
 
     def _stop(self, now: float, job: Job, reason: str) -> None:
         self._fleet_state.stop_job(now, job, reason)

@@ -20,7 +20,7 @@ from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import Sensitivity
 from fog_common.bus.base import BrokerConfig
 from fog_common.wire.api.requests import ListAlarms, ListMachines, ReadAttention
-from fog_common.wire.data.baselines import Baselines
+from fog_common.wire.data.baselines import HISTORY_INPUT, Baselines
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.alarms import AlarmReceipt
 from fog_common.wire.serving.deployment import Signature, TensorSpec
@@ -46,7 +46,7 @@ class Pumps:
 
     def __init__(self, *names):
         self.scores = dict.fromkeys(names, 0.1)
-        self.cause = "flow"
+        self.cause, self.history = "flow", np.nan
         self.events = {}
         self.sensitivity, self.on_answers, self.roles = Sensitivity(), None, SourceRoles()
 
@@ -67,7 +67,8 @@ class Pumps:
             self.events[name] = {"series": name, "score": score, "anomaly": score > 1, "causes": [cause]}
             answer = Answer("id", now, now, 1, self.events[name])
             self.sensitivity.apply(answer, PUMP_MODEL)
-            self.on_answers([Example(now, now, (window,), {"series": name})], [answer], PUMP_MODEL)
+            history = InferTensor(HISTORY_INPUT, "FP64", (1, 4), np.full(4, self.history).tobytes())
+            self.on_answers([Example(now, now, (window, history), {"series": name})], [answer], PUMP_MODEL)
 
 
 def open_service(folder: Path, pumps: Pumps, send, now=0.0, node="node-1", site="hall", incarnation=1, job="s", **keys):

@@ -63,7 +63,7 @@ class Watchdog:
                 self.on_node_changed(now, node)
             self.rollout_controller.sweep(now)
             self._split_controller.sweep(now)
-            self._takeover_controller.sweep(now)
+        self.place_machines(now)
         self._sweeps += 1
         sweep_stride = max(1, len(fleet_state.node_table) // NODES_PER_SWEEP)
         is_full_check = self._sweeps >= max(SWEEPS_PER_FULL_CHECK, sweep_stride)
@@ -102,6 +102,10 @@ class Watchdog:
         ):
             fleet_state.schedule_admission(now)
 
+    def place_machines(self, now: float) -> None:
+        if self.connected:
+            self._takeover_controller.sweep(now)
+
     def on_node_changed(self, now: float, node: Node) -> None:
         """Handle a node that has come, gone, begun to drain or changed its profile (what it reports about itself).
 
@@ -116,8 +120,7 @@ class Watchdog:
     def on_drain_changed(self, now: float, node: Node) -> None:
         """Handle the start or the end of a node's drain, the orderly removal of its tasks."""
         node.leaving_since = now
-        if self.connected:
-            self._takeover_controller.sweep(now)
+        self.place_machines(now)
         self.on_node_changed(now, node)
         # Sending the node its desired state again makes its workers report their current round.
         self._fleet_state.desired_state.mark_changed(node.node, force=True)

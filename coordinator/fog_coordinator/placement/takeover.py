@@ -19,6 +19,8 @@ FIRST_PATIENCE_S, MAX_PATIENCE_S = 3.0, 120.0
 """How long another node must have got answers while the machine's own gets none. It doubles with each such move."""
 CALM_S: Final = 600.0
 """After so long without such a move, the patience is the first again."""
+AWAY, TOO_SLOW, GETS_NOTHING = "is away", "is too slow", "gets nothing"
+"""The reasons for a move, worded to follow the old node's name."""
 
 
 class Contender(NamedTuple):
@@ -59,11 +61,11 @@ def next_move(
         each.node: timers.ready_since.get(each.node, now) for each in others if each.state in ("ready", "watching")
     }
     if holder is None or holder.is_lost:
-        return Move(others, "is away")
+        return Move(others, AWAY)
     if holder.state in ("watching", "ready"):
         timers.unwatched_since, timers.is_overdue = inf, False
         untried = [each for each in others if each.node not in machine.too_slow and each.state != "down"]
-        return Move(untried, "is too slow") if holder.is_too_slow else None
+        return Move(untried, TOO_SLOW) if holder.is_too_slow else None
     if holder.state is None and not holder.is_ready:
         return None
     timers.unwatched_since = min(timers.unwatched_since, now)
@@ -74,7 +76,7 @@ def next_move(
     if not (timers.is_overdue and proven):
         return None
     timers.moved_at, timers.patience_s = now, min(2 * timers.patience_s, MAX_PATIENCE_S)
-    return Move(proven, "gets nothing")
+    return Move(proven, GETS_NOTHING)
 
 
 def best_of(machine: SharedMachine, nodes: Sequence[Contender], rank: Callable[[str], tuple[float, ...]]) -> str:

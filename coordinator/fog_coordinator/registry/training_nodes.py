@@ -42,7 +42,7 @@ def training_nodes(version: ModelVersion, job_table: JobTable, models: ModelRegi
 
 
 def unseen_node_warnings(job: Job, job_table: JobTable, models: ModelRegistry) -> list[str]:
-    """Warn if a model that has learned from the nodes' own data is served on a node that took no part."""
+    """Warn if a model that has learned from the nodes' own data is served on a node that took no part, for other machines."""
     if job.serving is None or job.state not in PLACED_STATES:
         return []
     version = models.get(job.serving.model, job.serving.active.version)
@@ -52,7 +52,8 @@ def unseen_node_warnings(job: Job, job_table: JobTable, models: ModelRegistry) -
     has_local_data = version.data_keys.get("local") or version.card.learner or version.parent
     if not has_local_data or not (trained := training_nodes(version, job_table, models)):
         return []
-    if not (unseen := sorted(set(job.roster).difference(trained))):
+    shared = (each.roles for each in job.serving.machines.machines if not each.roles.keys().isdisjoint(trained))
+    if not (unseen := sorted(set(job.roster).difference(trained, *shared))):
         return []
     return [
         f"{version.ref} has never seen data of {format_list(unseen)}, and may answer wrongly there; it was trained on "

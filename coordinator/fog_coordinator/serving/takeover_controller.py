@@ -18,7 +18,16 @@ from fog_common.wire.serving.sources import SOURCE_KINDS, SourceKind
 from fog_common.wire.serving.takeover import MAX_PLACED_MACHINES, NamedSource
 from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.placement.takeover import Contender, MachineTimers, Move, best_of, next_move, roles_of
+from fog_coordinator.placement.takeover import (
+    GETS_NOTHING,
+    TOO_SLOW,
+    Contender,
+    MachineTimers,
+    Move,
+    best_of,
+    next_move,
+    roles_of,
+)
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_coordinator.state.jobs.source_reports import current_sources, current_worker, role_states, sources_on
@@ -39,6 +48,8 @@ CAMERA_LOAD: Final = 100
 PACE_S: Final = 30.0
 MAX_DROPPED_SHARE: Final = 0.2
 """A node is too slow for a source if it drops more of its inputs in that time."""
+SIMILAR_SHARE: Final = 1.25
+"""The machine then goes to a node that would be at most so much busier."""
 
 
 class _JobMemory(Struct):
@@ -77,10 +88,8 @@ class _Review:
 
     def run(self) -> None:
         sources, namers = self._find_shared()
-        earlier, unready = (
-            self._memory.unready_since,
-            (name for name in sources if not self._is_ready(self._nodes[name])),
-        )
+        earlier = self._memory.unready_since
+        unready = (name for name in sources if not self._is_ready(self._nodes[name]))
         self._memory.unready_since = {  # a node that is back after a long time gets the whole grace
             name: self._now if self._is_gone(self._nodes[name]) else earlier.get(name, self._now) for name in unready
         }
@@ -190,18 +199,19 @@ class _Review:
                     self._loads[name] += sum(_load(each.kind) * (each.machines or 1) for each in own)
         return self._loads
 
-    def _rank(self, key: MachineKey, nodes: Sequence[Node], name: str) -> tuple[float, ...]:
-        """Consent and a free link go before the share of its capacity that the node would then need."""
+    def _rank(self, key: MachineKey, nodes: Sequence[Node], name: str, factor: float = 1.0) -> tuple[float, ...]:
+        """Consent and a free link go before the share of its capacity that the node would need with the machine."""
         node = self._nodes[name]
         # A measured speed says nothing beside one that is assumed for a tier.
         facts = node.profile if all(each.profile.flops for each in nodes) else replace(node.profile, flops=None)
         capacity = NodeProfile(name, facts).flops * max(1, facts.cores)
-        load = self._present_loads()[name] + self._load_of(key.source, node)
+        has_it = key in self._before.by_key and self._before.by_key[key].node == name
+        load = self._present_loads()[name] + self._load_of(key.source, node) * (not has_it)
         return (
             not node.profile.reports_alarms,
             not node.profile.evidence_viewers,
             node.has_metered_link,
-            load / capacity,
+            factor * load / capacity,
         )
 
     # -- decisions -------------------------------------------------------------------------
@@ -212,6 +222,9 @@ class _Review:
         move = next_move(self._now, machine, contenders, timers, self._start_s)
         if machine.node not in contenders and not (machine.node and move and move.nodes):
             move = Move(self._first_choices(contenders), "")
+        elif move is not None and move.reason == TOO_SLOW:  # it could never come back from a node that is worse
+            limit = self._rank(key, nodes, machine.node, SIMILAR_SHARE)
+            move = move._replace(nodes=[each for each in move.nodes if self._rank(key, nodes, each.node) <= limit])
         if move is not None and move.nodes:
             machine = self._move(machine, best_of(machine, move.nodes, partial(self._rank, key, nodes)), move.reason)
             timers.unwatched_since, timers.is_overdue = inf, False
@@ -228,7 +241,7 @@ class _Review:
         loads.update({machine.node: -load, node: load})
         self._slow_sources.discard((machine.node, machine.key.source))  # it sheds one machine at a time
         self._moves[node, reason and f", because {machine.node} {reason}"].append(machine.key.name)
-        has_failed = reason == "is too slow" or (reason == "gets nothing" and node in machine.too_slow)
+        has_failed = reason == TOO_SLOW or (reason == GETS_NOTHING and node in machine.too_slow)
         return replace(machine, node=node, too_slow=tuple(sorted({*machine.too_slow, *[machine.node] * has_failed})))
 
     @property

@@ -128,16 +128,17 @@ def test_a_machine_leaves_a_node_that_loses_it_but_not_one_whose_sensor_is_dead(
     assert before["a"] not in world.machines()["a"].standby and not world.alarms("open")
 
 
-def test_a_node_that_drops_its_inputs_sheds_a_machine_that_does_not_come_back(world):
-    before = world.holders()
-    for second in range(0, 600, 5):
-        world.reports.update(
-            {name: (replace(each[0], answers=second, dropped=second),) for name, each in world.reports.items()}
-        )
-        world.wait(5)
-        assert all(world.holders().values())
-    moves = [line for line in world.log("s") if "too slow" in line]
-    assert 0 < len(moves) <= 2 * len(before)
+@pytest.mark.parametrize(("cores", "holders"), [(1, [*NODES]), (64, ["node-1"])])
+def test_a_machine_leaves_a_node_that_is_too_slow_but_never_for_a_weaker_one_or_back(
+    monkeypatch, tmp_path, cores, holders
+):
+    facts = {"node_1": {"cores": cores}, "node_2": {"cores": 1}, "node_3": {"cores": 1}}
+    world, seen = TakeoverWorld(monkeypatch, tmp_path, "a", **facts), []
+    for count in range(60):
+        for name, (report,) in world.reports.items():
+            world.reports[name] = (replace(report, answers=count, dropped=count),)
+        seen += world.follow("a", 5)
+    assert all(seen) and [each for each in stages(seen) if "+" not in each] == holders
 
 
 def test_nothing_moves_without_the_coordinator_or_for_its_restart(world):
@@ -202,6 +203,17 @@ def test_a_machine_is_recorded_once_and_each_nodes_verdict_keeps_what_the_other_
     world.run_until(lambda: {world.alarm(number).effect for number in (slow, latest)} == {"learned"})
     assert sorted(world.refits) == [[name] for name in NODES[:2]]
     assert [world.run_pumps(40, a=mode) for mode in ({"speed": 2.0}, FAST, SLOW, CLOG)] == [set(), set(), set(), {"a"}]
+
+
+def test_a_metered_node_gets_the_newest_version_when_it_takes_a_machine_over(monkeypatch, tmp_path):
+    world = SharedLearningWorld(monkeypatch, tmp_path).learned()
+    first = node_of(world, "a")
+    (second,) = {*NODES[:2]} - {first}
+    world.request("node.set", node=second, link="metered")
+    assert world.run_pumps(40, a=FAST) == {"a"} and world.judge(newest_alarm(world), "normal").effect == "learned"
+    assert world.watching[second].pumps.version < world.watch_status.version
+    world.inject_fault("power_loss", first, 1000)
+    assert not world.run_pumps(90, a=FAST) and world.watching[second].pumps.version == world.watch_status.version
 
 
 @pytest.mark.parametrize("seed", tiered_cases(range(1000), 1, 10))
