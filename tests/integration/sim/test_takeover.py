@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.requests import CloseAlarms, ListMachines
+from fog_coordinator.placement.eligible import is_available
 from fog_sim.faults import Fault, Schedule, random_schedule
 from support.few import tiered_cases
 from support.learning_fleet import CLOG, FAST, SLOW
@@ -234,8 +235,8 @@ def test_no_machine_stays_unwatched_or_watched_twice(world, seed):
         if second in losses:
             node, world.watching[node].pumps.out_of_reach = losses[second]
         core = world.coordinator.core
-        now_online = {name for name in NODES if core and core.node_table.get(name).online}
-        changes += [second] * bool(now_online - online)  # a node may take its time to connect again
+        now_online = {name for name in NODES if core and is_available(core.node_table.get(name))}
+        changes += [second] * bool(now_online - online)  # a reconnection or the end of a drain may come late
         online = now_online
         active = [each for each in faults if each.at <= second <= each.at + each.seconds]
         if any(0 <= second - at < SETTLE_S for at in changes) or not all(each.node for each in active):
