@@ -7,11 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import msgspec
 import paho.mqtt.client as paho
 
 from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.base import Example, Reading
 from fog_agent.sources.sensor_messages import Message
+from fog_agent.sources.sensor_snapshot import SensorSnapshot
 from fog_agent.sources.sensor_state import SensorState
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.deployment import Signature, TensorSpec
@@ -61,7 +63,8 @@ class FakeSensor:
     """A `SensorState` without broker and threads. `now` is the monotonic time, and `offset` leads to the wall time."""
 
     def __init__(self, model: Signature | None = None, topic: str | tuple[str, ...] = "p/#", **keys: Any) -> None:
-        self.state = SensorState(SensorTopics("plant", topic, **keys))
+        self._topics = SensorTopics("plant", topic, **keys)
+        self.state = SensorState(self._topics)
         self.now = 1000.0
         self.offset = START - self.now
         self.readings: list[Reading] = []
@@ -80,6 +83,13 @@ class FakeSensor:
             self.now = min(end, self.now + max(0.1, seconds / 1000))
             self.state.advance(self.now, self.now + self.offset)
             self._take()
+
+    def restart(self, model: Signature, state: SensorState | None = None) -> None:
+        """Go on with a new state, from what the old one would have stored."""
+        stored = msgspec.msgpack.encode(self.state.snapshot(self.now, self.now + self.offset))
+        self.state = state or SensorState(self._topics)
+        self.state.set_model(model)
+        self.state.resume(msgspec.msgpack.decode(stored, type=SensorSnapshot), self.now, self.now + self.offset)
 
     @property
     def values(self) -> list[dict[str, float | str]]:

@@ -62,7 +62,7 @@ class Example(NamedTuple):
     part: int = 0
     """The part's number, counted from 1, if the camera gives one frame for each."""
     spans_restart: bool = False
-    """Whether the window may have rows from before a restart. Rows are missing between, so it must teach nothing."""
+    """Whether the window bridges rows that a restart has lost. It must teach nothing."""
 
 
 class MachineHealth(NamedTuple):

@@ -23,7 +23,6 @@ from fog_agent.sources.sensor_messages import Message
 from fog_agent.sources.sensor_payloads import MAX_PAYLOAD_BYTES
 from fog_agent.sources.sensor_standby import StandbyMessages
 from fog_agent.sources.sensor_state import SensorState
-from fog_agent.sources.sensor_store import SensorStore
 from fog_agent.sources.site_connections import SiteSubscription
 from fog_agent.sources.source_file import SourceFile
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received
@@ -65,7 +64,11 @@ class Sensor:
         self._name = name
         self._broker_name = topics.broker
         self._state = SensorState(topics, is_one_machine, by_position, place)
-        self._store = SensorStore(file, bool(topics.time)) if file else None
+        self._store = None
+        if file is not None:
+            from fog_agent.sources.sensor_store import SensorStore  # it loads numpy, which recording does without
+
+            self._store = SensorStore(file, bool(topics.time))
         self._working = threading.Lock()
         """Lets `close` save the state while another thread reads."""
         self._filters = SensorFilters(topics.filters)

@@ -63,7 +63,7 @@ class Series(Protocol):
         """Return the rows that the next window would go on from."""
         ...
 
-    def resume(self, run: Run, until: float, unit_s: float) -> None:
+    def resume(self, run: Run, until: float, row_s: float, unit_s: float) -> None:
         """Let the first row follow these, unless its time is after `until`."""
         ...
 
@@ -82,6 +82,8 @@ class ResampledSeries:
         self._latest: Cells = {}
         self._time: float | None = None
         """The latest time that the stream has been told. It is None until the stream has had a reading."""
+        self._open_row_time = inf
+        """The time of the row that was still open at a restart."""
         max_leap = (windowing.length + MAX_LEAP_ROWS) * windowing.period
         self._max_leap = max_leap if windowing.longest_silence > max_leap else inf
 
@@ -92,6 +94,8 @@ class ResampledSeries:
         self._move_to(time)
         if self._time is None:
             self._time = time
+            if 0 < time - self._open_row_time <= self._windowing.period:  # no whole row was missed
+                self._stream.add(self._open_row_time, self._held)
         if self._held:
             cells, self._held = self._held | cells, {}
         self._latest |= cells
@@ -111,8 +115,9 @@ class ResampledSeries:
     def run(self) -> Run | None:
         return self._stream.run()
 
-    def resume(self, run: Run, until: float, unit_s: float) -> None:
-        self._stream.resume(run, until)
+    def resume(self, run: Run, until: float, row_s: float, unit_s: float) -> None:
+        self._stream.resume(run, until, row_s)
+        self._open_row_time = run.time + row_s
 
     def _move_to(self, time: float) -> None:
         if self._time is None:
@@ -179,8 +184,8 @@ class EvenSeries:
     def run(self) -> Run | None:
         return None if self.problem else self._stream.run()
 
-    def resume(self, run: Run, until: float, unit_s: float) -> None:
-        self._stream.resume(run, until)
+    def resume(self, run: Run, until: float, row_s: float, unit_s: float) -> None:
+        self._stream.resume(run, until, row_s)
         self._set_unit(unit_s)
 
     def interrupt(self) -> None:
@@ -286,7 +291,7 @@ class TableSeries:
     def run(self) -> Run | None:
         return None
 
-    def resume(self, run: Run, until: float, unit_s: float) -> None:
+    def resume(self, run: Run, until: float, row_s: float, unit_s: float) -> None:
         """A row needs none before it."""
 
     def _finish(self) -> list[Made]:

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common.wire.data.windows import Windowing
+from fog_learning.models.baseline_outputs import LongSnapshot
 
 SHORT_GAP_S: Final = 60.0
 MAX_GAP_WINDOWS: Final = 6
@@ -35,9 +36,9 @@ class MachineSnapshot(Struct, frozen=True, array_like=True):
     rows: bytes
     """The latest rows of the current run, as float64."""
     run_length: int
+    whole_from: int
     quantities: dict[str, QuantitySnapshot]
-    long_window: tuple[int, int, float, bytes] | None
-    """See `LongWindow.snapshot`."""
+    long_window: LongSnapshot | None
     long_s: float
     """The longest gap that the long window bridges."""
 

@@ -11,7 +11,6 @@ from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.base import Example, MachineHealth, Reading
 from fog_agent.sources.sensor_messages import Faults, Message, MessageReader
 from fog_agent.sources.sensor_readings import PlainReadings
-from fog_agent.sources.sensor_snapshot import SensorSnapshot
 from fog_agent.sources.sensor_times import format_seconds
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.deployment import Signature
@@ -20,6 +19,7 @@ from fog_learning.data.requests.served_columns import format_names
 
 if TYPE_CHECKING:
     from fog_agent.sources.sensor_examples import ExampleMaker, Pending
+    from fog_agent.sources.sensor_snapshot import SensorSnapshot
 
 MAX_WAIT_S: Final = 10.0
 """An input that the model has not taken by then is dropped, so that a slow model does not fall ever further behind."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from math import ceil, inf, isnan
+from math import inf, isnan
 from typing import Any, Final
 
 import numpy as np
@@ -20,7 +20,7 @@ from fog_common.wire.serving.deployment import ServedColumn
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import format_names
 from fog_learning.data.series.stream import Run
-from fog_learning.models.baseline_outputs import MAX_RESTART_SHARE, Array, LongWindow
+from fog_learning.models.baseline_outputs import MAX_LOST_SHARE, Array, LongWindow
 
 SLACK_S: Final = 5.0
 """How much later than expected an input may be made before the source counts as silent."""
@@ -71,8 +71,8 @@ class MachineWatch:
         """The readings from the past that have come since the last live one."""
         self._old_until = inf
         self._long_window: LongWindow | None = None
-        self._resumed_row_s = 0.0
-        self._spanning_windows = 0
+        self._window_time = inf
+        self._measured_row_s = 0.0
 
     def hold(self, topic: str, cells: Cells) -> None:
         """Take values of unknown age."""
@@ -90,7 +90,7 @@ class MachineWatch:
         assert self._windowing is not None
         run, row_s, long = self._series.run(), self._row_s, self._long_window
         if run is None or self._dead_reason or self._bad_since:
-            run = Run(-inf, np.zeros(0), 0)
+            run = Run(-inf, np.zeros(0), 0, 0)
         quantities = {
             column: QuantitySnapshot(each.topic, each.value, each.repeats, each.rhythm.snapshot())
             for column, each in self._quantities.items()
@@ -102,9 +102,10 @@ class MachineWatch:
             tuple(self.columns),
             run.rows.tobytes(),
             run.length,
+            run.whole_from,
             quantities,
             long.snapshot() if long and long.rows else None,
-            MAX_RESTART_SHARE * long.rows * row_s if long else 0.0,
+            MAX_LOST_SHARE * long.rows * row_s if long else 0.0,
         )
         is_recent = now - self.readings.last_at < snapshot.lifetime_s
         return snapshot if is_recent and (run.length or snapshot.long_window) else None
@@ -112,7 +113,7 @@ class MachineWatch:
     def resume(self, snapshot: MachineSnapshot, reading: RawReading, features: int) -> None:
         """Go on from before a restart, as far as the time of the first reading since allows."""
         assert self._windowing is not None
-        self._resumed_row_s = snapshot.window_s / self._windowing.length
+        row_s = self._measured_row_s = snapshot.window_s / self._windowing.length
         for column, stored in snapshot.quantities.items():
             if column not in self._quantities and snapshot.bridges(reading.time):  # a retained value is newer
                 quantity = self._quantities[column] = _Quantity(stored.value, stored.topic, repeats=stored.repeats)
@@ -120,19 +121,18 @@ class MachineWatch:
         self.restart()
         if snapshot.bridges(reading.time):
             rows = np.frombuffer(snapshot.rows).reshape(-1, len(self.columns))
-            until = snapshot.time + longest_bridged_s(snapshot.window_s) + 2 * self._resumed_row_s
-            self._series.resume(Run(snapshot.time, rows, snapshot.run_length), until, snapshot.unit_s)
-            self._spanning_windows = ceil(self._windowing.length / self._windowing.step)
+            until = snapshot.time + longest_bridged_s(snapshot.window_s) + 2 * row_s
+            run = Run(snapshot.time, rows, snapshot.run_length, snapshot.whole_from)
+            self._series.resume(run, until, row_s, snapshot.unit_s)
         if snapshot.long_window is not None:
-            long_rows, steps, time, values = snapshot.long_window
-            self._long_window = LongWindow(long_rows, self._windowing, features)
-            self._long_window.resume(steps, time, values)
+            self._long_window = LongWindow(snapshot.long_window.rows, self._windowing, features)
+            self._long_window.resume(snapshot.long_window)
 
     @property
     def _row_s(self) -> float:
         """It is measured if the rows of training had no times."""
         assert self._windowing is not None
-        return self._windowing.period * self._series.unit_s or self._resumed_row_s or self.readings.usual_pause_s
+        return self._windowing.period * self._series.unit_s or self._measured_row_s or self.readings.usual_pause_s
 
     def history(self, long_rows: int, time: float, window: Array) -> Array:
         """Take the next window that the model is asked about, and return the features of the long window."""
@@ -252,9 +252,10 @@ class MachineWatch:
         if not made or self._dead_reason or self._bad_since:
             return []
         self.inputs.record(arrived_at)
-        if count := min(self._spanning_windows, len(made)):
-            self._spanning_windows -= count
-            return [item._replace(spans_restart=True) for item in made[:count]] + made[count:]
+        if self._windowing and not self._windowing.period:
+            if made[0].time > self._window_time:
+                self._measured_row_s = (made[0].time - self._window_time) / self._windowing.step
+            self._window_time = made[-1].time
         return made
 
     def _record_arrival(self, topic: str, cells: Cells, arrived_at: float) -> None:

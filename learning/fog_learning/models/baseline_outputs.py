@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import ceil, inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -18,8 +18,8 @@ MAX_OFFSET: Final = 1e40
 MAX_BUCKETS: Final = 128
 MAX_GAP_SHARE: Final = 0.05
 """A long window goes on across a gap of this share of its length."""
-MAX_RESTART_SHARE: Final = 0.5
-"""The same for a restart, in which the machine is taken to have done what it did one long window earlier."""
+MAX_LOST_SHARE: Final = 0.5
+"""A full one may lose this share of its rows to restarts."""
 
 
 def window_features(windows: Array) -> Array:
@@ -56,6 +56,16 @@ def without_spikes(values: Array) -> Array:
     return np.concatenate([medians[..., :1], medians[..., :1], medians], -1)
 
 
+class LongSnapshot(NamedTuple):
+    """Nodes store it."""
+
+    rows: int
+    steps: int
+    time: float
+    lost_rows: float
+    values: bytes
+
+
 class LongWindow:
     """Follows the features of one machine's latest `rows`, from its short windows and in bounded memory."""
 
@@ -70,30 +80,36 @@ class LongWindow:
         self._steps = 0
         self._time = -inf
         self._is_resumed = False
+        self._lost_rows = 0.0
+        self._lost_until = 0
+        """The rows that restarts have cost, and the step at which the last of those gaps has left the window."""
+        self._before_gap = self._unknown
 
-    def snapshot(self) -> tuple[int, int, float, bytes]:
-        """Return `rows`, and what `resume` takes."""
-        used = ceil(self._steps / self._bucket_steps)
-        return self.rows, self._steps, self._time, self._features.tobytes() + self._buckets[:used].tobytes()
+    def snapshot(self) -> LongSnapshot:
+        values = self._features.tobytes() + self._buckets[: ceil(self._steps / self._bucket_steps)].tobytes()
+        lost_rows = self._lost_rows if self._steps < self._lost_until else 0.0
+        return LongSnapshot(self.rows, self._steps, self._time, lost_rows, values)
 
-    def resume(self, steps: int, time: float, values: bytes) -> None:
+    def resume(self, snapshot: LongSnapshot) -> None:
+        _, self._steps, self._time, self._lost_rows, values = snapshot
         self._features, buckets = np.split(np.frombuffer(values), [len(self._unknown)])
         self._buckets.flat[: len(buckets)] = buckets
-        self._steps, self._time, self._is_resumed = steps, time, True
+        self._is_resumed = True
 
     def bridge(self, time: float, period: float) -> None:
-        """Go on at `time` after a restart. The oldest rows stand in for the lost ones, so the cycles stay whole."""
+        """Take the time of the next short window, and decide whether the rows from before a restart go on with it."""
         if not self._is_resumed:
             return
         self._is_resumed = False
-        lost_rows = (time - self._time) / period - self._step
-        newest, place = divmod(self._steps, self._bucket_steps)
-        if newest >= len(self._buckets) and -self._step < lost_rows <= MAX_RESTART_SHARE * self.rows:
-            complete = (newest + np.arange(bool(place), len(self._buckets))) % len(self._buckets)
-            lost = max(0, round(lost_rows / self._step / self._bucket_steps))
-            self._buckets[complete] = np.roll(self._buckets[complete], -lost, 0)
-            self._time = time
-        elif not 0 < time - self._time <= self._max_gap_rows * period:
+        distance = (time - self._time) / period
+        self._lost_rows += max(0, round(distance - self._step))
+        is_full = not np.isnan(self._features).all()
+        if distance > 0 and (
+            distance <= self._max_gap_rows or (is_full and self._lost_rows <= MAX_LOST_SHARE * self.rows)
+        ):
+            self._time, self._before_gap = time, self._features
+            self._lost_until = is_full * (self._steps + (len(self._buckets) + 1) * self._bucket_steps)
+        else:
             self._steps, self._features = 0, self._unknown
 
     def take_over(self, earlier: LongWindow) -> None:
@@ -113,7 +129,7 @@ class LongWindow:
         if not self.rows:
             return self._unknown
         if abs(time - self._time) > self._max_gap:
-            self._steps, self._features = 0, self._unknown
+            self._steps, self._lost_until, self._features = 0, 0, self._unknown
         self._time = time
         bucket_number, place = divmod(self._steps, self._bucket_steps)
         self._steps += 1
@@ -126,4 +142,23 @@ class LongWindow:
         if place + 1 == self._bucket_steps and bucket_number + 1 >= len(self._buckets):
             levels, squares = self._buckets.sum(0) / (len(self._buckets) * self._bucket_steps * new_rows.shape[1])
             self._features = features_of_moments(levels, squares - levels * levels)
+            if self._lost_rows and self._steps <= self._lost_until:
+                self._features = self._allowing_for_gap(levels, squares, self._bucket_steps * new_rows.shape[1])
         return self._features
+
+    def _allowing_for_gap(self, levels: Array, squares: Array, bucket_rows: int) -> Array:
+        """Return the features nearest to those before a restart that the lost rows could have given.
+
+        A gap cuts a piece out of a cycle, and a machine with a regular one would otherwise seem to run more or less.
+        """
+        share = self._lost_rows / self.rows
+        bucket_levels, bucket_squares = self._buckets.transpose(1, 0, 2) / bucket_rows
+        level_slack = share * np.ptp(bucket_levels, axis=0)
+        variance_slack = share * np.ptp(bucket_squares - 2 * levels * bucket_levels, axis=0) + level_slack**2
+        variances = squares - levels * levels
+        return np.asarray(
+            self._before_gap.clip(
+                features_of_moments(levels - level_slack, variances - variance_slack),
+                features_of_moments(levels + level_slack, variances + variance_slack),
+            )
+        )

@@ -383,13 +383,13 @@ class Feed:
                 self._record_refusal(reply, len(group))
             else:
                 self._failure = None
-                new_answers = _answers_of(request.id, group, reply, signatures[reply.version], self._plan)
-                for answer in new_answers:
-                    self.sensitivity.apply(answer, signatures[reply.version])
-                own = [place for place, answer in enumerate(new_answers) if not self._is_muted(answer)]
+                signature = signatures[reply.version]
+                pairs = zip(group, _answers_of(request.id, group, reply, signature, self._plan), strict=True)
+                believed = [pair for pair in pairs if self.sensitivity.judge(pair[1], signature, pair[0].spans_restart)]
+                own = [(example, answer) for example, answer in believed if not self._is_muted(answer)]
                 if self.on_answers is not None and own:
-                    self.on_answers([group[i] for i in own], [new_answers[i] for i in own], signatures[reply.version])
-                answers += new_answers
+                    self.on_answers([example for example, _ in own], [answer for _, answer in own], signature)
+                answers += [answer for _, answer in believed]
         return answers
 
     def _is_muted(self, answer: Answer) -> bool:

@@ -22,6 +22,8 @@ class SeriesSettings(NamedTuple):
 
 
 DEFAULT_SETTINGS: Final = SeriesSettings()
+SURE_RATIO: Final = 4.0
+"""A slighter anomaly may come from bridging the gap of a restart."""
 
 
 class Sensitivity:
@@ -35,6 +37,17 @@ class Sensitivity:
         self._deadband = Deadband()
         self.place = MachinePlace()
         self._baselines = Baselines()
+
+    def judge(self, answer: Answer, signature: Signature, spans_restart: bool) -> bool:
+        """Change the answer's fields, and return whether it can be believed."""
+        fields = answer.fields
+        series = fields.get("series", "")
+        is_doubtful = spans_restart and series not in self._deadband.in_alarm
+        self.apply(answer, signature)
+        if is_doubtful and fields.get("anomaly") is True and (fields.get("ratio") or 0.0) < SURE_RATIO:
+            self._deadband.forget(series)
+            return False
+        return True
 
     def apply(self, answer: Answer, signature: Signature) -> None:
         """Change the answer's fields."""

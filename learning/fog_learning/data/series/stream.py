@@ -18,6 +18,7 @@ class Window(NamedTuple):
 
     time: float
     values: np.ndarray[Any, Any]
+    spans_restart: bool = False
 
 
 class Run(NamedTuple):
@@ -27,6 +28,7 @@ class Run(NamedTuple):
     rows: np.ndarray[Any, Any]
     length: int
     """That of the whole stretch, which decides when the next window is due."""
+    whole_from: int
 
 
 class WindowStream:
@@ -50,6 +52,9 @@ class WindowStream:
         self._last_row_time = -inf
         self._earlier: Run | None = None
         self._earlier_until = inf
+        self._row_s = 0.0
+        self._whole_from = 0
+        """The row of the run with which a window must begin to have no rows from before a gap that was bridged."""
 
     @property
     def late_readings(self) -> int:
@@ -86,11 +91,28 @@ class WindowStream:
     def run(self) -> Run | None:
         if not self._run_length:
             return self._earlier
-        return Run(self._last_row_time, np.array(self._rows, np.float64)[-self._run_length :], self._run_length)
+        rows = np.array(self._rows, np.float64)[-self._run_length :]
+        return Run(self._last_row_time, rows, self._run_length, self._whole_from)
 
-    def resume(self, run: Run, until: float) -> None:
+    def resume(self, run: Run, until: float, row_s: float) -> None:
         """Let the next complete row continue the run of an earlier stream, unless its time is after `until`."""
-        self._earlier, self._earlier_until = run, until
+        self._earlier, self._earlier_until, self._row_s = run, until, row_s
+
+    def _bridge(self, run: Run, time: float, row: list[float]) -> None:
+        """Put a run before the first row after a restart.
+
+        A quantity that moves smoothly gets a straight line across the gap, since a jump would look like a fault. For
+        one that is mostly noise, a line would look as wrong, so its old values are simply followed by the new.
+        """
+        rows, lost = run.rows, max(0, round((time - run.time) / self._row_s) - 1)
+        if lost and len(rows) > 2:
+            with np.errstate(all="ignore"):
+                is_smooth = np.square(np.diff(rows, axis=0)).mean(0) <= rows.var(0)
+                line = np.linspace(rows[-1], row, lost + 2)[1:-1]
+            rows = np.where(is_smooth, np.vstack([rows, line])[-len(rows) :], rows)
+        self._rows.extend(rows.tolist())
+        self._run_length = run.length
+        self._whole_from = run.length if lost else run.whole_from
 
     def _append_resampled(self, rows: list[Row]) -> list[Window]:
         return [window for row in rows for window in self._append(row.tick * self._windowing.period, row.values)]
@@ -120,12 +142,13 @@ class WindowStream:
             return []
         if self._earlier is not None:
             if time <= self._earlier_until:
-                self._rows.extend(self._earlier.rows.tolist())
-                self._run_length = self._earlier.length
+                self._bridge(self._earlier, time, row)
             self._earlier = None
+        if not self._run_length:
+            self._whole_from = 0
         self._rows.append(row)
         self._run_length += 1
         first_row = self._run_length - self._windowing.length
         if first_row < 0 or first_row % self._windowing.step:
             return []
-        return [Window(time, np.array(self._rows, np.float64).T)]
+        return [Window(time, np.array(self._rows, np.float64).T, first_row < self._whole_from)]

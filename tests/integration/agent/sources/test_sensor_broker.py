@@ -6,8 +6,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
-from fog_agent.shared.source_config import SensorTopics, SiteBroker
+import pytest
+
+from fog_agent.shared.source_config import SensorTopics, SiteBroker, SourceConfig
 from fog_agent.sources import sensor as sensor_module
+from fog_agent.sources.opening import open_source
 from fog_agent.sources.sensor import Sensor
 from fog_agent.sources.sensor_messages import MESSAGE_OVERHEAD_BYTES
 from fog_common.wire.data.windows import Windowing
@@ -48,6 +51,26 @@ def test_readings_flow_again_after_a_restart_of_the_broker(broker):
             second_publisher.publish("p/flow", 3)
             assert [reading.values for reading in sensor.read(60)] == [{"flow": 3}]
             assert sensor.health().state == "live"
+
+
+@pytest.mark.parametrize("names", [{}, {"other": "name"}])
+def test_a_sensor_that_is_closed_and_opened_goes_on_unless_its_settings_have_changed(broker, tmp_path, names):
+    model, file = signature_of("flow", windows=Windowing(3, 1)), tmp_path / "job/sources/pump"
+    brokers, windows = {"plant": SiteBroker(broker.host, broker.port)}, []
+    with publishing(broker.port) as publisher:
+        publisher.publish("p/valve", "ON", retain=True)
+        for keys, values in (({}, (1, 5)), ({"names": names}, (2, 6, 3))):
+            config = SourceConfig(mqtt=SensorTopics("plant", "p/#", **keys))
+            with closing(open_source("pump", config, brokers, file=file)) as sensor:
+                sensor.start()
+                wait_until(lambda sensor=sensor: not sensor.examples(model, 0.02, 9) and sensor.health().faults)
+                for value in values:
+                    publisher.publish("p/flow", value)
+                wait_until(lambda sensor=sensor, values=values: sensor.health().received > len(values))
+                if keys:  # the first is closed with its messages unread
+                    windows = [tensor_array(each.inputs[0]).ravel().tolist() for each in sensor.examples(model, 0, 9)]
+    assert windows == ([[2, 6, 3]] if names else [[1, 5, 2], [5, 2, 6], [2, 6, 3]])
+    assert (file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (0o600, 0o700)
 
 
 def test_a_flood_drops_the_oldest_messages_and_no_window_spans_the_hole(broker, monkeypatch):

@@ -41,14 +41,16 @@ def clogged():
     return table
 
 
-def served_events(trained, table, place=PLACE, topic="hall/{machine}"):
-    sensor, signature = FakeSensor(), trained.model.signature
-    sensor.state = SensorState(SensorTopics("plant", topic, time="at"), place=place)
+def served_events(trained, table, place=PLACE, topic="hall/{machine}", restarts=()):
+    sensor, signature, topics = FakeSensor(), trained.model.signature, SensorTopics("plant", topic, time="at")
+    sensor.state = SensorState(topics, place=place)
     sensor.state.set_model(signature)
     for row in table.sort_values("time", kind="stable").to_dict("records"):
         at = row["time"].timestamp()
+        if at - START in restarts:
+            sensor.restart(signature, SensorState(topics, place=place))
         sensor.now = 1000 + at - START
-        readings = {name: row[name] for name in QUANTITIES if row[name] == row[name]}
+        readings = {name: row[name] for name in QUANTITIES if not np.isnan(row.get(name, np.nan))}
         is_named = "{" in topic
         sensor.send(topic.format(**row), readings | {"at": at} | ({} if is_named else {"device_id": row["machine"]}))
     worker = SimpleNamespace(
@@ -75,6 +77,31 @@ def test_a_replayed_log_gets_the_answers_of_a_served_source(trained):
         assert {(event["baseline"], event["learned"]) for event in live + logged} == {marks}
     assert any(event["anomaly"] and event["ratio"] < 1 for event in events)
     assert not any(event["anomaly"] and event["ratio"] < 0.5 for event in events)
+
+
+def test_a_restart_that_loses_no_reading_changes_no_answer(trained):
+    later = hall(big=clogged()[:900])
+    assert served_events(trained, later, restarts=range(5, 900, 97)) == served_events(trained, later)
+
+
+@pytest.mark.parametrize("lost", [9, 45, 100])
+def test_a_gap_anywhere_in_the_cycle_raises_no_alarm_and_the_long_window_still_sees_a_stop(trained, lost):
+    for at in range(300, 420, 30):
+        healthy, stopped = (
+            hall(big=pump(speed, seed=at)).drop(range(at, at + lost))
+            for speed in (cycling(800), cycling(800) * (np.arange(800) < at))
+        )
+        assert not any(event["anomaly"] for event in served_events(trained, healthy, restarts=[at + lost]))
+        # A new long window would not be full by then.
+        assert served_events(trained, stopped[: at + 220 + lost // 10], restarts=[at + lost])[-1]["anomaly"]
+
+
+@pytest.mark.parametrize(("share", "answers"), [(1.0, 9), (0.6, 9), (0.955, 5)])
+def test_across_a_gap_a_clear_fault_is_answered_at_once_and_a_slight_one_after_a_window(trained, share, answers):
+    later = hall(small=pump(130, size=0.5).drop(columns="pressure")).drop(range(100, 110))
+    later.loc[90:, "flow"] *= share
+    events = served_events(trained, later, restarts=[110])[46:]
+    assert [event["anomaly"] for event in events] == [share < 1] * answers
 
 
 def test_a_name_holds_within_its_site_and_an_id_only_on_its_node(trained, tmp_path):

@@ -6,6 +6,7 @@ import contextlib
 import os
 import shutil
 import threading
+import time
 from io import BytesIO
 
 import numpy as np
@@ -13,7 +14,8 @@ import pytest
 from PIL import Image
 
 from fog_agent.shared.source_config import SourceConfig
-from fog_agent.sources import folder_index, photo_folder
+from fog_agent.sources import folder_index, folder_log, photo_folder
+from fog_agent.sources.opening import open_source
 from fog_agent.sources.photo_folder import UNFINISHED_WAIT_S, PhotoFolder
 from fog_common.wire.data.media import DeclaredImage, ImageInput
 from fog_learning.serving.inference.media import file_rows
@@ -31,8 +33,8 @@ def encoded(pixels=NOISE, image_format="JPEG", orientation=1):
 
 
 class Watched:
-    def __init__(self, root, **keys):
-        self.source = PhotoFolder("drop", SourceConfig(folder=str(root), **keys))
+    def __init__(self, root, file=None, **keys):
+        self.source = open_source("drop", SourceConfig(folder=str(root), **keys), {}, file=file)
         self.now = 0.0
         self.poll()
 
@@ -314,3 +316,86 @@ def test_an_empty_or_hanging_folder_has_no_whole_picture(tmp_path, monkeypatch):
     monkeypatch.setattr(source, "_newest_picture", lambda _: is_back.wait(TIMEOUT_S))
     assert [source.whole_picture(80, 0) for _ in range(2)] == [None, None]
     is_back.set()
+
+
+@pytest.fixture
+def drop(tmp_path):
+    (tmp_path / "drop").mkdir()
+    return tmp_path / "drop"
+
+
+def put(root, *names):
+    for name in names:
+        (root / name).write_bytes(encoded())
+
+
+@pytest.mark.parametrize("compacts", [False, True])
+def test_photos_that_came_or_waited_during_a_restart_are_answered_once(drop, monkeypatch, compacts):
+    if compacts:
+        monkeypatch.setattr(folder_log.FolderLog, "is_full", True)
+    file = drop.with_name("state")
+    put(drop, "0.jpg")
+    killed = Watched(drop, file)
+    put(drop, "1.jpg", "2.jpg")
+    assert killed.files() == ["1.jpg", "2.jpg"]
+    put(drop, "3.jpg")
+    killed.poll()
+    put(drop, "4.jpg")
+    (drop / "1.jpg").rename(drop / "archived.jpg")
+    (drop / "0.jpg").chmod(0o644)
+    Watched(drop, file).source.close()
+    folder = Watched(drop, file)
+    put(drop, "5.jpg")
+    examples = folder.examples()
+    assert [each.details["file"] for each in examples] == ["3.jpg", "4.jpg", "5.jpg"]
+    assert examples[0].time == pytest.approx((drop / "3.jpg").stat().st_ctime, abs=1e-6)
+    assert Watched(drop, file).files() == []
+
+
+@pytest.mark.parametrize(("hours", "answered"), [(0, ["2.jpg", "3.jpg"]), (2, [])])
+def test_missed_photos_beyond_the_bounds_are_counted_once(drop, monkeypatch, hours, answered):
+    file, later_ns = drop.with_name("state"), time.time_ns() + hours * 3600 * 10**9
+    Watched(drop, file)
+    monkeypatch.setattr(folder_index, "MAX_MISSED_PHOTOS", 2)
+    monkeypatch.setattr(time, "time_ns", lambda: later_ns)
+    file.touch()
+    while put(drop, "1.jpg") or (drop / "1.jpg").stat().st_ctime_ns <= file.stat().st_ctime_ns:
+        pass  # the kernel's clock is coarse
+    put(drop, "2.jpg", "3.jpg")
+    folder = Watched(drop, file)
+    assert folder.files() == answered
+    health = folder.source.health()
+    assert health.dropped == 3 - len(answered) and health.last_fault.startswith(f"{health.dropped} of the 3 photos")
+    assert Watched(drop, file).source.health().dropped == 0
+
+
+def test_a_share_that_is_mounted_after_the_restart_still_gives_its_missed_photos(drop):
+    file, away = drop.with_name("state"), drop.with_name("away")
+    put(drop, "old.jpg")
+    Watched(drop, file)
+    put(drop, "missed.jpg")
+    drop.rename(away)
+    drop.mkdir()
+    folder = Watched(drop, file)
+    away.rename(drop)
+    assert folder.files() == ["missed.jpg"]
+
+
+@pytest.mark.parametrize("change", ["damaged", "region", "renumbered", "newer format", "unwritable"])
+def test_a_folder_whose_log_does_not_fit_begins_anew(drop, monkeypatch, change):
+    file = drop.with_name("state")
+    put(drop, "old.jpg")
+    Watched(drop, file)
+    if change == "renumbered":
+        monkeypatch.setattr(folder_index, "hash", lambda key: hash((1, key)), raising=False)
+    else:
+        put(drop, "missed.jpg")
+    if change in ("damaged", "newer format"):
+        file.write_bytes(bytes(30) if change == "damaged" else b"FOGSRC\x02" + file.read_bytes()[7:])
+    before = file.read_bytes()
+    folder = Watched(
+        drop, file / "x" if change == "unwritable" else file, region=(0, 0, 1, 1) if change == "region" else None
+    )
+    put(drop, "new.jpg")
+    assert folder.files() == ["new.jpg"]
+    assert (file.read_bytes() == before) == (change in ("newer format", "unwritable"))
