@@ -77,7 +77,7 @@ def replay(
     )
 
 
-def compare(case: pd.DataFrame, figures: dict[str, list[tuple[float, ...]]]) -> None:
+def compare(case: pd.DataFrame, figures: dict[str, list[Any]]) -> None:
     readings = case.drop(columns=["case", "trains", "fault"]).dropna(axis=1, how="all")
     model, later = train(readings[case["trains"]].assign(machine="m")), readings[~case["trains"]]
     windowing, baselines = model.signature.windows, model.signature.baselines
@@ -122,17 +122,17 @@ def compare(case: pd.DataFrame, figures: dict[str, list[tuple[float, ...]]]) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("sets", nargs="*", default=SETS)
-    say("set            gap       rows waited  score without  with  quiet  above  false alarms  in alarm  ended")
+    say("set            gap       rows waited  score without  with  quiet  above  false alarms  in alarm  missed")
     for name in parser.parse_args().sets:
-        figures: dict[str, list[tuple[float, ...]]] = defaultdict(list)
+        figures: dict[str, list[Any]] = defaultdict(list)
         for _, case in pd.read_parquet(Path(os.environ["FOGLEARN_DATA"], "faults", f"{name}.parquet")).groupby("case"):
             compare(case, figures)
         for gap, each in figures.items():
             table = np.array(each, float)
             waited, without, restarted = np.median(table[table[:, 3] > 0, :3], 0)
-            quiet, above, false, alarmed, ended = table[:, 3:].sum(0)
+            quiet, above, false, alarmed, missed = table[:, 3:].sum(0)
             say(
-                f"{name:15}{gap:10}{waited:11.0f}{without:15.3f}{restarted:6.3f}{quiet:7.0f}{above:7.0f}{false:14.0f}{alarmed:10.0f}{ended:7.0f}"
+                f"{name:15}{gap:10}{waited:11.0f}{without:15.3f}{restarted:6.3f}{quiet:7.0f}{above:7.0f}{false:14.0f}{alarmed:10.0f}{missed:8.0f}"
             )
 
 

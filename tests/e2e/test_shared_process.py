@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import signal
 import time
 from datetime import datetime
 from urllib.parse import urlsplit
@@ -80,7 +81,8 @@ def test_models_share_a_process_but_keep_their_readings_status_and_log():
             site.wait_for(state, lambda: all(state in states(site, topic, since) for topic in topics_of(*models)), 60)
 
         result = inputs.sensor_model(site.folder, "pump", {"pump": inputs.made_up_run(0)})
-        site.add_node(NODE, {name: source for names in SOURCES.values() for name in names}, heartbeat_s=1.0)
+        sources = {name: source for names in SOURCES.values() for name in names}
+        site.add_node(NODE, sources, heartbeat_s=1.0)
         for model in ("stopped", "pumps", "fans"):
             site.serve(result, NODE, *SOURCES[model], name=model, hold_s=None)
         site.api.models.pull("pumps", site.folder, onnx=True)
@@ -104,7 +106,23 @@ def test_models_share_a_process_but_keep_their_readings_status_and_log():
             assert set(states(site, topic, since)) <= {"live"} and site.latest[f"{topic}/status"]["alive"]
         assert process_of(site, "pumps") == shared
 
-        since = len(site.messages)
+        # The agent restarts. Its models need no whole window before they answer again.
+        site.kill(NODE, signal.SIGTERM, wait_s=60)
+        since, first_time = len(site.messages), sensors.next_time
+        site.add_node(NODE, sources, heartbeat_s=1.0)
+        waiting = "no reading has come"
+        site.wait_for(
+            "subscriptions",
+            lambda: all(waiting in site.latest[f"{topic}/status"].get("reason", "") for topic in others),
+            60,
+        )
+        wait_for_answers("pumps", "fans", "file")
+        assert all(
+            min(at for at in answer_times(site, topic, since) if at >= first_time) < first_time + WINDOW_ROWS - 1
+            for topic in others
+        )
+
+        since, shared = len(site.messages), process_of(site, "pumps")
         shared.kill()
         wait_for_state("lost", since, "pumps", "fans")
         wait_for_answers("pumps", "fans")

@@ -57,6 +57,9 @@ class Gate:
         names = {self.photograph(colour).name for _ in range(photos)}
         return [self._next("events", lambda event: event["file"] in names) for _ in names]
 
+    def event_of(self, photo: Path) -> dict:
+        return self._next("events", lambda event: event["file"] == photo.name)
+
     def wait_for_state(self, state: str) -> dict:
         return self._next("status", lambda status: status["state"] == state)
 
@@ -153,8 +156,9 @@ def test_a_source_is_labelled_retrained_rolled_out_and_goes_on_alone_after_a_pow
         fleet.kill("agent-1")
         assert gate.wait_for_state("lost")["alive"] is False
         options["policy"] = {"alarms": {}, "capture": {"labellers": ["operator"]}}
+        missed = gate.photograph("green")
         fleet.start_agent("agent-1", **options)
-        gate.wait_for_state("live")
+        assert gate.event_of(missed)["class"] == "green"
         (event,) = gate.events_for("green")
         assert (event["class"], event["version"]) == ("green", 2)
 

@@ -46,7 +46,7 @@ class Pumps:
 
     def __init__(self, *names):
         self.scores = dict.fromkeys(names, 0.1)
-        self.cause, self.history = "flow", np.nan
+        self.cause, self.history, self.spans_restart = "flow", np.nan, False
         self.events = {}
         self.sensitivity, self.on_answers, self.roles = Sensitivity(), None, SourceRoles()
 
@@ -68,7 +68,8 @@ class Pumps:
             answer = Answer("id", now, now, 1, self.events[name])
             self.sensitivity.apply(answer, PUMP_MODEL)
             history = InferTensor(HISTORY_INPUT, "FP64", (1, 4), np.full(4, self.history).tobytes())
-            self.on_answers([Example(now, now, (window, history), {"series": name})], [answer], PUMP_MODEL)
+            example = Example(now, now, (window, history), {"series": name}, spans_restart=self.spans_restart)
+            self.on_answers([example], [answer], PUMP_MODEL)
 
 
 def open_service(folder: Path, pumps: Pumps, send, now=0.0, node="node-1", site="hall", incarnation=1, job="s", **keys):

@@ -20,6 +20,7 @@ These formats have their own version numbers, which start at 1:
 - a training job's copy of those inputs: fog_learning/training/captured.py
 - the reference against which drift of the inputs is measured: fog_agent/worker/monitor/drift_references.py
 - the events that wait for a broker of the site: fog_agent/worker/events/disk_queue.py
+- the windows of a sensor and the answered photos of a folder: fog_agent/sources/source_file.py
 - recordings of cameras and sensors: fog_agent/daemon/recording/store.py
 - the files of pretrained bases, and the ONNX graph in a frozen one (the number that ends a tensor's name):
   fog_learning/models/pretrained/base_file.py, fog_learning/models/pretrained/frozen_graph.py

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from math import inf, isfinite, nan
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.series.resampling import Resampler, Row
+
+MAX_SMOOTH_STEP: Final = 0.63
+"""As a share of a quantity's standard deviation. The steps of pure noise have 1.4."""
 
 
 class Window(NamedTuple):
@@ -99,20 +102,13 @@ class WindowStream:
         self._earlier, self._earlier_until, self._row_s = run, until, row_s
 
     def _bridge(self, run: Run, time: float, row: list[float]) -> None:
-        """Put a run before the first row after a restart.
-
-        A quantity that moves smoothly gets a straight line across the gap, since a jump would look like a fault. For
-        one that is mostly noise, a line would look as wrong, so its old values are simply followed by the new.
-        """
-        rows, lost = run.rows, max(0, round((time - run.time) / self._row_s) - 1)
-        if lost and len(rows) > 2:
+        rows, lost = run.rows, round((time - run.time) / self._row_s) - 1
+        if lost > 0 and len(rows) > 2:
             with np.errstate(all="ignore"):
-                is_smooth = np.square(np.diff(rows, axis=0)).mean(0) <= rows.var(0)
-                line = np.linspace(rows[-1], row, lost + 2)[1:-1]
-            rows = np.where(is_smooth, np.vstack([rows, line])[-len(rows) :], rows)
+                rows = _leading_to(np.array(row), rows, lost)
         self._rows.extend(rows.tolist())
         self._run_length = run.length
-        self._whole_from = run.length if lost else run.whole_from
+        self._whole_from = run.length if lost > 0 else run.whole_from
 
     def _append_resampled(self, rows: list[Row]) -> list[Window]:
         return [window for row in rows for window in self._append(row.tick * self._windowing.period, row.values)]
@@ -152,3 +148,16 @@ class WindowStream:
         if first_row < 0 or first_row % self._windowing.step:
             return []
         return [Window(time, np.array(self._rows, np.float64).T, first_row < self._whole_from)]
+
+
+def _leading_to(row: np.ndarray[Any, Any], rows: np.ndarray[Any, Any], lost: int) -> np.ndarray[Any, Any]:
+    """Return rows that can stand before `row`, which has come after a gap. A jump there would look like a fault.
+
+    A quantity that moves smoothly gets a straight line across the gap. For a noisy one, a line would look as wrong, so
+    its old values move towards the new one until the jump is an ordinary step.
+    """
+    usual_step = np.sqrt(np.square(np.diff(rows, axis=0)).mean(0))
+    with_line = np.vstack([rows, np.linspace(rows[-1], row, lost + 2)[1:-1]])[-len(rows) :]
+    jump = row - rows[-3:].mean(0)
+    moved = rows + jump - jump.clip(-usual_step, usual_step)
+    return np.where(usual_step <= MAX_SMOOTH_STEP * rows.std(0), with_line, moved)

@@ -16,18 +16,27 @@ from fog_agent.shared import alarm_store
 from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_policy import AlarmPolicy
 from fog_agent.shared.alarm_store import AlarmStore
+from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.shared.lesson_store import LessonStore
+from fog_agent.shared.pipe_frames import WorkerSetup
+from fog_agent.shared.record_policy import RecordPolicy
+from fog_agent.shared.source_config import SensorTopics, SourceConfig
 from fog_agent.worker.alarms.observations import Observer
 from fog_agent.worker.alarms.traces import Trace, curves
 from fog_agent.worker.events.changes import ChangeFilter
+from fog_agent.worker.events.feeds import _source_file
 from fog_agent.worker.events.messages import Answer
 from fog_agent.worker.events.sensitivity import Sensitivity, SeriesSettings
+from fog_common.bus.base import BrokerConfig
 from fog_common.errors import Refused
 from fog_common.identity.keyring import Keyring
 from fog_common.wire.data.evidence import HISTORY_S, MAX_POINTS
 from fog_common.wire.data.examples import OrderContent
 from fog_common.wire.serving.alarms import AlarmReceipt, MachineId, MachineSettings, SignedSettings, WatchSettings
 from fog_common.wire.serving.sources import alarm_mismatch
+from fog_common.wire.serving.verdicts import LearningPeriod
 from foglearn.fleet.identities import Identities
+from support.boards import write_tree
 from support.events import answer
 from support.serving import SIGNATURE
 from support.watched_fleet import PUMP_MODEL, Pumps, open_service
@@ -110,6 +119,28 @@ def test_erased_evidence_is_gone_from_the_disk_although_its_alarm_goes_on(tmp_pa
     node.show("erase")
     assert "erased" in node.run(9.0, 1000, 10).show("evidence").problem
     assert b"normally 54" not in AlarmStore(tmp_path).file.read_bytes()
+
+
+@pytest.mark.parametrize("spans_restart", [False, True])
+def test_a_window_that_bridges_a_restart_teaches_neither_a_period_nor_a_verdict(tmp_path, spans_restart):
+    node = Node(tmp_path, record=RecordPolicy(("pump",)), capture=CapturePolicy(labellers=("anna",))).run(0.1, 1)
+    settings = MachineSettings(MachineId("pump", "a"), learning=LearningPeriod("p", 0.0, 1000.0))
+    content = msgspec.msgpack.encode(WatchSettings((settings,)))
+    node.service.step(node.now, SignedSettings("s", node.updates[-1].worker.challenge, content))
+    node.pumps.spans_restart = spans_restart
+    (key,) = node.run(5.0, 20).keys
+    store = LessonStore(tmp_path)
+    assert bool(store.sample(key)) == any(each.count for each in store.periods()) == (not spans_restart)
+
+
+@pytest.mark.parametrize(("alarms", "keeps"), [(None, True), (AlarmPolicy(), True), (AlarmPolicy(0), False)])
+def test_a_node_that_keeps_no_evidence_keeps_no_windows(tmp_path, alarms, keeps):
+    sources = {"pump": SourceConfig(mqtt=SensorTopics("plant", "p"))}
+    setup = WorkerSetup(
+        "pi", "hall", "edge", "main", BrokerConfig("127.0.0.1"), str(tmp_path), "s", 1, sources=sources, alarms=alarms
+    )
+    file = write_tree(tmp_path, jobs__s__sources__pump="") / "jobs/s/sources/pump"
+    assert (_source_file(setup, "pump"), file.exists()) == (file if keeps else None, keeps)
 
 
 def test_without_days_for_evidence_only_the_alarm_is_kept(tmp_path):
