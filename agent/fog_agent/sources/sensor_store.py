@@ -57,6 +57,7 @@ class SensorStore:
         """Do what is due. Call it once the state has its model, and before each batch of messages."""
         if self._began_at is None:
             self._began_at = now
+            self._set_size(BLOCK_BYTES)
             self._save_at = _next_save(now, 0.0)
             self._expires_at = now + CLOCK_WAIT_S
         if self._stored is not None:

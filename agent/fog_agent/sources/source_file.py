@@ -1,7 +1,7 @@
 """The file in which a source keeps what must outlast a restart (ADR 107).
 
-It begins with its format version and a digest of the source's settings. Nothing is synced, since a file that a power cut
-has lost or damaged only costs a new start.
+It begins with its format version and a digest of the source's settings. To spare an SD card it is written in place and never
+synced, since a file that a power cut has lost or damaged only costs a new start.
 """
 
 from __future__ import annotations
@@ -51,16 +51,13 @@ class SourceFile:
     def write(self, content: bytes) -> None:
         if self._is_too_new:
             return
-        new_path = self.path.with_name(f".{self.path.name}.new")
         try:
             self.path.parent.parent.mkdir(parents=True, exist_ok=True)
             self.path.parent.mkdir(0o700, exist_ok=True)
-            with open(os.open(new_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            with open(os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
                 file.writelines((self._header, content))
-            os.replace(new_path, self.path)
+                file.truncate()
         except OSError as error:
-            with suppress(OSError):
-                new_path.unlink()
             self._give_up(error)
 
     def append(self, content: bytes) -> None:

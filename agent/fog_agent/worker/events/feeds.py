@@ -113,7 +113,7 @@ class Feeds:
 def _source_file(setup: WorkerSetup, source: str) -> Path | None:
     """Return where a source keeps what outlasts a restart. A node that keeps no evidence keeps no windows either."""
     file = Path(setup.state_dir, "jobs", setup.job, "sources", source)
-    if setup.sources[source].traits.gives == "photos" or setup.alarms is None or setup.alarms.evidence_days:
+    if setup.alarms is None or setup.alarms.evidence_days or setup.sources[source].traits.gives == "photos":
         return file
     with suppress(OSError):
         file.unlink()

@@ -55,7 +55,7 @@ def test_readings_flow_again_after_a_restart_of_the_broker(broker):
 
 @pytest.mark.parametrize("names", [{}, {"other": "name"}])
 def test_a_sensor_that_is_closed_and_opened_goes_on_unless_its_settings_have_changed(broker, tmp_path, names):
-    model, file = signature_of("flow", windows=Windowing(3, 1)), tmp_path / "job/sources/pump"
+    model, file = signature_of("flow", windows=Windowing(3, 1, "time", period=600.0)), tmp_path / "job/sources/pump"
     brokers, windows = {"plant": SiteBroker(broker.host, broker.port)}, []
     with publishing(broker.port) as publisher:
         publisher.publish("p/valve", "ON", retain=True)

@@ -171,6 +171,7 @@ def test_a_privacy_budget_keeps_the_counts_on_the_node_as_withholding_does(
         privacy_budgets=budgets,
         state_dir=tmp_path,
         job="j",
+        alarms=None,
         machine_place=lambda *_: None,
     )
     feeds.Feeds(None, setup, "pets", SimpleNamespace(sources=("door",), events=None))
