@@ -2,7 +2,8 @@
 
     python -m bench.small_node.takeover
 
-`fogctl watch` learns the machines. A second model of them and the camera's publish every answer, which shows the gaps.
+A node is `cut_off` from the coordinator, or `blind` for its sources, or both in `silence`. `fogctl watch` learns the
+machines. A second model of them and the camera's model publish every answer, which shows the gaps.
 The exit code is 1 if a takeover was late, a drain left a gap, an alarm was doubled, or a verdict was lost.
 """
 
@@ -17,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from itertools import pairwise
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from bench.small_node import inputs
 from bench.small_node.fleet import ALARM_POLICY, Site, running_site, sensor
@@ -33,23 +35,26 @@ Key = tuple[str, str]
 
 
 class Hall:
-    """All links of a node, to the fleet's broker and to the plant's, pass the proxy. `others` are further sources."""
+    """A node's links to the fleet's broker, the plant's and the camera pass the proxy. `camera` is its source."""
 
-    def __init__(self, site: Site, proxy: Proxy, machines: int, others: Mapping[str, Any]) -> None:
+    def __init__(self, site: Site, proxy: Proxy, machines: int, camera: Mapping[str, Any] | None = None) -> None:
         self.site = site
         self.rows = {f"pump-{number}": rows for number, rows in enumerate(inputs.normal_runs(machines))}
         self.rows["pump-0"] = self.rows["pump-0"][:20]  # so that only a verdict's change is new to the model
-        self._sources = {"pumps": sensor("hall/{machine}"), **others}
-        brokers = ((site.broker_config.host, site.broker_config.port), (site.plant.host, site.plant.port))
-        self.links = {node: [proxy.link(node, *address) for address in brokers] for node in site.agents}
+        self._camera = camera
+        ports = [site.broker_config.port, site.plant.port, *([urlsplit(camera["rtsp"]).port] if camera else [])]
+        self.links = {node: [proxy.link(node, "127.0.0.1", port) for port in ports] for node in site.agents}
         site.start_agent(CLOUD_NODE)  # it aggregates
         site.replay({f"hall/{name}": rows for name, rows in self.rows.items()})
 
     def start(self, node: str) -> None:
-        fleet, plant = ({"host": "127.0.0.1", "port": link.port} for link in self.links[node])
+        fleet, plant = ({"host": "127.0.0.1", "port": link.port} for link in self.links[node][:2])
+        sources = {"pumps": sensor("hall/{machine}")}
+        if self._camera:
+            sources["gate"] = {**self._camera, "rtsp": f"rtsp://127.0.0.1:{self.links[node][2].port}/main"}
         links = {"broker": fleet, "brokers": {"plant": plant | {"publish_under": "alarms", "discovery": True}}}
         policy = ALARM_POLICY | {"record": {"sources": ["pumps"]}}
-        self.site.add_node(node, self._sources, policy=policy, **links)
+        self.site.add_node(node, sources, policy=policy, **links)
 
     def holders(self) -> dict[Key, str]:
         """Return the node of each machine's status, if that is alive and has an answer."""
@@ -132,7 +137,7 @@ class Hall:
 
 
 def start_hall(site: Site, proxy: Proxy) -> Hall:
-    hall = Hall(site, proxy, 30, {"gate": site.add_camera(inputs.clip("busy")) | {"machine": "gate", "rate": 2}})
+    hall = Hall(site, proxy, 30, site.add_camera(inputs.clip("busy")) | {"machine": "gate", "rate": 2})
     site.fogctl("model", "push", inputs.sensor_model(site.folder, "each", hall.rows), "--name", "each")
     site.fogctl("model", "push", inputs.photo_model(0), "--name", "gate")
     for node in site.agents:
@@ -157,10 +162,16 @@ def run(hall: Hall) -> Iterator[tuple[str, bool]]:
         site.kill(node)
         return lambda: hall.start(node)
 
-    def silence(node: str) -> Callable[[], object]:
-        for link in hall.links[node]:
+    def silence(node: str, links: slice = slice(None)) -> Callable[[], object]:
+        for link in hall.links[node][links]:
             link.black_hole()
         return lambda: [link.heal() for link in hall.links[node]]
+
+    def cut_off(node: str) -> Callable[[], object]:
+        return silence(node, slice(1))
+
+    def blind(node: str) -> Callable[[], object]:
+        return silence(node, slice(1, None))
 
     def drain(node: str) -> Callable[[], None]:
         site.fogctl("node", "drain", node)
@@ -170,7 +181,7 @@ def run(hall: Hall) -> Iterator[tuple[str, bool]]:
         site.kill(node, signal.SIGTERM, 30)
         return lambda: hall.start(node)
 
-    for harm in (kill, silence, drain, stop):
+    for harm in (kill, silence, cut_off, blind, drain, stop):
         for subject in ((faulty, "pumps"), gate, taught):
             victim, since, cures = holders[subject], len(site.messages), list[Callable[[], object]]()
             if harm is kill or subject != taught:
@@ -186,7 +197,7 @@ def run(hall: Hall) -> Iterator[tuple[str, bool]]:
                 yield (
                     f"{harm.__name__:<8}{len(moved):>3} moved in {seconds:4.1f} s, with gaps of {gaps['each']:4.1f} s "
                     f"(sensors) and {gaps['gate']:4.1f} s (camera), and a wrong status for {wrong_s:.2f} s",
-                    (is_in_time if harm in (kill, silence) else has_no_gap)
+                    (has_no_gap if harm in (cut_off, drain, stop) else is_in_time)
                     and wrong_s < 1
                     and moved == {key for key in before if before[key] == victim},
                 )

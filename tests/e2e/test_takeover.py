@@ -20,7 +20,7 @@ from support.broker import require_program
 def test_machines_move_after_a_kill_and_a_stop_with_their_alarm_and_without_a_gap(tmp_path):
     require_program("mosquitto", find_mosquitto())
     with Proxy() as proxy, running_site(NODES) as site:
-        hall = Hall(site, proxy, 6, {})
+        hall = Hall(site, proxy, 6)
         site.api.models.push(inputs.sensor_model(tmp_path, "pumps", hall.rows), "pumps")
         for node in site.agents:
             hall.start(node)

@@ -17,6 +17,7 @@ from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import SOURCE_KINDS, SourceKind
 from fog_common.wire.serving.takeover import MAX_PLACED_MACHINES, NamedSource
 from fog_common.wire.text import format_list
+from fog_common.wire.types import MAX_FLEET_ITEMS
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.takeover import (
     GETS_NOTHING,
@@ -98,7 +99,7 @@ class _Review:
         self._slow_sources = {(name, source) for name in sources for source in self._find_slow(self._nodes[name])}
         # Cameras come first, so that the many small loads even out what is left.
         keys = sorted(namers, key=lambda key: (-self._load_of(key.source, namers[key][0]), key))
-        machines = tuple(self._place(key, namers[key]) for key in keys)
+        machines = tuple(self._place(key, namers[key]) for key in keys[:MAX_FLEET_ITEMS])
         after = MachinePlacement(machines, sources, tuple(sorted({*self._find_handovers(machines)})))
         if after != self._before:
             self._publish(after)

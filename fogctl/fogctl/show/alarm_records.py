@@ -66,14 +66,17 @@ def machine_lines(machines: Sequence[Machine]) -> list[str]:
             str(each.open_alarms),
             each.model,
             each.node,
-            format_list(each.standby, 2) or "none",
         )
         for each in machines
     ]
     remarks = [(each.machine, each.learning) for each in machines if each.learning not in each.reason]
     remarks += [(each.machine, each.reason) for each in machines if each.reason]
     remarks += [(each.machine, "its node has yet to confirm a change") for each in machines if each.settings_pending]
-    columns = ("machine", "state", "score", "threshold", "hold", "open alarms", "model", "node", "second node")
+    remarks += [
+        (each.machine, f"{format_list(each.standby, 3)} can take over" if each.standby else "no second node")
+        for each in machines
+    ]
+    columns = ("machine", "state", "score", "threshold", "hold", "open alarms", "model", "node")
     return [*format_table(columns, rows), *group_nodes_by_text(remarks)]
 
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
+from fog_common.ids import Id
 from fog_common.wire.serving.takeover import MachineRole, MachineRoles
+from fog_common.wire.types import MAX_FLEET_ITEMS
+
+Ids = Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)]
 
 
 class MachineKey(NamedTuple):
@@ -18,19 +22,19 @@ class MachineKey(NamedTuple):
 
 class SharedMachine(Struct, frozen=True, array_like=True):
     key: MachineKey
-    node: str
+    node: Id
     """The one that watches it, or to which it is moving."""
-    roles: dict[str, MachineRole]
+    roles: Annotated[dict[Id, MachineRole], Meta(max_length=MAX_FLEET_ITEMS)]
     """By node, for all that name it."""
-    too_slow: tuple[str, ...] = ()
+    too_slow: Ids = ()
     """The nodes that have not kept up with it, or could not take it from one that has not."""
 
 
 class MachinePlacement(Struct, frozen=True, dict=True, omit_defaults=True):
-    machines: tuple[SharedMachine, ...] = ()
-    sources: dict[str, tuple[str, ...]] = {}
+    machines: Annotated[tuple[SharedMachine, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
+    sources: Annotated[dict[Id, Ids], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     """By node, the sources whose machines another node may have too."""
-    handing_over: tuple[str, ...] = ()
+    handing_over: Ids = ()
     """The draining nodes that go on serving until others watch their machines."""
 
     @cached_property

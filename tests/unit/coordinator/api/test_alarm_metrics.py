@@ -21,7 +21,7 @@ PUMP = ("watch", "pi-1", "hall", "hall/pump")
 @pytest.fixture
 def core():
     core = Core("c", {})
-    core.alarms.states.job = lambda name: SimpleNamespace(spec={"method": {}})
+    core.alarms.states.job = lambda name: SimpleNamespace(spec={"method": {}}, serving=None)
     return core
 
 

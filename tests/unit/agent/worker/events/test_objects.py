@@ -129,6 +129,7 @@ def first_report(plan: Plan, reports_counts: bool = True):
         start=lambda: None,
         close=lambda: None,
         delivery=lambda: None,
+        set_roles=lambda _: None,
         add=done.put,
         set_status=lambda _, problem, *__: (problem and done.put(problem)) or 0.0,
     )
@@ -160,9 +161,9 @@ def test_a_privacy_budget_keeps_the_counts_on_the_node_as_withholding_does(
     monkeypatch.setattr(
         feeds,
         "Feed",
-        lambda *_, reports_counts, machines, reports_alarms: allowed.extend({reports_counts, reports_alarms}),
+        lambda *_, reports_counts, reports_alarms, **__: allowed.extend({reports_counts, reports_alarms}),
     )
-    sources = {"door": SimpleNamespace(kind="rtsp", names_machines=False)}
+    sources = {"door": SimpleNamespace(kind="rtsp", names_machines=False, traits=SimpleNamespace(gives="photos"))}
     setup = SimpleNamespace(
         sources=sources,
         brokers={},
