@@ -72,12 +72,10 @@ def machine_lines(machines: Sequence[Machine]) -> list[str]:
     remarks = [(each.machine, each.learning) for each in machines if each.learning not in each.reason]
     remarks += [(each.machine, each.reason) for each in machines if each.reason]
     remarks += [(each.machine, "its node has yet to confirm a change") for each in machines if each.settings_pending]
-    remarks += [
-        (each.machine, f"{format_list(each.standby, 3)} can take over" if each.standby else "no second node")
-        for each in machines
-    ]
+    remarks += [(each.machine, f"{format_list(each.standby, 3)} can take over") for each in machines if each.standby]
+    alone = [(each.machine, "no second node") for each in machines if not each.standby]
     columns = ("machine", "state", "score", "threshold", "hold", "open alarms", "model", "node")
-    return [*format_table(columns, rows), *group_nodes_by_text(remarks)]
+    return [*format_table(columns, rows), *group_nodes_by_text(remarks), *group_nodes_by_text(alone, len(alone))]
 
 
 def silence_lines(silences: Sequence[Silence], now: float) -> list[str]:
