@@ -20,7 +20,7 @@ from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import Sensitivity
 from fog_common.bus.base import BrokerConfig
 from fog_common.wire.api.requests import ListAlarms, ListMachines, ReadAttention
-from fog_common.wire.data.baselines import HISTORY_INPUT, Baselines
+from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.data.windows import Windowing
 from fog_common.wire.serving.alarms import AlarmReceipt
 from fog_common.wire.serving.deployment import Signature, TensorSpec
@@ -46,7 +46,7 @@ class Pumps:
 
     def __init__(self, *names):
         self.scores = dict.fromkeys(names, 0.1)
-        self.cause, self.history, self.spans_restart = "flow", np.nan, False
+        self.cause, self.is_partial, self.spans_restart = "flow", False, False
         self.events = {}
         self.sensitivity, self.on_answers, self.roles = Sensitivity(), None, SourceRoles()
 
@@ -67,9 +67,10 @@ class Pumps:
             self.events[name] = {"series": name, "score": score, "anomaly": score > 1, "causes": [cause]}
             answer = Answer("id", now, now, 1, self.events[name])
             self.sensitivity.apply(answer, PUMP_MODEL)
-            history = InferTensor(HISTORY_INPUT, "FP64", (1, 4), np.full(4, self.history).tobytes())
-            example = Example(now, now, (window, history), {"series": name}, spans_restart=self.spans_restart)
-            self.on_answers([example], [answer], PUMP_MODEL)
+            example = Example(now, now, (window,), {"series": name}, spans_restart=self.spans_restart)
+            self.on_answers([example._replace(is_partial=self.is_partial)], [answer], PUMP_MODEL)
+            if self.is_partial:
+                self.sensitivity.mark_partial(answer)
 
 
 def open_service(folder: Path, pumps: Pumps, send, now=0.0, node="node-1", site="hall", incarnation=1, job="s", **keys):

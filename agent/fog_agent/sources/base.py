@@ -63,6 +63,8 @@ class Example(NamedTuple):
     """The part's number, counted from 1, if the camera gives one frame for each."""
     spans_restart: bool = False
     """Whether the window bridges rows that a restart has lost. It must teach nothing."""
+    is_partial: bool = False
+    """Whether the machine has a long window that has not filled yet."""
 
 
 class MachineHealth(NamedTuple):

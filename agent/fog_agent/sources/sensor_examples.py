@@ -141,11 +141,17 @@ class ExampleMaker:
                 tensors.append(InferTensor(spec.name, "BYTES", (1, len(row)), pack_texts(row)))
             else:
                 tensors.append(_number_tensor(spec, row))
+        is_partial = False
         if self.signature.baselines:
-            tensors += self._machine_tensors(pending, content)
+            machine = self._machine(pending.series)
+            history = pending.watch.history(machine.long_rows, time, content)
+            tensors += self._machine_tensors(machine, history)
+            is_partial = bool(machine.long_rows and np.isnan(history).all())
         keys = ("machine", "series") if self._names_machines else ("series",)
         details = dict.fromkeys(keys, pending.series) if pending.series else {}
-        return Example(time, pending.arrived_at, tuple(tensors), details, spans_restart=spans_restart)
+        return Example(
+            time, pending.arrived_at, tuple(tensors), details, spans_restart=spans_restart, is_partial=is_partial
+        )
 
     def add(self, reading: RawReading) -> list[Pending]:
         """Take a reading, and return the inputs that it completes."""
@@ -332,9 +338,7 @@ class ExampleMaker:
             )
         return self._learned[series]
 
-    def _machine_tensors(self, pending: Pending, window: Any) -> list[InferTensor]:
-        machine = self._machine(pending.series)
-        history = pending.watch.history(machine.long_rows, pending.made.time, window)
+    def _machine_tensors(self, machine: LearnedMachine, history: Any) -> list[InferTensor]:
         return [
             InferTensor(MACHINE_INPUT, "BYTES", (1,), pack_texts([machine.name])),
             InferTensor(

@@ -129,14 +129,16 @@ class AlarmController:
         self._next_ask_at = now + ASK_EVERY_S
         time = self.unix_time(now)
         due = {}
-        for job, name in self.table.watches:
+        placed = (entry.job for entry in self._jobs.placed)
+        sharing = ((job.id, name) for job in placed if job.serving for name in job.serving.machines.roles)
+        for job, name in dict.fromkeys((*self.table.watches, *sharing)):
             node = self._nodes.get(name)
             if (
                 node
                 and node.online
                 and node.profile.reports_alarms
                 and job in node.workers
-                and node.workers[job].sources
+                and (node.workers[job].sources or node.workers[job].role_states)
             ):
                 report = self.states.fresh_report(now, job, node)
                 if report is None or not self.settings.are_applied(time, name, report.worker):

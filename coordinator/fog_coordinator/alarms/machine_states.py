@@ -122,7 +122,7 @@ class MachineStates:
                 kept[watch] = condition
             elif condition.state in WATCHED_STATES:
                 self._table.put_watch(replace(watch, is_forgotten=False))
-        self.reports = {key: report for key, report in self.reports.items() if key in self._table.watches}
+        self.reports = {key: report for key, report in self.reports.items() if self._is_needed(*key)}
         return self._once_each(kept)
 
     def shared_machine(self, job: str, site: str, machine: MachineId) -> SharedMachine | None:
@@ -139,6 +139,17 @@ class MachineStates:
             for node in filter(None, map(self._nodes.get, sorted(machine.roles.keys() - {watch.node})))
             if role_states(job, node).get(watch.id.source, {}).get(watch.id.name, "down") != "down" and not node.leaving
         )
+
+    def _is_needed(self, job: str, node: str) -> bool:
+        """Whether a node's report matters. Of one that stands by, it tells which settings it has."""
+        serving = found.serving if (found := self.job(job)) and found.state == RUNNING else None
+        return (job, node) in self._table.watches or (serving is not None and node in serving.machines.roles)
+
+    def _loss_grace_s(self, watch: Watch, job: Job) -> float:
+        """Another member that names machines on this source may be about to go on with it."""
+        others = filter(None, map(self._nodes.get, {*job.roster} - {watch.node}))
+        namers = (node for node in others if watch.id.source in (node.profile.named_sources or ()))
+        return RESTART_GRACE_S if watch.id.name and any(node.profile.site == watch.site for node in namers) else 0.0
 
     def _follow_moves(self, job: Job) -> None:
         """Give each shared machine a row on its own node, and none on those that stand by."""
@@ -216,10 +227,12 @@ class MachineStates:
         if job.state == FAILED:
             return Condition("unwatched", f"the job {job.id} has failed", 0.0)
         if node is None or node.revoked:
-            return Condition("unwatched", f"{watch.node} has left the fleet", 0.0)
+            return Condition("unwatched", f"{watch.node} has left the fleet", self._loss_grace_s(watch, job))
         if watch.id.source not in (node.profile.sources or ()):
             remedy = "add it under `sources` in its agent.yaml"
-            return Condition("unwatched", f"{node.node} has no source {watch.id.source}; {remedy}", 0.0)
+            return Condition(
+                "unwatched", f"{node.node} has no source {watch.id.source}; {remedy}", self._loss_grace_s(watch, job)
+            )
         if node.drain and not (job.serving and node.node in job.serving.machines.handing_over):
             return Condition("unwatched", f"{node.node} is drained", 0.0)
         if not (node.online and self.is_connected) or node.awaits_heartbeat:

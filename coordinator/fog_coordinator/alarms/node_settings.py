@@ -87,7 +87,10 @@ class NodeSettings:
             name = watch.machine
             sensitivity = self._table.sensitivity(name)
             is_closed: dict[str, bool] = {}
+            witnesses: set[str] = set()
             for record in self._records.latest(name, watch.model):
+                if record.kind == "anomaly" and record.ended_at is None and machine_id in shared:
+                    witnesses.update(part.node for part in record.parts if part.ended_at is None)
                 if record.may_recur(time):
                     is_over = record.verdict is not None and not (
                         record.effect == "pending" and record.awaits_refit(time)
@@ -102,6 +105,7 @@ class NodeSettings:
                 self._table.silenced_until(name, watch.site, time) or 0.0,
                 tuple(key for key in is_closed if is_closed[key]),
                 learning.period if learning else None,
+                bool(witnesses) and node not in witnesses,
             )
         changed = tuple(machines[each] for each in sorted(machines) if machines[each] != MachineSettings(each))
         thresholds = self.learned_thresholds(entry.job) if entry is not None else {}

@@ -187,6 +187,9 @@ class AlarmRecords:
         witness: Witness | None = None,
     ) -> None:
         """Take a report of an episode, which may be a repetition or overtaken. No time of it may lie after `time`."""
+        is_news = (node, episode.key) not in self._by_episode
+        if is_news and episode.kind == "unwatched" and witness and not witness.has_machine:
+            return  # such as from a node that was cut off from its sources too, while another one watched
         causes = tuple(printable(cause) for cause in episode.causes)
         new = AlarmRecord(
             kind=episode.kind,
@@ -209,6 +212,8 @@ class AlarmRecords:
             part = next(part for part in record.parts if (part.node, part.key) == (node, episode.key))
             if episode.revision <= part.revision:
                 return
+            if witness and record.ended_at is None and part.ended_at is not None:  # the machine is back, still in alarm
+                part.count = max(part.count, min(part.count + 1, episode.count))
             if (began_at := _news_since_closing(record, part, episode)) is not None:
                 new.started_at = min(began_at, time)
                 self.end(record, new.started_at)

@@ -239,6 +239,9 @@ def _with_alarms(condition: Condition, records: Iterable[AlarmRecord], time: flo
     """A machine is not normal in a pause of its alarm, such as a clogged pump that rests."""
     for record in records:
         if record.is_from_model and record.is_open and record.may_recur(time):
+            if condition.state == "partial" and record.ended_at is None:
+                reason = f"it is partly watched, so alarm {record.number} goes on until its long window has filled"
+                return condition._replace(reason=reason)
             if condition.state in ("normal", "unlearned", "partial", "watched"):
                 return condition._replace(state="unsettled", reason=f"alarm {record.number} has paused, and may recur")
         elif record.kind == "unwatched" and record.ended_at is None and condition.state in ("unwatched", "starting"):

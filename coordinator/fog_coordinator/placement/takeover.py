@@ -19,7 +19,7 @@ FIRST_PATIENCE_S, MAX_PATIENCE_S = 3.0, 120.0
 """How long another node must have got answers while the machine's own gets none. It doubles with each such move."""
 CALM_S: Final = 600.0
 """After so long without such a move, the patience is the first again."""
-AWAY, TOO_SLOW, GETS_NOTHING = "is away", "is too slow", "gets nothing"
+AWAY, TOO_SLOW, GETS_NOTHING = "is away or leaving", "is too slow", "gets nothing"
 """The reasons for a move, worded to follow the old node's name."""
 
 

@@ -102,7 +102,7 @@ class FirstModel:
         if not (
             report := self._order("start", watch.recording, names, pause_s, source=watch.source, duration_s=duration_s)
         ):
-            return "" if progress.line else f"begins to record {watch.source} on {format_list(names, 3)}"
+            return "" if progress.line else f"begins to record {watch.source}"
         datasets = {
             each.node: each.datasets[0] for each in report.nodes if each.datasets and each.datasets[0].recordings
         }
@@ -120,9 +120,8 @@ class FirstModel:
             self._table.save(watch)
         elif datasets and all(each.recordings[-1].state != "recording" for each in datasets.values()):
             return self._retry(next(iter(progress.problems.values()), ""))
-        return (
-            f"records {watch.source} on {format_list(names, 3)}, and has {min(best, 1):.0%} of what a first model needs"
-        )
+        recorders = format_list(sorted(datasets) or names, 3)
+        return f"records {watch.source} on {recorders}, and has {min(best, 1):.0%} of what a first model needs"
 
     def _share(self, dataset: RecordedDataset) -> float:
         recording = dataset.recordings[-1]

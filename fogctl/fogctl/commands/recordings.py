@@ -66,7 +66,7 @@ def record(
 ) -> None:
     """Record a camera or a sensor into a data set, on each node that has it. The data stays on the node.
 
-    The node's policy must allow it. See `fogctl docs record`.
+    A named machine is recorded on only one node. The node's policy must allow it. See `fogctl docs record`.
     """
     if class_name is not None and (problem := class_name_problem(class_name)):
         raise ConfigError(f"--class: {problem}")

@@ -50,7 +50,9 @@ def status(session: Session) -> None:
     if others := [model for model in models if all(model.model != each.model for each in watches)]:
         lines += ["Served models:", *(line for model in others for line in _indented(model.text, "  "))]
     if alone:
-        lines += _indented(f"No second node can take over {format_list(alone, MAX_ITEMS_SHOWN)}; see `fogctl docs takeover`")
+        lines += _indented(
+            f"No second node can take over {format_list(alone, MAX_ITEMS_SHOWN)}; see `fogctl docs takeover`"
+        )
     if other_jobs:
         texts = [f"{job.job}: {job.line}" for job in other_jobs[:MAX_JOBS_SHOWN]]
         if hidden := len(other_jobs[MAX_JOBS_SHOWN:]):

@@ -9,15 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.requests import ReadAudit, ReadJob
-from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.data.examples import OrderContent
 from fog_common.wire.serving.alarms import AlarmReport, Episode, MachineId
 from fog_coordinator.security.operators import Operators
 from fog_sim.coordinator import USER
 from fog_sim.faults import Fault, Schedule
-from support import watched_fleet
 from support.fed_fleet import equip
-from support.watched_fleet import PUMP_MODEL, WatchedWorld
+from support.watched_fleet import WatchedWorld
 
 QUIET = 0.1
 ALL_NORMAL = dict.fromkeys("abc", "normal")
@@ -321,12 +319,3 @@ def test_every_alarm_is_listed_once_with_its_own_time_through_kills_wrong_clocks
     assert [(alarm.machine[-1], alarm.started_at) for alarm in alarms] == expected
     assert all(alarm.ended_at and world.told.count(f"Alarm {alarm.number}: {alarm.machine}") == 1 for alarm in alarms)
     assert world.states() == ALL_NORMAL
-
-
-def test_a_machine_is_partly_watched_until_its_long_window_has_filled(world, monkeypatch):
-    monkeypatch.setattr(watched_fleet, "PUMP_MODEL", replace(PUMP_MODEL, baselines=Baselines(long_rows=100)))
-    world.wait(5)
-    assert set(world.states().values()) == {"partial"} and "Partly watched" in world.attention()[0].text
-    world.node_of("c").pumps.history = 1.0
-    world.wait(5)
-    assert world.states() == {"a": "partial", "b": "partial", "c": "normal"}

@@ -102,6 +102,54 @@ def test_a_closed_alarm_that_goes_on_after_a_move_is_not_told_again_but_a_much_l
     assert [alarm.open for alarm in world.alarms() if alarm.kind == "anomaly"] == [False, True]
 
 
+def test_an_alarm_goes_on_in_record_and_events_until_the_new_nodes_long_window_has_filled(world):
+    victim = world.holders()["a"]
+    world.plant["a"] = 5.0
+    world.wait(20)
+    for name in {*NODES} - {victim}:
+        world.watching[name].pumps.is_partial = True
+    world.inject_fault("power_loss", victim, 1000)
+    world.plant["a"] = QUIET  # the short window sees nothing
+    world.wait(100)
+    pumps = world.watching[world.holders()["a"]].pumps
+    assert pumps.events["a"].items() >= {"partial": True, "anomaly": True}.items()
+    assert sum(each["anomaly"] for each in pumps.events.values()) == 1
+    assert {*world.states().values()} == {"partial"} and "alarm 1 goes on" in world.machines()["a"].reason
+    pumps.is_partial = False
+    world.wait(40)
+    assert not pumps.events["a"]["anomaly"] and [bool(alarm.ended_at) for alarm in world.alarms()] == [True]
+
+
+def test_an_alarm_stays_in_its_deadband_and_counts_once_when_its_machine_moves_away_and_back(world):
+    first = world.holders()["a"]
+    world.plant["a"] = 5.0
+    world.wait(20)
+    world.plant["a"] = 0.8
+    for drained in ({first}, {*NODES} - {first}):
+        world.inject(Schedule([Fault(0, "drain", name, 60) for name in sorted(drained)]))
+        world.wait(1000)
+        assert world.states()["a"] == "alarm"
+    assert [(each.node, each.count, each.ended_at) for each in world.alarms()] == [(first, 1, None)]
+
+
+def test_a_node_that_has_lost_all_its_links_raises_no_alarm_for_machines_that_others_have_watched(world):
+    victim = world.holders()["a"]
+    world.watching[victim].pumps.out_of_reach = {*world.plant}
+    world.inject_fault("black_hole", victim, 100)
+    world.wait(96)
+    world.watching[victim].pumps.out_of_reach = set()
+    world.wait(100)
+    assert not world.alarms()
+
+
+def test_the_last_node_that_names_the_machines_goes_on_without_an_alarm(world):
+    for name in NODES[:2]:
+        world.nodes[name].profile = replace(world.nodes[name].profile, named_sources={}, sources={})
+        world.inject_fault("kill_agent", name, 3)
+        world.wait(100)
+    assert {*world.holders().values()} == {NODES[2]} and not world.alarms()
+
+
 def test_two_nodes_that_watch_for_a_while_give_one_record_and_one_message(world):
     victim = world.holders()["a"]
     world.inject_fault("cut", victim, 200)

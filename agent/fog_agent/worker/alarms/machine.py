@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from fog_agent.shared.lesson_store import Entry, StoredMachine
 from fog_agent.sources.base import Example, MachineHealth
-from fog_agent.worker.alarms.observations import Finding, Observer, has_long_window
+from fog_agent.worker.alarms.observations import Finding, Observer
 from fog_agent.worker.alarms.sampling import EpisodeSampler, is_sampled
 from fog_agent.worker.alarms.traces import Point, Trace
 from fog_agent.worker.events.changes import ChangeFilter
@@ -155,7 +155,7 @@ class WatchedMachine:
         self._signal: bool | None = None
         self._score: float | None = None
         self._is_learned = True
-        self._lacks_long_window = False
+        self._is_partial = False
         self._version = 0
         self._observer: Observer | None = None
         self._answers_per_span = 0.0
@@ -171,7 +171,7 @@ class WatchedMachine:
         self._run_length += 1
         self.answered_at, self._version = at, answer.version
         self._is_learned = not observer.signature.baselines or answer.fields.get("learned") is not False
-        self._lacks_long_window = bool(self._learned.long_rows) and not has_long_window(example)
+        self._is_partial = example.is_partial
         finding = observer.finding(answer)
         self._score = None if finding is None else finding.ratio
         if self._rules.keeps_evidence and (observer.names or self._score is not None):
@@ -288,7 +288,7 @@ class WatchedMachine:
             return "unsettled"
         if not self._is_learned:
             return "unlearned"
-        if self._lacks_long_window:
+        if self._is_partial:
             return "partial"
         return "watched" if self._signal is None or at > self.answered_at + max(STALE_S, self._span_s) else "normal"
 

@@ -13,7 +13,7 @@ from fog_agent.worker.alarms.traces import Point
 from fog_agent.worker.events.messages import Answer, object_counts
 from fog_agent.worker.http.label_page import render_inputs
 from fog_agent.worker.labelling.examples import small_jpeg
-from fog_common.wire.data.baselines import HISTORY_INPUT, MAX_QUANTITIES
+from fog_common.wire.data.baselines import MAX_QUANTITIES
 from fog_common.wire.data.evidence import EvidencePhoto
 from fog_common.wire.serving.alarms import MAX_CAUSES, MAX_SCORE, EpisodeKind
 from fog_common.wire.serving.deployment import UNKNOWN_CLASS, Signature
@@ -31,11 +31,6 @@ class Finding(NamedTuple):
     is_bad: bool
     ratio: float | None = None
     causes: tuple[str, ...] = ()
-
-
-def has_long_window(example: Example) -> bool:
-    histories = (np.frombuffer(tensor.data) for tensor in example.inputs if tensor.name == HISTORY_INPUT)
-    return not all(np.isnan(history).all() for history in histories)
 
 
 class Observer:

@@ -283,7 +283,9 @@ class AlarmService:
             rules = self._rules[name]
             feed.sensitivity.learned_thresholds = settings.thresholds
             feed.sensitivity.by_series = {
-                series: SeriesSettings(each.threshold, each.hold_s, each.silenced_until - ahead_s, bool(each.learning))
+                series: SeriesSettings(
+                    each.threshold, each.hold_s, each.silenced_until - ahead_s, bool(each.learning), each.is_in_alarm
+                )
                 for each in settings.machines
                 if rules.machine_id(series := rules.series_of(each.machine)) == each.machine
             }

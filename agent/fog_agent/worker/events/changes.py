@@ -36,7 +36,7 @@ UNSETTLED_HOLDS: Final = 2.0
 """A series is unsettled once its answers have contradicted the last event for this many hold times."""
 DOUBT_DECAY: Final = 0.25
 """How much of the doubt an agreeing answer takes back. So doubt grows if over a fifth of the answers disagree."""
-_DETAILS: Final = frozenset(("file", "series", "warning", "omitted", "silenced", "provisional"))
+_DETAILS: Final = frozenset(("file", "series", "warning", "omitted", "silenced", "provisional", "partial"))
 
 
 def verdict(answer: Answer) -> bool | str | None:

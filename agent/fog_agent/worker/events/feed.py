@@ -389,7 +389,10 @@ class Feed:
                 own = [(example, answer) for example, answer in believed if not self._is_muted(answer)]
                 if self.on_answers is not None and own:
                     self.on_answers([example for example, _ in own], [answer for _, answer in own], signature)
-                answers += [answer for _, answer in believed]
+                for example, answer in believed:
+                    if example.is_partial:  # only now, so that the node's own alarms follow what it has really seen
+                        self.sensitivity.mark_partial(answer)
+                    answers.append(answer)
         return answers
 
     def _is_muted(self, answer: Answer) -> bool:

@@ -19,6 +19,7 @@ class SeriesSettings(NamedTuple):
     silenced_until: float = -inf
     """By `time.monotonic`."""
     is_learning: bool = False
+    is_in_alarm: bool = False
 
 
 DEFAULT_SETTINGS: Final = SeriesSettings()
@@ -49,6 +50,12 @@ class Sensitivity:
             return False
         return True
 
+    def mark_partial(self, answer: Answer) -> None:
+        """Without its long window, an answer must not tell the site that another node's alarm is over."""
+        answer.fields["partial"] = True
+        if self.by_series.get(answer.fields.get("series", ""), DEFAULT_SETTINGS).is_in_alarm:
+            answer.fields["anomaly"] = True
+
     def apply(self, answer: Answer, signature: Signature) -> None:
         """Change the answer's fields."""
         if (by_series := self.by_series) is not self._applied:
@@ -75,7 +82,7 @@ class Sensitivity:
             fields["anomaly"] = score is None or score > threshold
         if signature.baselines and signature.windows:
             self._follow_version(signature.baselines)
-            self._deadband.apply(series, fields)
+            self._deadband.apply(series, fields, settings.is_in_alarm)
             fields["cause"] = cause_text(fields["causes"][0]) if fields["anomaly"] and fields["causes"] else ""
 
     def _follow_version(self, new: Baselines) -> None:

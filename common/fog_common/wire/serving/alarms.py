@@ -123,6 +123,8 @@ class MachineSettings(Struct, frozen=True, omit_defaults=True):
     """The episodes that no recurrence may join."""
     learning: LearningPeriod | None = None
     """Until a served version has seen all of it."""
+    is_in_alarm: bool = False
+    """Whether an anomaly goes on that only other nodes have reported."""
 
 
 class WatchSettings(Struct, frozen=True, omit_defaults=True):

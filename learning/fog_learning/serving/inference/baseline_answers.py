@@ -106,10 +106,10 @@ class Deadband:
     def forget(self, series: str) -> None:
         self._in_alarm.pop(series, None)
 
-    def apply(self, series: str, answer: dict[str, Any]) -> None:
+    def apply(self, series: str, answer: dict[str, Any], has_begun_elsewhere: bool = False) -> None:
         """Take the next answer of a series, and change its field `anomaly`."""
-        if series in self._in_alarm:
-            del self._in_alarm[series]
+        if has_begun_elsewhere or series in self._in_alarm:
+            self.forget(series)
             answer["anomaly"] = answer["ratio"] is None or answer["ratio"] >= CLEAR_RATIO
         if answer["anomaly"]:
             self._in_alarm[series] = None

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+
+import pytest
+
 from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources import sensor_standby
 from fog_agent.sources.sensor_messages import Message
 from fog_agent.sources.sensor_standby import StandbyMessages
+from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.data.windows import Windowing
 from support.sensors import FakeSensor, signature_of
 
@@ -41,3 +46,11 @@ def test_a_flood_stays_within_the_bound_and_keeps_the_newest(monkeypatch):
         standby.keep(Message("hall/a/flow", b"%d" % number, False, number / 1000, 0.0))
     messages = standby.take("a", 1.0, 1.0)
     assert sum(each.size for each in messages) <= 10_000 and messages[-1].payload == b"999"
+
+
+@pytest.mark.parametrize(("long_rows", "stages"), [(0, [False]), (20, [True, False])])
+def test_examples_are_partial_until_the_long_window_has_filled(long_rows, stages):
+    sensor = FakeSensor(signature_of("flow", windows=Windowing(4, 2), baselines=Baselines(long_rows=long_rows)))
+    for number in range(40):
+        sensor.send("p/flow", number, after_s=1)
+    assert [key for key, _ in groupby(each.is_partial for each in sensor.examples)] == stages
