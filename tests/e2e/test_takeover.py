@@ -1,46 +1,95 @@
-"""Three real nodes name the same machines. `make bench-takeover` tells the long form of this story, and times it."""
+"""A standby coordinator on PostgreSQL takes over a sealed fleet. tests/cluster has the other faults, with RabbitMQ and
+S3.
+"""
 
-from __future__ import annotations
-
+import contextlib
 import signal
-from collections import Counter
 
 import pytest
-from bench.small_node import inputs
-from bench.small_node.fleet import running_site
-from bench.small_node.takeover import NODES, STEP_S, Hall
+from bench.cluster import engines, relay
+from bench.cluster.engines import wait_until
+from bench.cluster.faults import check_downloads, check_job_intact, job_file
+from bench.cluster.fleet import COORDINATORS, StandbyFleet
 
-from foglearn.demo.bad_network import Proxy
 from foglearn.fleet.broker import find_mosquitto
+from support import cli
 from support.broker import require_program
+from support.postgresql import ReplicatedDatabase, execute
+
+
+@contextlib.contextmanager
+def standby_fleet():
+    require_program("mosquitto", find_mosquitto())
+    require_program("postgresql", engines.find_postgres())
+    with engines.scratch_folder() as folder:
+        fleet = StandbyFleet(folder, 2)
+        with engines.running(fleet.database), fleet:
+            yield fleet
 
 
 @pytest.mark.slow
-@pytest.mark.cold_start
-def test_machines_move_after_a_kill_and_a_stop_with_their_alarm_and_without_a_gap(tmp_path):
+def test_the_standby_has_every_result_and_finishes_the_running_job_after_the_leader_is_killed():
+    with standby_fleet() as fleet, fleet.connect() as operator:
+        done = operator.submit(job_file(fleet, "done", 3, seed=1)).wait().result().digest
+        running = operator.submit(job_file(fleet, "running", 100_000))
+        wait_until(lambda: running.status().round, "a round")
+
+        fleet.kill(killed := fleet.leader)
+        wait_until(fleet.ping, "an answer from the standby")
+        taken_over_at = running.status().round
+        wait_until(lambda: running.status().round > taken_over_at, "a further round")
+        running.stop()
+        digest = check_job_intact(running, job_file(fleet, "running", len(running.history())), stopped=True)
+        check_downloads(fleet, {"done": done, "running": digest})
+
+        fleet.restore()
+        assert fleet.state(killed).startswith("standing by")
+
+
+@pytest.mark.slow
+def test_a_leader_without_the_broker_hands_over_to_the_standby_and_stands_by():
     require_program("mosquitto", find_mosquitto())
-    with Proxy() as proxy, running_site(NODES) as site:
-        hall = Hall(site, proxy, 6)
-        site.api.models.push(inputs.sensor_model(tmp_path, "pumps", hall.rows), "pumps")
-        for node in site.agents:
-            hall.start(node)
-        site.fogctl("serve", "pumps", "--source", "pumps", "--events", "plant")
-        holders = hall.wait_until_settled(6)
-        hall.scale("pump-1", 3.0)
-        (alarm,) = site.wait_for("alarm", lambda: hall.alarms_of("pump-1"))
+    require_program("postgresql", engines.find_postgres())
+    with engines.scratch_folder() as folder:
+        fleet = StandbyFleet(folder, 0)
+        with engines.running(fleet.database), fleet, relay.relays(fleet) as relays:
+            leader = fleet.leader
+            (standby,) = set(COORDINATORS) - {leader}
 
-        killed = holders["pump-1", "pumps"]
-        hall.take_over(killed, lambda: site.kill(killed))
-        assert all(node in (killed, hall.holders()[key]) for key, node in holders.items())
-        site.wait_for("second witness", lambda: site.api.alarms.show(alarm.number).node != killed)
+            relays[leader][0].cut()
 
-        stopped, since = hall.holders()["pump-1", "pumps"], len(site.messages)
-        site.wait_for("answers", lambda: len(site.messages) > since + 12)
-        hall.take_over(stopped, lambda: site.kill(stopped, signal.SIGTERM, 30))
-        (last,) = Counter(hall.holders().values())
-        site.wait_for("third witness", lambda: site.api.alarms.show(alarm.number).node == last)
-        assert hall.answer_gaps(since, ("pumps",))["pumps"] < 1.5 * STEP_S
-        assert [(each.number, each.count, each.ended_at) for each in hall.alarms_of("pump-1")] == [
-            (alarm.number, 1, None)
-        ]
-        assert not any(each.standby for each in site.api.alarms.machines())
+            wait_until(lambda: fleet.state(standby) == "ready\n" and fleet.ping(), "an answer from the standby")
+            wait_until(lambda: fleet.state(leader).startswith("standing by"), "the former leader standing by")
+            assert fleet.log(leader).count("gives up the lease") == 1
+            fleet.check_alive()
+
+
+@pytest.mark.slow
+def test_a_revocation_outlasts_a_failover_to_a_lagging_replica_and_doctor_reports_the_loss(capsys):
+    require_program("mosquitto", find_mosquitto())
+    require_program("postgresql", engines.find_postgres())
+
+    def fogctl(*words):
+        code, out, err = cli.run(capsys, *words, "--config", str(fleet.operator_file), "--timeout", "60")
+        assert code == 0, out + err
+        return " ".join(out.split())
+
+    with engines.scratch_folder() as folder:
+        fleet = StandbyFleet(folder, 1)
+        database = ReplicatedDatabase(folder, fleet.database)
+        fleet.database, fleet.engines, fleet.journal = database.primary, [], database.url
+        with engines.running(database.primary, database.replica), fleet:
+            with fleet.client() as client:
+                fleet.wait_for_nodes(client, 2, timeout_s=engines.TIMEOUT_S)
+            leader = fleet.leader
+            database.hold_back()
+            fogctl("node", "revoke", "agent-1")
+            database.primary.kill()
+            wait_until(lambda: execute(database.replica_url, "SELECT until < now() FROM lease"), "the lease's end")
+            database.promote()
+            wait_until(lambda: "the leader wrote all of it again" in fleet.log(leader), "the repair")
+
+            fleet.kill(leader, signal.SIGTERM)
+            wait_until(lambda: not fleet.ping().disk, "an answer from the standby")
+            assert "revoked" in fogctl("node", "show", "agent-1")
+            assert "warn journal: the journal's database had lost its last" in fogctl("doctor")
