@@ -73,16 +73,17 @@ class Hall:
         return self.site.wait_for("settled placement", settled)
 
     def take_over(self, victim: str, harm: Callable[[], object]) -> float:
-        """Return the seconds until other nodes have answered for all of the victim's machines."""
+        """Return the seconds until the status of each of the victim's machines has another node's answer."""
         lacking = {key for key, node in self.holders().items() if node == victim}
         began_at, since = time.monotonic(), len(self.site.messages)
         harm()
 
         def taken_at() -> float | None:
             first: dict[Key, float] = {}
-            for received_at, _, fields in self.site.messages[since:]:
-                if "answer_time" in fields and fields["node"] != victim:
-                    first.setdefault((fields.get("machine", ""), fields["model"]), received_at)
+            for received_at, topic, fields in self.site.messages[since:]:
+                # A source's status names one of its machines too, and may come first.
+                if topic.startswith("alarms/machines/") and "answer_time" in fields and fields["node"] != victim:
+                    first.setdefault((fields["machine"], fields["model"]), received_at)
             return max(first[key] for key in lacking) if lacking <= first.keys() else None
 
         return self.site.wait_for(f"takeover from {victim}", taken_at, 120) - began_at

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-from collections import Counter
 
 import pytest
 from bench.small_node import inputs
@@ -37,7 +36,8 @@ def test_machines_move_after_a_kill_and_a_stop_with_their_alarm_and_without_a_ga
         stopped, since = hall.holders()["pump-1", "pumps"], len(site.messages)
         site.wait_for("answers", lambda: len(site.messages) > since + 12)
         hall.take_over(stopped, lambda: site.kill(stopped, signal.SIGTERM, 30))
-        (last,) = Counter(hall.holders().values())
+        (last,) = {*site.agents} - {killed, stopped}
+        site.wait_for("all machines on the last node", lambda: hall.holders() == dict.fromkeys(holders, last))
         site.wait_for("third witness", lambda: site.api.alarms.show(alarm.number).node == last)
         assert hall.answer_gaps(since, ("pumps",))["pumps"] < 1.5 * STEP_S
         assert [(each.number, each.count, each.ended_at) for each in hall.alarms_of("pump-1")] == [
