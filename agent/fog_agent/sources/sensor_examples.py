@@ -235,6 +235,8 @@ class ExampleMaker:
                 f"the model needs {self.describe_needs(unmatched)}, but the readings have {few_names(self._reader.names)}; "
                 "add the missing topics to the source's `topic` in agent.yaml, or map other names with `names`"
             )
+        if not (unmatched or self._watches):  # it has handed its machines over
+            return "waiting for the next reading"
         if not self._optional.issuperset(unmatched) or not self._watches:
             return (
                 f"the model needs {few_names(unmatched)}, but the readings have {few_names(self._reader.names)}; "

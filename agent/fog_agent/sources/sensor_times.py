@@ -88,7 +88,7 @@ class Rhythm:
         self._steady_since = 0.0
         self._was_steady = False
         self._last_pause_s = 0.0
-        self._even_pauses = 0
+        self.even_pauses = 0
         """How many pauses in a row were about as long as the one before."""
 
     def record(self, now: float) -> None:
@@ -96,7 +96,7 @@ class Rhythm:
         shorter_s = min(pause_s, self._last_pause_s)
         jitter_s = min(max(shorter_s / 2, _MIN_JITTER_S), _MAX_JITTER_S) + _JITTER_SHARE * shorter_s
         is_even = abs(pause_s - self._last_pause_s) <= jitter_s
-        self._even_pauses = self._even_pauses + 1 if is_even else 0
+        self.even_pauses = self.even_pauses + 1 if is_even else 0
         self._last_pause_s = pause_s
         if pause_s >= _MIN_PAUSE_S:
             if self.count:
@@ -110,18 +110,18 @@ class Rhythm:
         self.last_at = now
 
     def snapshot(self) -> tuple[int, float, int]:
-        return self.count, self.usual_pause_s, self._even_pauses
+        return self.count, self.usual_pause_s, self.even_pauses
 
     def resume(self, snapshot: tuple[int, float, int], now: float) -> None:
         """Go on as if there had been an arrival just now."""
-        self.count, pause_s, self._even_pauses = snapshot
+        self.count, pause_s, self.even_pauses = snapshot
         self._pauses.extend([pause_s] * 2)
         self.last_at = self._steady_since = now
 
     @property
     def is_regular(self) -> bool:
         """Whether the latest arrivals have followed a timer."""
-        return self._even_pauses >= _REGULAR_PAUSES
+        return self.even_pauses >= _REGULAR_PAUSES
 
     @property
     def usual_pause_s(self) -> float:

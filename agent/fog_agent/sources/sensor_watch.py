@@ -26,6 +26,8 @@ SLACK_S: Final = 5.0
 """How much later than expected an input may be made before the source counts as silent."""
 QUIET_PAUSES: Final = 10
 """A quantity is quiet after this many of its usual pauses, once it has had as many readings."""
+OVERDUE_PAUSES: Final = 3
+"""A machine that reports on a timer gets no answers once it has been quiet for this many of its pauses."""
 BACKLOG_PAUSES: Final = 3
 """Old readings are a backlog if a live one follows within this many usual pauses. Otherwise the clock was set back."""
 
@@ -38,6 +40,11 @@ class _Quantity:
     repeats: int = 0
     """How often it has sent the same value twice, which a sensor that reports only changes does not."""
     is_quiet: bool = False
+
+    @property
+    def may_have_stopped(self) -> bool:
+        """A machine that has stopped has no change to report, and the model must see that."""
+        return self.value == 0 and self.repeats < QUIET_PAUSES
 
 
 class MachineWatch:
@@ -165,6 +172,8 @@ class MachineWatch:
             return []
         self._check_quantities(now)
         made = self._series.advance(self._settled_time(now), now)
+        if made and self._is_overdue(now):
+            return []
         return self._believed(made, now if self._windowing else self.readings.last_at)
 
     def due_at(self, now: float) -> float:
@@ -294,6 +303,17 @@ class MachineWatch:
             self.restart()  # its rows hold a value that was not measured
         self._dead_reason = reason
 
+    def _is_overdue(self, now: float) -> bool:
+        """Whether it will soon count as dead. Its held values would look like a fault, or like health, until then."""
+        quiet_s, windowing = now - self.readings.last_at, self._windowing
+        if windowing is None or quiet_s <= OVERDUE_PAUSES * self.readings.usual_pause_s:
+            return False
+        quantities = self._quantities.values()
+        return not any(each.may_have_stopped for each in quantities) and any(
+            each.rhythm.even_pauses >= QUIET_PAUSES and self._is_dead(each, 0.0 if windowing.gap else inf)
+            for each in quantities
+        )
+
     def _is_dead(self, quantity: _Quantity, quiet_s: float) -> bool:
         """Whether a quiet quantity has stopped, rather than having no change to report.
 
@@ -305,8 +325,8 @@ class MachineWatch:
         repeats_values = quantity.repeats >= QUIET_PAUSES
         if has_timer and repeats_values:
             return True
-        if quantity.value == 0 and not repeats_values:
-            return False  # a machine that has stopped has no change to report, and the model must see that
+        if quantity.may_have_stopped:
+            return False
         allowed_s = self._windowing.longest_silence if self._windowing and self._windowing.resampled else 0.0
         return (has_timer or repeats_values) and quiet_s > allowed_s
 

@@ -166,6 +166,37 @@ def test_a_machine_that_stops_and_reports_only_changes_is_not_taken_for_a_dead_s
     assert (sensor.status, sensor.faults) == ("live", {"quiet_quantity": 1})
 
 
+@pytest.mark.parametrize("in_one_message", [False, True])
+@pytest.mark.parametrize(("readings", "has_repeats"), [(20, True), (100, False)])
+def test_a_sensor_on_a_timer_that_falls_silent_gives_no_flat_window(readings, has_repeats, in_one_message):
+    rng = random.Random(0)
+    sensor = FakeSensor(signature_of("a", "b", windows=replace(RESAMPLED, length=6)))
+    for _ in range(readings):
+        values = {"a": rng.random(), "b": 1 if has_repeats else rng.random()}
+        sensor.wait(1)
+        for message in [("p", values)] if in_one_message else [(f"p/{name}", values[name]) for name in values]:
+            sensor.send(*message)
+    sensor.wait(20)
+    assert sensor.status == "silent"
+    assert min(len(set(a)) for a, _ in sensor.inputs) >= 3
+
+
+@pytest.mark.parametrize(("last_value", "gap"), [(0, 0.0), (7, 600.0)])
+def test_the_model_sees_a_standstill_of_a_sensor_that_has_changed_steadily(last_value, gap):
+    sensor = FakeSensor(signature_of("a", windows=replace(RESAMPLED, length=6, gap=gap)))
+    for value in [*range(100, 200), last_value]:
+        sensor.send("p/a", value, after_s=1)
+    sensor.wait(9)
+    assert sensor.inputs[-1] == [[last_value] * 6]
+
+
+def test_a_source_that_has_handed_its_machine_over_misses_no_quantity():
+    sensor = FakeSensor(signature_of("a", "b", windows=RESAMPLED))
+    send_rows(sensor, range(5))
+    sensor.state.forget({""})
+    assert sensor.problem == "waiting for the next reading"
+
+
 def test_a_device_that_sends_all_values_on_any_change_may_be_steady_for_the_gap():
     rng = random.Random(0)
     sensor = FakeSensor(signature_of("a", "b", windows=replace(RESAMPLED, gap=600.0)))
