@@ -82,14 +82,16 @@ class ShapedFleet:
         self.api = Fleet(self.client, contextlib.ExitStack())
         self.wait("the cloud node", lambda: self.is_online("cloud-1"))
 
-    def add_node(self, node: str, link: Link, config: Mapping[str, Any] | None = None, tier: str = "edge") -> Shaper:
+    def add_node(
+        self, node: str, link: Link, config: Mapping[str, Any] | None = None, tier: str = "edge", site: str = ""
+    ) -> Shaper:
         """Enrol and start a node, wait until it has probed the speed of its link, and return that link's shaper.
 
-        `config` holds further keys of the agent's configuration. The node is alone at its site (its local network), and
+        `config` holds further keys of the agent's configuration. By default the node is alone at its site. It
         may not hold replicas of other nodes' checkpoints, so its link carries only its own part of a round.
         """
         shaper = self._add_shaper(node, link)
-        answer = self.fogctl("enroll", node, f"--tier={tier}", f"--site={node}", "--json")
+        answer = self.fogctl("enroll", node, f"--tier={tier}", f"--site={site or node}", "--json")
         enrolment_line = json.loads(answer)["data"]["lines"][0]["line"]
         self.deployment.run(
             f"join-{node}",

@@ -30,7 +30,7 @@ KEPT_FOLDER: Final = Path(__file__).parents[2] / "build" / "small-node"
 """Keeps the clips and the photo models, which take minutes to make. Delete it to make them anew."""
 CLIP_S: Final = 30
 CLIP_FPS: Final = 12.5
-_BUSY_CLIP, _OTHER_CLIP = "videos/car-detection.mp4", "videos/bottle-detection.mp4"
+BUSY_CLIP, OTHER_CLIP = "videos/car-detection.mp4", "videos/bottle-detection.mp4"
 
 
 @cache
@@ -51,6 +51,26 @@ def normal_runs(count: int) -> list[Rows]:
     cases = pd.read_parquet(path).query("trains").drop(columns=["trains", "fault", "time"]).groupby("case")
     runs = [rows.drop(columns="case").astype(float).round(5).to_dict("records") for _, rows in cases]
     return [runs[number % len(runs)] for number in range(count)]
+
+
+def whole_runs(count: int) -> list[tuple[Rows, list[bool]]]:
+    """Return SKAB's runs of a pump, and which of their rows are faulty. At least the first 400 are healthy."""
+    if (path := _real("faults/pump.parquet")) is None:
+        runs = [made_up_run(seed) for seed in range(count)]
+        faults = [[{name: 1.5 * value for name, value in row.items()} for row in rows] for rows in runs]
+        return [
+            (rows + fault, [False] * len(rows) + [True] * len(fault)) for rows, fault in zip(runs, faults, strict=True)
+        ]
+    import pandas as pd
+
+    cases = [rows for _, rows in pd.read_parquet(path).groupby("case")][:count]
+    return [
+        (
+            rows.drop(columns=["case", "trains", "fault", "time"]).astype(float).round(5).to_dict("records"),
+            list(rows.fault == 1),
+        )
+        for rows in cases
+    ]
 
 
 def made_up_run(seed: int) -> Rows:
@@ -79,11 +99,11 @@ def clip(scene: str) -> Path:
     """Return the clip `busy`, or `still`, which is one frame of it with a sensor's noise."""
     from bench.sources.camera_stand_in import write_clip
 
-    if scene == "busy" and (real := _real(_BUSY_CLIP)):
+    if scene == "busy" and (real := _real(BUSY_CLIP)):
         return real
     path = _kept_folder() / f"{scene}.mp4"
     if not path.exists():
-        frames = _frames(_BUSY_CLIP)
+        frames = frames_of(BUSY_CLIP)
         if scene == "still":
             picture, rng = next(frames), np.random.default_rng(0)
             noises = (rng.normal(0, 3, (*picture.shape[:2], 1)) for _ in range(48))
@@ -98,9 +118,9 @@ def photo_model(number: int) -> Path:
     path = _kept_folder() / f"scenes-{number}.safetensors"
     if not path.exists():
         with tempfile.TemporaryDirectory() as folder:
-            for name in (_BUSY_CLIP, _OTHER_CLIP):
+            for name in (BUSY_CLIP, OTHER_CLIP):
                 (class_folder := Path(folder, path.stem, Path(name).stem)).mkdir(parents=True)
-                for index, frame in enumerate(islice(_frames(name), 7 * number, 360, 24)):
+                for index, frame in enumerate(islice(frames_of(name), 7 * number, 360, 24)):
                     Image.fromarray(frame).save(class_folder / f"{index}.jpg")
             _train(Path(folder, path.stem), path.parent)
     return path
@@ -121,12 +141,12 @@ def _train(data: Path, folder: Path, task: str = "") -> Path:
 
 
 def _kept_folder() -> Path:
-    folder = KEPT_FOLDER / ("real" if _real(_BUSY_CLIP) else "made-up")
+    folder = KEPT_FOLDER / ("real" if _real(BUSY_CLIP) else "made-up")
     folder.mkdir(parents=True, exist_ok=True)
     return folder
 
 
-def _frames(name: str) -> Iterator[NDArray[Any]]:
+def frames_of(name: str) -> Iterator[NDArray[Any]]:
     import av
 
     if (path := _real(name)) is None:

@@ -1,6 +1,7 @@
-"""Run a fleet with cameras, sensors, a retraining loop and short jobs, while processes are killed and links fail.
+"""Run a fleet with watched machines, verdicts, a retraining loop and short jobs, while processes are killed and links fail.
 
-The exit code is 1 if an event or a round was lost, or if something has grown. Ctrl-C ends the run early, with a verdict.
+The exit code is 1 if an event, an alarm, a verdict or a round was lost, if an alarm or a verdict was doubled, or if
+something has grown. Ctrl-C ends the run early. The pumps and the clips are real where $FOGLEARN_DATA has them.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from bench.links.fleet import ROOT
 from bench.peers import network
 from bench.soak.records import RECORDS_FILE, STOP_FILE, log, read_records
 from bench.soak.verdict import format_verdict, judge
+from bench.sources.camera_stand_in import find_mediamtx
 
 
 def parser() -> argparse.ArgumentParser:
@@ -66,6 +68,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         has_tun = os.access("/dev/net/tun", os.R_OK | os.W_OK)
         if refusal := network.unsupported_reason() if has_tun else "no access to /dev/net/tun":
             parser().error(f"cannot make the links ({refusal}): this needs util-linux and iproute2, and perhaps root")
+        if find_mediamtx() is None:
+            parser().error("mediamtx is missing; run `make soak`, or set FOGLEARN_MEDIAMTX")
         folder.mkdir(parents=True)
         log(f"the records and logs are in {folder}")
         run_in_namespaces(folder, options.minutes, options.seed)

@@ -27,6 +27,8 @@ NODE_FAULTS: Final = (
     ("outage", STEADY_NODE),
     ("outage", KILLED_NODE),
     ("kill in an outage", KILLED_NODE),
+    ("LAN outage", STEADY_NODE),
+    ("LAN outage", KILLED_NODE),
 )
 SERVER_FAULTS: Final = (("kill", "coordinator"), ("kill", "broker"), ("kill", CLOUD_NODE)) * 2
 """These come only in the first half of a run, so that a leak in these processes can show in the second."""
@@ -80,12 +82,13 @@ class Faults:
             self._kill_workers(target, serving_too=kind == "kill workers")
         else:
             started_at, during_training = time.time(), self._operator.is_training
-            self._fleet.set_link(target, is_up=False)
+            name, switch = (kind, self._fleet.set_lan) if kind == "LAN outage" else ("outage", self._fleet.set_link)
+            switch(target, is_up=False)
             self._wait(self._rng.uniform(*OUTAGE_S))
             if kind == "kill in an outage":
                 self._kill_daemon(target)
-            self._fleet.set_link(target, is_up=True)
-            self._recorder.add(Fault(started_at, time.time(), "outage", target, False, during_training))
+            switch(target, is_up=True)
+            self._recorder.add(Fault(started_at, time.time(), name, target, False, during_training))
 
     def _kill_daemon(self, name: str) -> None:
         killed_at, during_training = time.time(), self._operator.is_training
@@ -99,7 +102,7 @@ class Faults:
     def _kill_workers(self, node: str, *, serving_too: bool) -> None:
         serving, victims = self._fleet.workers(node)
         if serving_too:
-            victims += serving.values()
+            victims += serving
         killed_at = time.time()
         for worker in victims:
             with contextlib.suppress(psutil.NoSuchProcess):

@@ -6,7 +6,7 @@ import time
 from typing import Any, Final
 
 from bench.links.fleet import START_TIMEOUT_S
-from bench.soak.fleet import LINKS, PHOTO_MODEL, SENSOR_MODEL, SoakFleet
+from bench.soak.fleet import LINKS, PHOTO_MODEL, PUMPS_MODEL, SENSOR_MODEL, SoakFleet
 from bench.soak.records import Cycle, Job, Problem, Recorder
 from bench.soak.site import CLASSES, PHOTO_SIZE, WINDOW_STEP_S
 from fog_common.wire.api.jobs import JobSummary
@@ -90,7 +90,10 @@ class Operator:
             self._recorder.add(Job(time.time(), _key(job), "submitted", job.rounds))
 
     def _record_jobs(self) -> None:
-        jobs = [job for job in self._fleet.client.ask(ListJobs()).jobs if job.serving is None]
+        # The watch gives up a refit whose node is away, so its jobs need not finish.
+        jobs = [
+            job for job in self._fleet.client.ask(ListJobs()).jobs if job.serving is None and job.name != PUMPS_MODEL
+        ]
         for job in jobs:
             self._see(job)
             if job.state in ENDED_STATES and _key(job) not in self._ended_jobs:

@@ -11,6 +11,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct
 
+from fog_common.wire.api.alarms import Alarm, Verdict
+
 RECORDS_FILE: Final = "records.jsonl"
 STOP_FILE: Final = "stop"
 """A run ends early once its folder has this file."""
@@ -49,6 +51,47 @@ class Live(Struct, frozen=True, tag=True):
     at: float
     node: str
     source: Source
+
+
+class Signal(Struct, frozen=True, tag=True):
+    """An event of a machine in the hall. `at` is the time in it."""
+
+    at: float
+    machine: str
+    node: str
+    is_alarm: bool
+
+
+class Watched(Struct, frozen=True, tag=True):
+    """A machine's live status has come from another node than before, or late, or was still awaited at the end."""
+
+    at: float
+    machine: str
+    is_takeover: bool
+    after_s: float
+
+
+class Answered(Struct, frozen=True, tag=True):
+    """A verdict that the coordinator has confirmed."""
+
+    at: float
+    alarm: int
+    verdict: Verdict
+
+
+class Listed(Struct, frozen=True, tag=True):
+    """An alarm of a model in the hall, as the coordinator has it at the end."""
+
+    at: float
+    alarm: Alarm
+
+
+class Taught(Struct, frozen=True, tag=True):
+    """A verdict in the version that is served at the end."""
+
+    at: float
+    alarm: int
+    effect: str
 
 
 class Fault(Struct, frozen=True, tag=True):
@@ -104,7 +147,22 @@ class Problem(Struct, frozen=True, tag=True):
     text: str
 
 
-Record = Phase | Input | Event | Live | Fault | Job | Cycle | Sample | Problem
+Record = (
+    Phase
+    | Input
+    | Event
+    | Live
+    | Signal
+    | Watched
+    | Answered
+    | Listed
+    | Taught
+    | Fault
+    | Job
+    | Cycle
+    | Sample
+    | Problem
+)
 
 
 class Recorder:
@@ -117,7 +175,7 @@ class Recorder:
     def add(self, record: Record) -> None:
         with self._lock:
             self._file.write(msgspec.json.encode(record) + b"\n")
-        if isinstance(record, Phase | Fault | Job | Cycle | Problem):
+        if isinstance(record, Phase | Answered | Fault | Job | Cycle | Problem):
             log(repr(record))
 
 

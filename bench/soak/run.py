@@ -17,11 +17,14 @@ from typing import Final
 from bench.soak.events import count_events
 from bench.soak.faults import Faults
 from bench.soak.fleet import LINKS, SoakFleet
+from bench.soak.hall import Hall
 from bench.soak.jobs import Operator
 from bench.soak.records import STOP_FILE, Phase, Problem, Recorder, log, read_records
 from bench.soak.sampler import Sampler
 from bench.soak.site import Site
 from bench.soak.subscriber import Subscriber
+from bench.soak.technician import Technician
+from bench.sources.camera_stand_in import find_mediamtx
 from fog_common.errors import FogError
 
 PHOTO_EVERY_S: Final = 1.0
@@ -29,7 +32,7 @@ LABELS_EVERY_S: Final = 10.0
 POLL_EVERY_S: Final = 2.0
 SAMPLE_EVERY_S: Final = 10.0
 CATCH_UP_S: Final = 240.0
-"""The longest wait at the end for the last events and jobs."""
+"""The longest wait at the end for the last events, jobs and verdicts."""
 
 
 def run(folder: Path, minutes: float, seed: int) -> None:
@@ -48,14 +51,19 @@ def run(folder: Path, minutes: float, seed: int) -> None:
     (folder / "fleet").mkdir()
     fleet = SoakFleet(folder / "fleet")
     sites = {node: Site(node, folder / node, seed, recorder) for node in LINKS}
+    hall = Hall(folder / "hall", str(find_mediamtx()))
+    repeat(hall.send_readings, 1.0)
     for node, site in sites.items():
-        fleet.add_sensing_node(node, folder / node)
+        fleet.add_sensing_node(node, folder / node, hall.sources, hall.photos)
         repeat(site.send_reading, 1.0, prepare=site.enter_network)
         log(f"{node} has joined")
     subscriber = Subscriber(sites, recorder)
     operator = Operator(fleet, recorder)
+    technician = Technician(fleet, hall, recorder)
     operator.set_up()
+    technician.set_up()
     fleet.wait("all sources to be live", lambda: len(subscriber.live_sources) == 2 * len(sites))
+    fleet.wait("all machines to be watched", lambda: len(subscriber.watchers) == len(hall.machines))
 
     recorder.add(Phase(time.time(), "started"))
     started_at = time.monotonic()
@@ -63,13 +71,20 @@ def run(folder: Path, minutes: float, seed: int) -> None:
     def is_over() -> bool:
         return time.monotonic() >= started_at + 60 * minutes or (folder / STOP_FILE).exists()
 
+    connection = threading.Lock()
+
+    def operate() -> None:
+        with connection:
+            operator.step()
+            technician.step()
+
     faults = Faults(fleet, operator, recorder, seed, is_over)
     sampler = Sampler(fleet, recorder)
     for site in sites.values():
         site.is_recording = True
         repeat(site.take_photo, PHOTO_EVERY_S, inputs_ended)
         repeat(site.send_labels, LABELS_EVERY_S, inputs_ended, site.enter_network)
-    repeat(operator.step, POLL_EVERY_S)
+    repeat(operate, POLL_EVERY_S)
     repeat(
         lambda: sampler.sample(is_quiet=not operator.has_open_job and time.monotonic() >= faults.quiet_from),
         SAMPLE_EVERY_S,
@@ -78,15 +93,20 @@ def run(folder: Path, minutes: float, seed: int) -> None:
     faults.run(halfway_at=started_at + 30 * minutes)
 
     inputs_ended.set()
-    operator.submits = False
+    operator.submits = technician.answers = False
     for site in sites.values():
         site.is_recording = False
     recorder.add(Phase(time.time(), "stopped"))
     deadline = time.monotonic() + CATCH_UP_S
     while time.monotonic() < deadline:
         time.sleep(10)
-        if not operator.has_open_job and not any(count.lost for count in count_events(read_records(folder))):
+        with connection:
+            is_busy = operator.has_open_job or technician.is_waiting()
+        if not is_busy and not any(count.lost for count in count_events(read_records(folder))):
             break
+    subscriber.record_silent_machines()
+    with connection:
+        technician.record_outcome()
     recorder.add(Phase(time.time(), "done"))
 
 

@@ -39,7 +39,7 @@ class Sampler:
         pids = {name: fleet.daemon(name).pid for name in DAEMONS}
         for node in LINKS:
             serving, _ = fleet.workers(node)
-            pids |= {f"{node} {source} worker": worker.pid for source, worker in serving.items()}
+            pids |= {f"{node} worker {number}": worker.pid for number, worker in enumerate(serving, 1)}
         for subject, pid in pids.items():
             with contextlib.suppress(psutil.Error):
                 counts = self._broker_counts if subject == "broker" else {}

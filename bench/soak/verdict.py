@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from bench.soak.alarms import AlarmCount, VerdictCount, count_alarms, count_verdicts
 from bench.soak.events import EventCount, count_events
 from bench.soak.growth import MIN_LIFE_S, Trend, find_trends
 from bench.soak.records import Cycle, Fault, Job, Phase, Problem, Record, Sample
@@ -16,6 +17,8 @@ from fog_common.wire.api.states import FINISHED
 
 MAX_STANDSTILL_S: Final = 1200.0
 """The longest time in which no job finishes, or in which the gate decides on no cycle."""
+MAX_UNWATCHED_S: Final = 60.0
+"""A takeover may take 30 seconds plus a window, and a status comes every 10."""
 DECIDED_PHASES: Final = ("promoted", "rejected")
 
 
@@ -29,6 +32,8 @@ class Verdict(Struct, frozen=True):
     faults: dict[str, int]
     faults_during_training: int
     events: list[EventCount]
+    alarms: AlarmCount
+    verdicts: VerdictCount
     jobs: int
     rounds: int
     partial_rounds: int
@@ -45,6 +50,7 @@ def judge(records: Sequence[Record]) -> Verdict:
     jobs = list({record.job: record for record in records if isinstance(record, Job)}.values())
     cycles = [record for record in records if isinstance(record, Cycle)]
     events = count_events(records)
+    alarms, verdicts = count_alarms(records), count_verdicts(records)
     trends = find_trends(records)
 
     failures = [] if "done" in phases else ["the run has not come to its end"]
@@ -54,6 +60,7 @@ def judge(records: Sequence[Record]) -> Verdict:
         for count in events
         if count.lost
     ]
+    failures += _alarm_failures(alarms, verdicts)
     failures += _job_failures(jobs)
     progress = {
         "no job has finished": [job.at for job in jobs if job.state == FINISHED],
@@ -75,12 +82,29 @@ def judge(records: Sequence[Record]) -> Verdict:
         faults=dict(sorted(Counter(f"{fault.kind} {fault.target}" for fault in faults).items())),
         faults_during_training=sum(fault.during_training for fault in faults),
         events=events,
+        alarms=alarms,
+        verdicts=verdicts,
         jobs=len(jobs),
         rounds=sum(len(job.closed_rounds) for job in jobs),
         partial_rounds=sum(job.partial_rounds for job in jobs),
         cycles=dict(Counter(cycle.phase for cycle in cycles)),
         trends=trends,
     )
+
+
+def _alarm_failures(alarms: AlarmCount, verdicts: VerdictCount) -> Iterator[str]:
+    for text, cases in {
+        "these onsets have no alarm": alarms.lost,
+        "these alarms repeat another": alarms.doubled,
+        "the verdicts on these alarms are lost": verdicts.lost,
+        "the verdicts on these alarms count twice": verdicts.doubled,
+    }.items():
+        if cases:
+            yield f"{text}: {', '.join(map(str, cases))}"
+    if alarms.max_unwatched_s > MAX_UNWATCHED_S:
+        yield f"a machine was not watched for {alarms.max_unwatched_s:.0f} s"
+    if not (alarms.alarms and verdicts.effects and alarms.takeovers):
+        yield "the run has lacked an alarm, a verdict or a takeover"
 
 
 def _job_failures(jobs: Sequence[Job]) -> Iterator[str]:
@@ -100,11 +124,15 @@ def _mean_cores(records: Sequence[Record]) -> float:
 
 def format_verdict(verdict: Verdict) -> str:
     """Return the verdict as Markdown. Of the trends it shows the memory, and whatever is not level."""
+    alarms, verdicts = verdict.alarms, verdict.verdicts
     lines = [
         f"{verdict.minutes:.0f} minutes, at {verdict.cores:.2f} cores",
         f"faults: {_counts(verdict.faults)}; {verdict.faults_during_training} began while a job was training",
         f"jobs: {verdict.jobs}, with {verdict.rounds} rounds, of which {verdict.partial_rounds} lacked a node",
         f"cycles: {_counts(verdict.cycles)}",
+        f"alarms: {alarms.alarms} for {alarms.onsets} onsets, {len(alarms.lost)} lost and {len(alarms.doubled)} doubled",
+        f"verdicts: {_counts(verdicts.effects)}; {len(verdicts.lost)} lost and {len(verdicts.doubled)} doubled",
+        f"takeovers: {alarms.takeovers}, with at most {alarms.max_unwatched_s:.0f} s between a machine's live statuses",
         "",
         "| Source | Inputs | Arrived | Duplicates | Excused | Lost | Longest delay |",
         "|---|---|---|---|---|---|---|",

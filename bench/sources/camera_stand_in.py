@@ -87,14 +87,15 @@ class StandInCamera:
     `source` is its entry under `sources` in an agent's configuration.
     """
 
-    def __init__(self, mediamtx: str, folder: Path, clip: Path) -> None:
+    def __init__(self, mediamtx: str, folder: Path, clip: Path, host: str = "127.0.0.1") -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._mediamtx = mediamtx
         self._folder = folder
         self._clip = clip
-        with socket.create_server(("127.0.0.1", 0)) as listener:
+        self._host = host
+        with socket.create_server((host, 0)) as listener:
             self.port: int = listener.getsockname()[1]
-        self.address = f"rtsp://127.0.0.1:{self.port}/main"
+        self.address = f"rtsp://{host}:{self.port}/main"
         password_file = folder / "camera-password"
         password_file.write_text(PASSWORD + "\n", encoding="utf-8")
         self.source = {"rtsp": self.address, "username": USERNAME, "password_file": str(password_file)}
@@ -156,7 +157,7 @@ class StandInCamera:
         hashed = "sha256:" + base64.b64encode(hashlib.sha256(PASSWORD.encode()).digest()).decode()
         return {
             "logLevel": "warn",
-            "rtspAddress": f"127.0.0.1:{self.port}",
+            "rtspAddress": f"{self._host}:{self.port}",
             "rtspTransports": ["tcp"],
             **dict.fromkeys(("rtmp", "hls", "webrtc", "srt"), False),  # by default they listen on all interfaces
             "authInternalUsers": [
