@@ -82,8 +82,8 @@ help:
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  measure foglearn beside Flower, NVIDIA FLARE, LitServe and BentoML, which go into .peers (ARGS=--help)"
 	@echo "make bench-links  rounds, bills and serving behind bad links in network namespaces (about 25 minutes; ARGS=\"flap thin\" for some)"
-	@echo "make bench-loop   drift alarms, the gate on labels, their cost, cycles under kills, and random labels (about an hour; ARGS=cost)"
-	@echo "make bench-sources  a camera's lag, CPU, accuracy and recovery, and the throughput of sensors and events (about 25 minutes; ARGS=--help)"
+	@echo "make bench-loop   drift alarms, the gate on labels, their cost, and cycles under kills (about an hour; ARGS=cost)"
+	@echo "make bench-sources  a camera's lag, CPU, accuracy and recovery, and the throughput of a sensor (about 25 minutes; ARGS=--help)"
 	@echo "make bench-takeover  three nodes with 30 machines and a camera are killed, cut off and drained (about 12 minutes)"
 	@echo "make bench-node   memory and CPU of sensor and camera models on a small node (about 15 minutes; PARTS=node-still for one, PARTS=node-offload for a neighbour)"
 	@echo "make bench-scale  the coordinator with 250 to 5 000 stand-in agents, played and live (about six minutes; ARGS=\"--nodes 1000\")"
@@ -201,7 +201,6 @@ test-home-assistant: $(READY) build/home-assistant/.ready
 bench-sources: $(READY) build/mediamtx/.ready
 	$(WITH_MEDIAMTX) $(BIN)/python -m bench.sources.camera $(ARGS)
 	$(if $(ARGS),,$(BIN)/python -m bench.sources.sensor)
-	$(if $(ARGS),,$(BIN)/python -m bench.sources.events)
 
 bench-node: $(READY) build/mediamtx/.ready
 	$(WITH_MEDIAMTX) $(BIN)/python -m bench --only $(or $(PARTS),node-sensors node-silence node-cameras node-still)

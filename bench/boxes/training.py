@@ -5,8 +5,7 @@
 The job should reach an mAP50 of 0.75 on BCCD's test list in 5 CPU minutes. The time is that of all processes from the
 start of the fleet to the result: the broker, the coordinator, the agents, their workers, and the base's export.
 Nothing is cached but the download. The references are `faster-coco-eval` on the boxes of the loaded result, and those
-boxes for the served ones. The first two lines are those of `decoding.py` for the result. It reads bccd in
-$FOGLEARN_DATA.
+boxes for the served ones. It reads bccd in $FOGLEARN_DATA.
 """
 
 from __future__ import annotations
@@ -18,15 +17,14 @@ import tempfile
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
+from xml.etree import ElementTree
 
 import numpy as np
 import psutil
 from huggingface_hub import constants as hub
 
 import foglearn
-from bench.boxes import decoding
 from bench.boxes.made_up_detections import reference_map
-from bench.boxes.precision import CLASSES, MAX_DIFFERENCE, bccd_labels
 from bench.pretrained import POLL_S, peak_memory_mb
 from fog_common.wire.api.states import ENDED_STATES
 from fog_common.wire.data.boxes import DEFAULT_MIN_SCORE
@@ -40,6 +38,8 @@ JOB: Final = {"name": "cells", "method": {"name": "fedavg"}, "model": {"name": "
 NODES: Final = 4
 MIN_MAP50: Final = 0.75
 MAX_CPU_S: Final = 300.0
+MAX_MAP_DIFFERENCE: Final = 0.01
+CLASSES: Final = ("Platelets", "RBC", "WBC")
 PHOTO_EDGES: Final = (640, 480, 640, 480)
 
 
@@ -62,6 +62,20 @@ class Usage:
     @property
     def cpu_s(self) -> float:
         return sum(self._cpu_s_by_pid.values())
+
+
+def bccd_labels(folder: Path) -> list[Array]:
+    """Return the labels of the test list, in fractions of the photos."""
+    labels = []
+    for name in (folder / "ImageSets/Main/test.txt").read_text().split():
+        objects = ElementTree.parse(folder / "Annotations" / f"{name}.xml").findall("object")
+        rows = [
+            [float(each.findtext(f"bndbox/{edge}", "")) for edge in ("xmin", "ymin", "xmax", "ymax")]
+            + [CLASSES.index(each.findtext("name", ""))]
+            for each in objects
+        ]
+        labels.append((np.array(rows).reshape(-1, 5) / [*PHOTO_EDGES, 1]).astype(np.float32))
+    return labels
 
 
 def as_detections(boxes: list[foglearn.Box]) -> Detections:
@@ -102,9 +116,7 @@ def measure(spec: dict[str, Any], bccd: Path, folder: Path) -> dict[str, float]:
         usage.sample()
         status, history, detector = job.wait().status(), job.history(), job.result().load()
         api.serve(job.name, timeout=300.0)
-        (onnx_file,) = api.models.pull(job.name, folder, onnx=True)
         served = [api.infer(job.name, [photo]).boxes[0] for photo in photos]
-    decoding.measure("the trained detector", onnx_file.read_bytes(), photos[0], repeats=15)
     min_score, detector.min_score = detector.min_score, EVALUATION_MIN_SCORE
     loaded, labels = detector(photos), bccd_labels(bccd)
     unequal_photos = len(photos) - sum(map(are_same, served, from_score(loaded, min_score)))
@@ -139,8 +151,8 @@ def main() -> int:
         figures["map50"] >= MIN_MAP50
         and figures["f1"] >= figures["f1_at_default_score"]
         and figures["cpu_s"] <= MAX_CPU_S
-        and abs(figures["map50"] - figures["reference_map50"]) <= MAX_DIFFERENCE
-        and abs(figures["map50_95"] - figures["reference_map50_95"]) <= MAX_DIFFERENCE
+        and abs(figures["map50"] - figures["reference_map50"]) <= MAX_MAP_DIFFERENCE
+        and abs(figures["map50_95"] - figures["reference_map50_95"]) <= MAX_MAP_DIFFERENCE
         and not figures["photos_served_otherwise"]
     )
     return 0 if holds else 1

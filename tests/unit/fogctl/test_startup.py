@@ -1,4 +1,4 @@
-"""fogctl's quick commands import only what they need. bench/first_week/startup.py measures what that saves."""
+"""fogctl's quick commands import only what they need."""
 
 from __future__ import annotations
 
