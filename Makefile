@@ -82,7 +82,7 @@ help:
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  measure foglearn beside Flower, NVIDIA FLARE, LitServe and BentoML, which go into .peers (ARGS=--help)"
 	@echo "make bench-links  rounds, bills and serving behind bad links in network namespaces (about 25 minutes; ARGS=\"flap thin\" for some)"
-	@echo "make bench-loop   drift alarms, the gate on labels, their cost, and cycles under kills (about an hour; ARGS=cost)"
+	@echo "make bench-loop   drift alarms, the gate on labels, and cycles under kills (under an hour; ARGS=gate for one)"
 	@echo "make bench-sources  a camera's lag, CPU, accuracy and recovery, and the throughput of a sensor (about 25 minutes; ARGS=--help)"
 	@echo "make bench-takeover  three nodes with 30 machines and a camera are killed, cut off and drained (about 12 minutes)"
 	@echo "make bench-node   memory and CPU of sensor and camera models on a small node (about 15 minutes; PARTS=node-still for one, PARTS=node-offload for a neighbour)"

@@ -1,11 +1,10 @@
 """Measure drift detection and automatic retraining, and print one line of JSON for each result.
 
-    python -m bench.loop [alarms] [copies] [gate] [cost] [kills]
+    python -m bench.loop [alarms] [copies] [gate] [kills]
 
 alarms  how soon the drift detector reports a change, and how long it is in alarm on healthy signals
 copies  how often an equal model passes one test of the gate on labels, if inputs have copies or come from a stream
 gate    how often that gate errs over repeated tests, and how many labels it needs
-cost    the CPU time that drift detection and the capture of requests add to serving
 kills   whether retraining survives the kill of a process in each of its phases
 
 Without arguments, all of them run.
@@ -18,9 +17,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench.loop import alarms, copies, cost, gate, kills
+from bench.loop import alarms, copies, gate, kills
 
-PARTS = {"alarms": alarms, "copies": copies, "gate": gate, "cost": cost, "kills": kills}
+PARTS = {"alarms": alarms, "copies": copies, "gate": gate, "kills": kills}
 
 if __name__ == "__main__":
     if set(sys.argv[1:]) - PARTS.keys():
