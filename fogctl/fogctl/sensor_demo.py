@@ -131,7 +131,8 @@ class SensorDemo:
     def mode_command(self, pump: str, mode: str) -> str:
         """Return a command that puts a pump into a mode. Unlike mosquitto_pub, it is there wherever foglearn is."""
         arguments = f"'{mode_topic(pump)}', '{mode}', port={self.plant_broker.port}"
-        return f'python -c "from paho.mqtt.publish import single; single({arguments})"'
+        # paho 2.2 logs "Client is not connected" after every such message, although it was sent. Real failures raise.
+        return f'python -c "import logging, paho.mqtt.publish as p; logging.disable(); p.single({arguments})"'
 
     def wait_for(self, node: str, topic_end: str, failure: str, **fields: object) -> dict[str, Any]:
         """Show the messages that arrive until the node's last event or status has these fields, and return that."""
