@@ -4,8 +4,8 @@ A `Scheme` names a codec and its parameter (`amount`). `quantize` sends a few bi
 `topk` sends the largest values, `ternary` only their signs, and `union` every non-zero value. `lowrank` sends two thin
 factors of each matrix. `tcs` (time-correlated sparsification) mostly sends the positions that changed most last time.
 
-docs/reference/codecs.md has the formats. The bytes begin with the codec's number and its parameter. Decoding gives the
-same bits on every machine, but encoding need not.
+The bytes begin with two varints, the codec's number and its parameter, and the codec's fields follow. The decoder takes
+the shapes from the job. Decoding gives the same bits on every machine, but encoding need not.
 """
 
 from __future__ import annotations
