@@ -1,18 +1,55 @@
-"""The verdict of a soak run notices lost events, lost rounds and growth, and excuses little."""
+"""The verdict of a soak run notices lost events, alarms, verdicts and rounds, doubles and growth, and excuses little."""
 
 from __future__ import annotations
 
 import pytest
-from bench.soak.records import Cycle, Event, Fault, Input, Job, Live, Phase, Recorder, Sample, read_records
+from bench.soak.records import (
+    Answered,
+    Cycle,
+    Event,
+    Fault,
+    Input,
+    Job,
+    Listed,
+    Live,
+    Phase,
+    Recorder,
+    Sample,
+    Signal,
+    Taught,
+    Watched,
+    read_records,
+)
 from bench.soak.verdict import format_verdict, judge
 from msgspec.structs import replace
+
+from fog_coordinator.alarms.records import AlarmRecord
 
 HOUR_S = 3600
 KILL = Fault(1000, 1010, "kill", "pi-2", stops_serving=True, during_training=False)
 
 
+def listed(number, started_at, ended_at, **fields):
+    record = AlarmRecord(
+        number=number,
+        kind="anomaly",
+        machine="hall/pump-1",
+        node="pi-1",
+        site="hall",
+        started_at=started_at,
+        ended_at=ended_at,
+    )
+    return Listed(HOUR_S, replace(record.to_api(), **fields))
+
+
+def in_alarm(start, end, node="pi-1"):
+    return [Signal(start, "pump-1", node, True), Signal(end, "pump-1", node, False)]
+
+
 def an_hour(*more, without_events=()):
     records = [Phase(0, "started"), Phase(HOUR_S, "stopped"), Phase(HOUR_S, "done"), *more]
+    records += [*in_alarm(100, 200), listed(1, 100, 200, verdict="normal", closed_at=230, effect="learned")]
+    records += [Answered(230, 1, "normal"), Taught(HOUR_S, 1, "learned"), Watched(300, "pump-1", True, 25)]
     for at in range(0, HOUR_S, 10):
         records.append(Input(at, "pi-2", "camera", f"{at}.png"))
         if at not in without_events:
@@ -62,6 +99,49 @@ def test_other_faults_excuse_nothing(fault):
 )
 def test_a_lost_round_or_job_fails(job, failure):
     assert judge(an_hour(job)).failures == [failure]
+
+
+TAKEN_OVER = [*in_alarm(1000, 1200), Signal(1100, "pump-1", "pi-2", True)]
+RECURRING = [*in_alarm(1000, 1020), *in_alarm(1100, 1120), *in_alarm(1180, 1200)]
+FIRST = listed(2, 1000, 1200)
+
+
+@pytest.mark.parametrize(
+    ("records", "failures"),
+    [
+        ([*TAKEN_OVER, FIRST], []),
+        ([*RECURRING, FIRST], []),
+        ([*RECURRING, FIRST, listed(3, 1100, 1120)], []),  # another cause in between
+        ([*TAKEN_OVER, listed(2, 1000, 1100, closed_at=1050), listed(3, 1100, 1200)], []),
+        ([*RECURRING, listed(2, 1000, 1120)], ["these onsets have no alarm: pump-1 at 1180"]),
+        ([*TAKEN_OVER, listed(2, 1000, 1090), listed(3, 1100, 1200)], ["these alarms repeat another: 3"]),
+        ([*TAKEN_OVER, FIRST, listed(3, 1001, 1200)], ["these alarms repeat another: 3"]),
+        ([Watched(1000, "pump-1", False, 61)], ["a machine was not watched for 61 s"]),
+    ],
+)
+def test_each_onset_needs_exactly_one_alarm(records, failures):
+    assert judge(an_hour(*records)).failures == failures
+
+
+@pytest.mark.parametrize(
+    ("stored", "taught", "failure"),
+    [
+        ({}, ["learned"], "are lost"),
+        ({"verdict": "normal", "effect": "pending"}, ["learned"], "are lost"),
+        ({"verdict": "normal", "effect": "learned"}, [], "are lost"),
+        ({"verdict": "normal", "effect": "none"}, ["no_evidence"], "are lost"),
+        ({"verdict": "normal", "effect": "learned"}, ["learned", "learned"], "count twice"),
+    ],
+)
+def test_a_verdict_must_be_in_the_served_model_once(stored, taught, failure):
+    records = [*TAKEN_OVER, listed(2, 1000, 1200, **stored), Answered(1230, 2, "normal")]
+    verdict = judge(an_hour(*records, *(Taught(HOUR_S, 2, effect) for effect in taught)))
+    assert verdict.failures == [f"the verdicts on these alarms {failure}: 2"]
+
+
+def test_a_run_without_a_takeover_proves_too_little():
+    records = [record for record in an_hour() if not isinstance(record, Watched)]
+    assert judge(records).failures == ["the run has lacked an alarm, a verdict or a takeover"]
 
 
 def test_a_loop_that_has_stopped_cycling_fails():
