@@ -54,7 +54,7 @@ TIERS ?= demo site test test-rest test-flower test-python310 test-python313 test
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources bench-node bench-takeover soak-node test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources bench-node bench-takeover soak-node test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens screenshot bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -79,6 +79,7 @@ help:
 	@echo "make test-newest  install each role's extras alone, in their newest versions and on Python 3.13, into build/newest; do each role's job with them"
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
+	@echo "make screenshot  make the README's picture anew from the sensor demo (apt install chromium)"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  measure foglearn beside Flower, NVIDIA FLARE, LitServe and BentoML, which go into .peers (ARGS=--help)"
 	@echo "make bench-links  rounds, bills and serving behind bad links in network namespaces (about 25 minutes; ARGS=\"flap thin\" for some)"
@@ -90,7 +91,7 @@ help:
 	@echo "make bench-cluster  kills, takeovers, 5 000 agents and 100 schedules of faults on those servers (an hour; ARGS=--help)"
 	@echo "make chaos   6 000 simulated and more than 50 live schedules of faults, serving under faults, then every test with all of its cases (hours; SEED=N for other schedules)"
 	@echo "             its steps: $(CHAOS)"
-	@echo "make soak    two hours of cameras, sensors, a loop and short jobs on shaped links, with random kills (ARGS=\"--minutes 10 --seed 1\")"
+	@echo "make soak    two hours of watched machines, verdicts, takeovers, a loop and short jobs on shaped links, with random kills (ARGS=\"--minutes 30 --seed 1\")"
 	@echo "make soak-node  an hour of a camera and 100 machines on a node with 600 MB (ARGS=\"--minutes 5\")"
 	@echo "make attacks mutated messages against fleets with jobs of fedavg and fog, for ten minutes (ARGS=\"--minutes 60 --jobs fog-d2d\")"
 	@echo "make packages  the wheel and the Debian packages, into dist (ARCH=arm64 PY=3.13 for other machines)"
@@ -283,6 +284,9 @@ digests: $(READY)
 screens: $(READY)
 	RECORD_SCREENS=1 $(BIN)/python -m pytest --tier chaos tests/integration/fogctl/test_screens.py
 
+screenshot: $(READY)
+	$(BIN)/python -m tools.alarms_screenshot
+
 bench: $(READY)
 	$(BIN)/python -m bench $(ARGS)
 
@@ -325,8 +329,8 @@ test-slow: $(READY)
 test-slow-live: $(READY)
 	$(PYTEST) -n auto --tier chaos --cold $(LIVE)
 
-soak: $(READY)
-	$(BIN)/python -m bench.soak $(ARGS)
+soak: $(READY) build/mediamtx/.ready
+	$(WITH_MEDIAMTX) $(BIN)/python -m bench.soak $(ARGS)
 
 attacks: $(READY)
 	$(BIN)/python -m bench.attacks $(ARGS)

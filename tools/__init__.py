@@ -1,6 +1,7 @@
 """Programs that build the docs.
 
-`reference` writes the reference pages, and `plots` draws the plots. `make docs` runs both.
+`reference` writes the reference pages, and `plots` draws the plots. `make docs` runs both. `alarms_screenshot` makes the
+README's picture.
 """
 
 from pathlib import Path
