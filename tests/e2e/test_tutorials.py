@@ -12,7 +12,7 @@ import pytest
 
 from support.pages import DOCS, blocks
 from support.paths import ROOT
-from support.prometheus import run_shipped_config
+from support.readme import follow_the_readmes_table, table_commands
 from support.tutorials import DEMO_SILENCE_S, TutorialReader, follow_to_a_sensors_alarm, reader
 from support.washer_labels import WasherLabeller
 
@@ -22,23 +22,6 @@ __all__ = ["reader"]
 def assert_a_seven(answer: str) -> None:
     body = json.loads(answer)
     assert body["model_version"] == "1" and body["outputs"][-1]["data"] == ["7"], body
-
-
-def table_commands() -> list[str]:
-    rows = [line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith("| [")]
-    return re.findall(r"`(.+?)`", "\n".join(rows))
-
-
-def follow_the_readmes_table(reader: TutorialReader) -> None:
-    for line in table_commands():
-        if line.startswith("fogctl"):
-            reader.type(line)
-        elif line.startswith("prometheus"):
-            assert line.endswith(" deploy/prometheus/prometheus.yml")
-            port = int(re.search(r":(\d+)/metrics", reader.demo_output)[1])
-            with run_shipped_config(reader.commands.home, port) as prometheus:
-                prometheus.wait_for('{__name__=~"fog.*", job="gossip"}')
-    assert all("finished after" in printed for line, printed in reader.printed.items() if " submit " in line)
 
 
 def test_the_demos_model_answers_on_every_edge_node(reader: TutorialReader):
