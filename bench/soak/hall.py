@@ -22,7 +22,7 @@ PUMPS: Final = 12
 HEALTHY_ROWS: Final = 400
 """A pump replays only these until its turn has come, so that no fault falls into its learning period."""
 LEARN_S: Final = 420.0
-TURN_S: Final = 90.0
+TURN_S: Final = 60.0
 USUAL_SCENE, ALARM_SCENE = "cars", "bottles"
 SCENE_S: Final = {USUAL_SCENE: 330, ALARM_SCENE: 90}
 FRAME_SIZE: Final = (320, 180)

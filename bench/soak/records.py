@@ -136,7 +136,7 @@ class Sample(Struct, frozen=True, tag=True):
     pid: int
     """The process whose end resets these sizes, or 0 if they outlive all processes."""
     is_quiet: bool
-    """No job was training, and no fault was recent."""
+    """No job was training, no fault was recent, and the node that is never killed had all machines of the hall."""
     values: dict[str, float]
 
 

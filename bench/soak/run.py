@@ -16,7 +16,7 @@ from typing import Final
 
 from bench.soak.events import count_events
 from bench.soak.faults import Faults
-from bench.soak.fleet import LINKS, SoakFleet
+from bench.soak.fleet import LINKS, STEADY_NODE, SoakFleet
 from bench.soak.hall import Hall
 from bench.soak.jobs import Operator
 from bench.soak.records import STOP_FILE, Phase, Problem, Recorder, log, read_records
@@ -78,6 +78,10 @@ def run(folder: Path, minutes: float, seed: int) -> None:
             operator.step()
             technician.step()
 
+    def sample() -> None:
+        is_at_home = all(node == STEADY_NODE for node, _ in subscriber.watchers.copy().values())
+        sampler.sample(is_quiet=is_at_home and not operator.has_open_job and time.monotonic() >= faults.quiet_from)
+
     faults = Faults(fleet, operator, recorder, seed, is_over)
     sampler = Sampler(fleet, recorder)
     for site in sites.values():
@@ -85,11 +89,7 @@ def run(folder: Path, minutes: float, seed: int) -> None:
         repeat(site.take_photo, PHOTO_EVERY_S, inputs_ended)
         repeat(site.send_labels, LABELS_EVERY_S, inputs_ended, site.enter_network)
     repeat(operate, POLL_EVERY_S)
-    repeat(
-        lambda: sampler.sample(is_quiet=not operator.has_open_job and time.monotonic() >= faults.quiet_from),
-        SAMPLE_EVERY_S,
-        inputs_ended,
-    )
+    repeat(sample, SAMPLE_EVERY_S, inputs_ended)
     faults.run(halfway_at=started_at + 30 * minutes)
 
     inputs_ended.set()

@@ -68,8 +68,10 @@ def _follow_counts(broker: BrokerConfig) -> dict[str, float]:
 
 
 def _process_sizes(process: psutil.Process) -> dict[str, float]:
+    memory = process.memory_info()
     return {
-        "memory MB": process.memory_info().rss / 1e6,
+        # The kernel may take back the pages of libraries, which would hide a leak.
+        "memory MB": (memory.rss - memory.shared) / 1e6,
         "open files": process.num_fds(),
         "threads": process.num_threads(),
         "children": len(process.children(recursive=True)),

@@ -132,7 +132,7 @@ def format_verdict(verdict: Verdict) -> str:
         f"cycles: {_counts(verdict.cycles)}",
         f"alarms: {alarms.alarms} for {alarms.onsets} onsets, {len(alarms.lost)} lost and {len(alarms.doubled)} doubled",
         f"verdicts: {_counts(verdicts.effects)}; {len(verdicts.lost)} lost and {len(verdicts.doubled)} doubled",
-        f"takeovers: {alarms.takeovers}, with at most {alarms.max_unwatched_s:.0f} s between a machine's live statuses",
+        f"takeovers: {alarms.takeovers} moves of a machine, with at most {alarms.max_unwatched_s:.0f} s between a machine's live statuses",
         "",
         "| Source | Inputs | Arrived | Duplicates | Excused | Lost | Longest delay |",
         "|---|---|---|---|---|---|---|",
