@@ -163,6 +163,8 @@ class WatchedMachine:
         self._unhealthy_since: float | None = None
         self._learned = LearnedMachine(UNLEARNED)
         self._held = deque[tuple[Example, float | None]](maxlen=MAX_HELD_EXAMPLES)
+        self._strongest: tuple[Example, Answer, Finding] | None = None
+        """Of the bad answers that wait for the hold time. By its end, the score may be under the threshold again."""
 
     def follow(self, at: float, example: Example, answer: Answer, observer: Observer) -> None:
         if observer is not self._observer:
@@ -182,6 +184,10 @@ class WatchedMachine:
             self._signal = None
             self._filter.forget()
         if not finding.is_bad:
+            self._strongest = None
+        elif self._strongest is None or (finding.ratio or 0.0) >= (self._strongest[2].ratio or 0.0):
+            self._strongest = example, answer, finding
+        if not finding.is_bad:
             self._held.clear()
         elif self._rules.keeps_evidence and observer.kind == "anomaly" and is_sampled(observer.signature):
             self._held.extend([] if example.spans_restart else [(example, finding.ratio)])
@@ -193,7 +199,8 @@ class WatchedMachine:
             self._end_if_another_begins(at, live, finding)
         if self._signal is False or self._rules.judges_items:
             self.end(at, ("anomaly", "class"))
-        if self._signal and finding.is_bad:
+        if self._signal and self._strongest is not None:
+            (example, answer, finding), self._strongest = self._strongest, None
             self._on_bad_answer(at, example, answer, observer, finding)
 
     def check(self, at: float, now: float, health: MachineHealth, connecting_grace_s: float) -> MachineReport:
@@ -222,7 +229,7 @@ class WatchedMachine:
         self._interrupt(at)
 
     def _interrupt(self, at: float) -> None:
-        self._signal, self._score, self._run_length = None, None, 0
+        self._signal, self._score, self._strongest, self._run_length = None, None, None, 0
         self._filter.forget()
         for live in filter(None, (self._ongoing("anomaly"), self._ongoing("class"))):
             live.interruption = live.interruption or Interruption(at, at)
@@ -310,7 +317,7 @@ class WatchedMachine:
         return min(MAX_SPAN_S, max(0.0, self._answers_per_span * interval_s) + self._hold_s)
 
     def _use(self, observer: Observer) -> None:
-        self._observer = observer
+        self._observer, self._strongest = observer, None
         self._held.clear()
         baselines = observer.signature.baselines
         self._learned = (

@@ -102,6 +102,16 @@ def test_an_old_answer_or_an_internal_error_is_not_normal(tmp_path, monkeypatch)
     assert [update.worker.machines[0].state for update in node.updates] == ["normal", "watched", "unwatched"]
 
 
+def test_the_peak_and_its_cause_may_lie_in_the_hold_time(tmp_path):
+    node = Node(tmp_path).run(0.1, 1)
+    content = msgspec.msgpack.encode(WatchSettings((MachineSettings(MachineId("pump", "a"), hold_s=5),)))
+    node.service.step(node.now, SignedSettings("s", node.updates[-1].worker.challenge, content))
+    node.run(0.1, 10).run(9.0, 1).run(0.1, 10).run(3.0, 2)
+    node.pumps.cause = "noise"
+    episode = [episode for update in node.run(1.1, 20).updates for episode in update.episodes][-1]
+    assert (episode.peak, episode.causes) == (3.0, ("flow", "noise"))
+
+
 def test_a_long_trace_is_thinned_and_joins_one_with_other_quantities():
     old, new = Trace(("x",)), Trace(("y", "x"))
     for at in range(5000):
