@@ -15,7 +15,6 @@ from collections.abc import Iterable
 from typing import Final, Literal
 
 from msgspec import UNSET, UnsetType, field
-from msgspec.structs import replace
 
 from fog_common.runtime.machine import (
     Broadcast,
@@ -654,9 +653,6 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return examples / mass
 
     def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:
-        # A sync repeats the exchange with the same weights. Shares therefore go by their digest and not as one-time
-        # bytes, so that a transfer which is under way continues instead of starting again.
-        commands = [replace(command, once=False) if isinstance(command, Send) else command for command in commands]
         position = (self.sync_number, self.rounds_done + 1, self.consensus.iteration)
         if self.phase != "mixing" or self.consensus.phase != "waiting":
             self.stall_deadline_at = None

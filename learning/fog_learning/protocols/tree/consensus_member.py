@@ -246,8 +246,9 @@ class ConsensusState(Struct):
         self.phase = "waiting"
         assert self.sent_value is not None
         share = ConsensusShare(self.epoch, self.iteration, self.sent_value, self.mass)
-        # With `once`, the tensor is sent without being hashed or stored.
-        return [*(Send(name, share, once=True) for name in self.link_weights), *self._mix_if_ready()]
+        # A new epoch repeats the first share. It therefore goes by its digest and not as one-time bytes, so that a
+        # transfer which is under way continues instead of starting again.
+        return [*(Send(name, share) for name in self.link_weights), *self._mix_if_ready()]
 
     def _current_share(self, name: str) -> ConsensusShare | None:
         for share in self.inbox.get(name, ()):

@@ -13,6 +13,7 @@ from fog_lab.testbed.bad_link import LinkSchedule, OnOffCycle
 from fog_learning.validation.job_reader import job_from
 from fog_sim.links import LinkModel
 from fog_sim.network import Connection, Packet
+from fog_sim.shape import Group, nodes_of_groups
 from support.few import tiered_cases
 
 LINK = LinkModel(up_bytes_s=50_000, down_bytes_s=100_000, latency_s=0.04)
@@ -44,6 +45,15 @@ def test_a_job_ends_in_time_and_sends_nothing_twice(name: str, seed: int):
 def test_a_gossip_model_crosses_the_link_once_although_its_peer_leaves_and_returns(seed: int):
     (outcome,) = chaos.link_campaign(seed, 1, "link-gossip")
     assert outcome.violations == ()
+
+
+def test_a_d2d_share_crosses_the_link_once_although_the_consensus_begins_again():
+    consensus = {"graph": "ring", "turns": 1, "stall_s": 30}
+    job = bad_links.TREE_JOB | {"method": {"name": "fog", "mode": "d2d", "local_steps": 1, "consensus": consensus}}
+    nodes = tuple(nodes_of_groups([Group("thing", 1, 3), Group("edge", 1, 1)]))
+    scenario = bad_links.LinkScenario("link-d2d", job, nodes, ("thing-1",), bad_links.TrafficBound(up=4, down=4))
+    outcome = bad_links.run_scenario(1, scenario, bad_links.draw_conditions(scenario, 1), False)
+    assert (outcome.state, outcome.violations) == ("finished", ())
 
 
 def violations_with(monkeypatch: pytest.MonkeyPatch, scenario: str, copies: int) -> list[str]:
