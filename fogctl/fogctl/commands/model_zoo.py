@@ -153,6 +153,7 @@ def init(
     from fog_learning.models import is_factory_allowed
     from fog_learning.validation.job_reader import load_job
 
+    session.allow_plugin_methods()
     job = load_job(file)
     if "registry" in job.model:
         raise ConfigError(

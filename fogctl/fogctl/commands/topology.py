@@ -32,7 +32,7 @@ def topology(
 
     if out is not None and out.suffix not in {".svg", ".dot"}:
         raise ConfigError(f"--out {out}: the name must end in .svg or .dot")
-    reply = session.ask(_tree_request(job))
+    reply = session.ask(_tree_request(session, job))
     title = f"job {reply.job}" if reply.job else "fleet"
     if out is not None:
         render = draw.render_svg if out.suffix == ".svg" else draw.render_dot
@@ -45,7 +45,7 @@ def topology(
         session.out.result(reply, lines or ["no node matches; `fogctl node list` shows all nodes"])
 
 
-def _tree_request(job: str | None) -> ReadTree:
+def _tree_request(session: Session, job: str | None) -> ReadTree:
     """Build the request for the command's argument.
 
     The argument is a job file if it exists as a file or has a job file's suffix. Otherwise it is a job's name. None
@@ -54,5 +54,6 @@ def _tree_request(job: str | None) -> ReadTree:
     if job is None:
         return ReadTree()
     if Path(job).suffix in {".yaml", ".yml", ".json"} or Path(job).is_file():
+        session.allow_plugin_methods()
         return ReadTree(spec=read_job_spec(Path(job)))
     return ReadTree(job)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +15,7 @@ from fog_common.errors import ConfigError
 from fog_coordinator.shell.config import load_config as coordinator_config
 from fog_learning.core.registry import METHODS
 from fog_learning.validation.job_reader import job_from, load_job, resolve_method, rounds_of
+from fogctl import app
 from foglearn.settings import load_settings as fogctl_config
 from support.dice import install_dice
 from support.stand_ins import CoordinatorWorld
@@ -63,6 +65,26 @@ def test_a_configuration_without_the_key_refuses_the_job_and_names_the_key(progr
     assert text.startswith(f"{file}:4: method.name: 'dice': unknown method") and "fedavg" in text
     assert "`methods:` in the configuration of agents, coordinator and fogctl" in text
     assert refused.value.exit_code == 2 and "dice_method" not in sys.modules
+
+
+@pytest.mark.parametrize("command", ["topology job.yaml", "models init job.yaml start.safetensors"])
+def test_a_command_that_reads_a_job_file_allows_the_configured_methods(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Each command is stopped at the step after its reading, so that it needs neither a fleet nor torch."""
+
+    def stop(*_: object) -> None:
+        raise ConfigError("the job was read")
+
+    monkeypatch.setattr("fogctl.session.Session.ask", stop)
+    monkeypatch.setattr("fogctl.commands.model_zoo.add_working_directory_to_path", stop)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FOGLEARN_CONFIG", "fogctl.yaml")
+    Path("fogctl.yaml").write_text("methods: [dice]\n")
+    Path("job.yaml").write_text(json.dumps(SPEC))
+    with METHODS.allow_temporarily([]):
+        app.run(command.split())
+    assert "the job was read" in capsys.readouterr().err
 
 
 def test_a_coordinator_accepts_a_job_only_if_its_method_is_allowed() -> None:
