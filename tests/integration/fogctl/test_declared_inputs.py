@@ -457,3 +457,23 @@ def test_a_model_that_fails_when_every_element_is_selected_is_refused():
     )
     with pytest.raises(ConfigError, match="must also run if that selects everything"):
         pushed(graph("(float[1,3] x) => (float[1,K] kept)", f"{nothing} {ending}"))
+
+
+READING_X = {
+    "If": """row = If(yes) <then_branch = a () => (float[3] v) { v = Squeeze(x, axes) },
+        else_branch = b () => (float[3] w) { w = Squeeze(x, axes) }>""",
+    "Loop": """row = Loop(one, yes, start) <body = b (int64 i, bool c, float[3] v) => (bool d, float[3] w)
+        { d = Identity(c) w = Squeeze(x, axes) }>""",
+    "Scan": """row = Scan(start, start) <num_scan_inputs = 1, body = b (float[3] v, float each) => (float[3] w)
+        { w = Squeeze(x, axes) }>""",
+}
+
+
+@pytest.mark.parametrize("operator", READING_X)
+def test_a_mask_from_a_subgraph_that_reads_the_request_is_also_tried_with_every_element(operator):
+    constants = """yes = Constant<value = bool {1}>() one = Constant<value = int64 {1}>()
+        start = Constant<value = float[3] {0, 0, 0}>() none = Constant<value = float[2] {0, 0}>()"""
+    nothing = SELECT.replace("Greater", "Less").replace("row = Squeeze(x, axes)", READING_X[operator])
+    ending = "at = Squeeze(found, axes) some = Gather(none, at) kept = Unsqueeze(some, axes)"
+    with pytest.raises(ConfigError, match="must also run if that selects everything"):
+        pushed(graph("(float[1,3] x) => (float[1,K] kept)", f"{constants} {nothing} {ending}"))

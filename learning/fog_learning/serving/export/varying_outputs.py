@@ -12,7 +12,7 @@ import numpy as np
 from onnx import ModelProto, TensorProto, ValueInfoProto, helper, inliner, numpy_helper
 
 from fog_common.wire.serving.deployment import LENGTH_SUFFIX
-from fog_learning.serving.export.graph import required_inputs
+from fog_learning.serving.export.graph import required_inputs, subgraphs
 
 MASK_INPUT_INDEX: Final = {"NonZero": 0, "Compress": 1}
 """The position of the mask among each selecting operator's inputs. The mask's size bounds the selection."""
@@ -40,8 +40,8 @@ def with_all_true_masks(content: bytes) -> bytes | None:
             nodes.append(helper.make_node("Shape", [mask], [shape]))
             nodes.append(helper.make_node("ConstantOfShape", [shape], [all_true], value=true_value))
             node.input[mask_position] = all_true
-        # The branches of an If may read any tensor without listing it as an input.
-        may_read_request = not request_dependent.isdisjoint(node.input) or node.op_type == "If"
+        # The branches of an If and the body of a Loop or Scan may read any tensor without listing it as an input.
+        may_read_request = not request_dependent.isdisjoint(node.input) or any(subgraphs(node))
         # The outputs of Shape and Size depend only on a tensor's shape, not on its values.
         if may_read_request and node.op_type not in ("Shape", "Size"):
             request_dependent.update(node.output)
