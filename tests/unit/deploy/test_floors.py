@@ -30,6 +30,13 @@ def test_every_library_has_a_floor_at_or_below_its_tested_version() -> None:
     assert [name for name, floor in oldest.items() if floor > tested[name]] == []
 
 
+def test_the_embedded_broker_gets_only_the_series_of_amqtt_whose_private_methods_it_overrides() -> None:
+    lines = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["sensor-demo"]
+    (allowed,) = (each.specifier for each in map(Requirement, lines) if each.name == "amqtt")
+    tested = versions((ROOT / "constraints.txt").read_text().split())["amqtt"]
+    assert tested in allowed and f"{tested.major}.{tested.minor + 1}" not in allowed
+
+
 def test_the_tested_versions_install_on_the_python_of_debian_12() -> None:
     tested = versions((ROOT / "constraints.txt").read_text().split())
     required_pythons = {
