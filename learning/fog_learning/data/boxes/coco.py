@@ -23,7 +23,9 @@ from fog_learning.data.boxes.photo_labels import (
 
 MAX_COCO_BYTES: Final = 512 << 20
 _MEMORY_PER_BYTE: Final = 6
-"""About how much memory parsing takes for each byte of the file."""
+"""About how much memory parsing takes for each byte of an ordinary file."""
+_MEMORY_PER_OBJECT: Final = 200
+_MEMORY_PER_LIST: Final = 100
 _START_BYTES: Final = 1 << 20
 _OTHER_TASKS: Final = ("captions_", "person_keypoints_", "stuff_", "panoptic_", "labels_", "image_info_")
 """The files that COCO and CVAT put beside `instances_*.json`."""
@@ -98,7 +100,7 @@ def _read_file(folder: BoxFolder, file: Path) -> dict[Path, PhotoLabels]:
 
 def _parse(file: Path) -> dict[str, Any]:
     size = file.stat().st_size
-    if size <= MAX_COCO_BYTES and (shortage := memory_shortage(_MEMORY_PER_BYTE * size)):
+    if size <= MAX_COCO_BYTES and (shortage := memory_shortage(_parsing_bytes(file, size))):
         raise DataError(
             f"{file} takes {shortage}; export the labels as YOLO text files",
             "a label file is too large for the memory; export the labels as YOLO text files",
@@ -109,6 +111,15 @@ def _parse(file: Path) -> dict[str, Any]:
         location = f"{file}, line {error.lineno}," if isinstance(error, json.JSONDecodeError) else file
         raise label_error(location, "is not complete and valid JSON; export or copy it again") from None
     return content
+
+
+def _parsing_bytes(file: Path, size: int) -> int:
+    """Estimate the memory for parsing. Tiny objects and lists take far more of it than their text suggests."""
+    needed_bytes = 2 * size  # the content, and its text
+    with file.open("rb") as stream:
+        while chunk := stream.read(_START_BYTES):
+            needed_bytes += _MEMORY_PER_OBJECT * chunk.count(b"{") + _MEMORY_PER_LIST * chunk.count(b"[")
+    return max(needed_bytes, _MEMORY_PER_BYTE * size)
 
 
 def _shrink(entry: dict[str, Any]) -> dict[str, Any]:

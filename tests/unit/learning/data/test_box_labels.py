@@ -14,8 +14,10 @@ import pytest
 from PIL import Image
 
 from fog_common.disclosure import problem_of
+from fog_common.system import headroom
 from fog_common.wire.data.media import ImageInput
 from fog_learning.data import DataError, Dataset, LoadOptions
+from fog_learning.data.boxes import coco
 from fog_learning.data.images.rows import ImageRowReader
 from fog_learning.data.loading import load_dataset
 from support.box_photos import (
@@ -547,6 +549,25 @@ def test_a_bad_file_is_refused_without_quoting_it(tmp_path: Path, case: str):
         load(one_photo(tmp_path, file, text))
     problem = problem_of(raised.value)
     assert "secret" not in problem and "…" not in problem.unsealed and str(tmp_path) not in problem.public
+
+
+@pytest.mark.parametrize("entry", ["{}", "[]", '{"id":0}'])
+def test_a_coco_file_of_tiny_entries_is_refused_before_it_is_parsed(tmp_path: Path, monkeypatch, entry: str):
+    text = ball_json()[:-1] + f', "licenses": [{",".join([entry] * (1_000_000 // (len(entry) + 1)))}]}}'
+    monkeypatch.setattr(headroom, "available_bytes", lambda: 10_000_000)
+    monkeypatch.setattr(coco, "read_bytes", None)
+    with pytest.raises(DataError, match=r"c\.json takes \d+ MB of memory, and 7 MB are free; export the labels as"):
+        load(one_photo(tmp_path, "c.json", text))
+
+
+@pytest.mark.parametrize("outline", [{}, {"segmentation": []}, {"segmentation": [[10, 10, 30, 10, 30, 40, 10, 40]]}])
+def test_an_ordinary_coco_file_of_that_size_fits_into_the_same_memory(tmp_path: Path, monkeypatch, outline):
+    content = json.loads(ball_json(**outline))
+    (box,) = content["annotations"]
+    count = 1_000_000 // len(json.dumps(box | {"id": 10_000}, separators=(",", ":")))
+    content["annotations"] += [box | {"id": 10_000 + number, "image_id": 2} for number in range(count)]
+    monkeypatch.setattr(headroom, "available_bytes", lambda: 10_000_000)
+    assert_boxes(load(one_photo(tmp_path, "c.json", json.dumps(content, separators=(",", ":")))), [BALL])
 
 
 def test_a_path_that_leaves_the_folder_is_not_followed(tmp_path: Path):
