@@ -4,7 +4,7 @@
 
 It writes checkpoints/vFORMAT/NAME.xz with the code of this checkout, and never replaces a file. Run it before `FORMAT`
 is raised. A recording is msgpack of plain values, and includes its job file, so a later change of JOBS does not affect
-it. Commit 11be9a0f7 made `fcddt-adam` and the recordings with a custom module.
+it. Commit 11be9a0f7 made `fcddt-adam` and the recordings with a custom module. record_0_4_0.py makes those in v3-0.4.0.
 """
 
 from __future__ import annotations
@@ -356,8 +356,7 @@ def _restored(stored: Disk, job: str) -> SimDisk:
     return disk
 
 
-def main(names: list[str]) -> None:
-    folder = CHECKPOINTS.resolve() / f"v{FORMAT}"
+def main(names: list[str], folder: Path = CHECKPOINTS.resolve() / f"v{FORMAT}") -> None:
     folder.mkdir(exist_ok=True)
     for name in names or JOBS:
         if not (path := folder / f"{name}.xz").exists():

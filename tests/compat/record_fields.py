@@ -1,4 +1,4 @@
-"""Record every field that a released commit can store in its journal and its checkpoints, with its type.
+"""Record every field that a released commit can store in its journal, its checkpoints and its stores, with its type.
 
     PYTHONPATH=tests python -m compat.record_fields VERSION COMMIT
 
@@ -13,11 +13,23 @@ from typing import get_type_hints
 
 from msgspec import convert, inspect
 
+from fog_agent.daemon.recording.store import Recording
+from fog_agent.shared.alarm_clock import AlarmClock
+from fog_agent.shared.alarm_policy import AlarmPolicy
+from fog_agent.shared.lesson_store import Entry, PeriodState
+from fog_agent.sources.sensor_store import _Stored as StoredWindows
+from fog_agent.worker.alarms.machine import KeptEvidence
+from fog_agent.worker.alarms.traces import Trace
 from fog_common.runtime.checkpoints.record import CheckpointRecord
+from fog_common.wire.control.messages import DesiredJob
+from fog_common.wire.serving.alarms import Episode, WatchSettings
 from fog_coordinator.registry.version_records import VersionRecord
 from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_learning.core.registry import METHODS, method_of
 from fog_learning.job.sections import JobFile
+from fog_learning.models.baseline import FleetBaselines
+from fog_learning.models.photo_baseline import PhotoBaselines
+from fog_learning.sums.teaching.samples import AlarmSample
 from support.releases import PastRelease
 
 STORES = Path(__file__).resolve().parent / "stores"
@@ -27,11 +39,29 @@ VARIANTS = {
     "compressed": {"compression": {"up": {"topk": 0.5}}},
 }
 """The sections of a job with which a method has other machines or messages."""
+STORED_BESIDE = {
+    "node/assignment": DesiredJob,
+    "node/recording": Recording,
+    "node/windows": StoredWindows,
+    "alarms/clock": AlarmClock,
+    "alarms/policy": AlarmPolicy,
+    "alarms/settings": WatchSettings,
+    "alarms/episodes": Episode,
+    "alarms/evidence": KeptEvidence,
+    "alarms/history": Trace,
+    "lessons/entries": Entry,
+    "lessons/samples": AlarmSample,
+    "lessons/periods": PeriodState,
+    "result/baselines": FleetBaselines,
+    "result/photo_baselines": PhotoBaselines,
+}
+"""What nodes and results hold besides checkpoints. The lists have these from 0.4.0 on."""
 
 
 def stored_types():
     yield "checkpoint", CheckpointRecord
     yield "journal/versions", VersionRecord
+    yield from STORED_BESIDE.items()
     for table, decode in DECODERS.items():
         yield (
             f"journal/{table}",
@@ -85,8 +115,8 @@ def stored_fields():
     return {line for path, kind in zip(paths, kinds, strict=True) for line in lines_of(kind, path)}
 
 
-def record(commit):
-    with lzma.open(STORES / f"fields-{commit}.txt.xz", "xt") as file:
+def record(name):
+    with lzma.open(STORES / f"fields-{name}.txt.xz", "xt") as file:
         file.write("\n".join(sorted(stored_fields())) + "\n")
 
 
