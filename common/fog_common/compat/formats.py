@@ -22,6 +22,10 @@ These formats have their own version numbers, which start at 1:
 - the events that wait for a broker of the site: fog_agent/worker/events/disk_queue.py
 - the windows of a sensor and the answered photos of a folder: fog_agent/sources/source_file.py
 - recordings of cameras and sensors: fog_agent/daemon/recording/store.py
+- a node's alarms with their evidence, and its verdicts with what refits need (SQLite's `user_version`):
+  fog_agent/shared/alarm_store.py, fog_agent/shared/lesson_store.py
+- the baselines in a result of the model `baseline`: fog_learning/models/baseline.py,
+  fog_learning/models/photo_baseline.py
 - the files of pretrained bases, and the ONNX graph in a frozen one (the number that ends a tensor's name):
   fog_learning/models/pretrained/base_file.py, fog_learning/models/pretrained/frozen_graph.py
 - backups (`format` in backup.json): fog_coordinator/shell/backup.py
