@@ -22,6 +22,7 @@ from fog_common.wire.api.states import FAILED, OFFLINE, ONLINE, RUNNING, UNKNOWN
 from fogctl.session import Session
 from fogctl.show.layout import MIN_PROSE_WIDTH, wrap_line
 from fogctl.show.output import (
+    SPARKLINE_BARS,
     format_bytes,
     format_metric,
     format_table,
@@ -44,7 +45,6 @@ PLANES: Final = ("up", "down", "d2d", "cast")
 _PLANE_LABELS: Final = {"cast": "broadcast"}
 ByteRates = dict[str, float | None]
 """Maps each plane to its payload bytes per second, or to None if the rate is unknown."""
-SPARKLINE_BARS: Final = "▁▂▃▄▅▆▇█"
 SPARKLINE_WIDTH: Final = 12
 """The most rounds of the primary metric that a sparkline shows."""
 NODE_COLUMNS: Final = (

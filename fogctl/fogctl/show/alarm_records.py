@@ -8,9 +8,8 @@ from typing import Final
 from fog_common.wire.api.alarms import Alarm, Machine, Silence
 from fog_common.wire.data.evidence import Evidence, Points
 from fog_common.wire.text import duration_words, format_list, group_nodes_by_text
-from fogctl.show.output import align_columns, format_table, format_timestamp
+from fogctl.show.output import SPARKLINE_BARS, align_columns, format_table, format_timestamp
 
-BARS: Final = "▁▂▃▄▅▆▇█"
 CURVE_COLUMNS: Final = 48
 MAX_CURVES: Final = 4
 _EFFECTS: Final = {
@@ -142,5 +141,7 @@ def _bars(columns: Sequence[int], width: int, lows: Points, highs: Points) -> st
         return ""
     low, high = min(values), max(values)
     heights = (min(max((sum(cell) / len(cell) - low) / (high - low or 1), 0), 1) if cell else None for cell in cells)
-    bars = "".join("·" if height is None else BARS[round(height * (len(BARS) - 1))] for height in heights)
+    bars = "".join(
+        "·" if height is None else SPARKLINE_BARS[round(height * (len(SPARKLINE_BARS) - 1))] for height in heights
+    )
     return f"{bars}  {low:.4g} to {high:.4g}"

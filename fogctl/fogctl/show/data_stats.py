@@ -18,11 +18,10 @@ from fog_common.wire.api.data_stats import ColumnStats, DataFinding, DataStats
 from fog_common.wire.clocks import format_utc
 from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT
 from fog_common.wire.text import format_list
-from fogctl.show.output import format_table
+from fogctl.show.output import SPARKLINE_BARS, format_table
 
 MAX_COLUMNS_SHOWN: Final = 40
 MAX_FINDINGS_PER_KIND: Final = 10
-BARS: Final = "▁▂▃▄▅▆▇█"
 BAR_WIDTH: Final = 40
 _MAX_TIMESTAMP_S: Final = 1e11
 """A larger Unix time is shown as a number, not as a date."""
@@ -163,7 +162,10 @@ def _distribution_text(column: ColumnStats) -> str:
     counts = column.histogram.counts
     # The first and the last bin hold everything beyond the edges, and are not merged.
     merged_counts = [counts[0], *(sum(counts[index : index + 2]) for index in range(1, len(counts) - 1, 2)), counts[-1]]
-    return "".join(BARS[ceil(len(BARS) * count / max(merged_counts)) - 1] if count else "·" for count in merged_counts)
+    return "".join(
+        SPARKLINE_BARS[ceil(len(SPARKLINE_BARS) * count / max(merged_counts)) - 1] if count else "·"
+        for count in merged_counts
+    )
 
 
 def _format_distance(distance: float | None) -> str:

@@ -30,6 +30,8 @@ from fogctl.show.layout import Cells, fit_table, split_table, wrap_line
 if TYPE_CHECKING:
     from rich.text import Text
 
+SPARKLINE_BARS: Final = "▁▂▃▄▅▆▇█"
+
 
 @dataclass(slots=True)
 class Output:

@@ -365,9 +365,9 @@ class Job(Struct, dict=True):
         parts = {INTERPRETER: 0} if declared_bytes else {**process.shared, **model.shared}
         return MemoryNeed(alone_bytes, {name: min(MAX_SAFE_INTEGER, size) for name, size in parts.items()})
 
-    def serving_bytes(self, node: str = "", memory: NodeMemory | None = None) -> int:
+    def serving_bytes(self, node: str = "") -> int:
         """Return what serving needs on a node that runs no other job."""
-        return self.serving_need(node, memory).alone_bytes
+        return self.serving_need(node).alone_bytes
 
     def shared_memory(self, node: str) -> dict[str, int]:
         """Return the node's `DesiredJob.shared_memory`, which is empty if the job needs a process of its own.

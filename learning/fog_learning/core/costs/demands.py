@@ -220,9 +220,9 @@ def evaluation_phases(job: JobFile, spec: ModelSpec, role: str, test_examples: i
     return (Phase(role, flops, dispatches, often=1 / job.evaluation.every, rates=True),)
 
 
-def activation_count(spec: ModelSpec, first: int = 0, last: int | None = None) -> int:
-    """Return how many values one example's forward pass through `blocks[first:last]` keeps for the backward pass."""
-    return sum(prod(facts.output_shape) for facts in spec.facts()[first:last])
+def activation_count(spec: ModelSpec) -> int:
+    """Return how many values one example's forward pass keeps for the backward pass."""
+    return sum(prod(facts.output_shape) for facts in spec.facts())
 
 
 alias_deprecated_names(__name__)
