@@ -79,14 +79,19 @@ def write_plate(file, light, is_stained=False, seed=0):
 
 class Camera(threading.Thread):
     def __init__(self, folder):
-        super().__init__(daemon=True)
-        self.folder, self.light, self.is_stained = folder, DAY, False
+        super().__init__()
+        self.folder, self.light, self.is_stained, self._closed = folder, DAY, False, threading.Event()
         folder.mkdir()
 
     def run(self):
         for number in count():
             write_plate(self.folder / f"{number}.png", self.light, self.is_stained, number)
-            time.sleep(0.2)
+            if self._closed.wait(0.2):
+                return
+
+    def close(self):
+        self._closed.set()
+        self.join()
 
 
 def eventually(find):
@@ -163,6 +168,7 @@ def write_fleet(folder):
     camera = Camera(Path("gate"))
     camera.start()
     with (
+        contextlib.closing(camera),
         socket.socket() as deaf,  # it never listens, so that the messages about alarms stay in the journal
         Broker.start("mosquitto", log=Path("plant.log")) as broker,
         Plant(BrokerConfig(broker.host, broker.port), ["pump-1", "pump-2"], seed=7) as plant,
