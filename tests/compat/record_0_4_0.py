@@ -127,7 +127,9 @@ def watch(fleet, client, plant, camera, config):
     eventually(lambda: client.ask(ReadNode("agent-2")).state == "offline")
     client.ask(RemoveNode("agent-2"))
     api.watch("pump", learn=15, hold=1, events="plant", timeout=PATIENCE_S)
+    api.models.tag("pump:1", "first")  # or a watch may remove it after some refits
     api.watch("gate", learn=8, hold=1, changes={"model.source": "vit"}, timeout=PATIENCE_S)
+    api.models.tag("gate:1", "first")
     eventually(lambda: {each.state for each in api.watches().values()} == {"watching"})
 
     def lasting_alarm(machine):
