@@ -21,6 +21,7 @@ from fog_common.compat.version import VERSION
 from fog_common.system.ports import HOST, free_port
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ListMachines, Ping, ReadJob, ReadNode
+from fog_common.wire.versions import alarm_refusal
 from foglearn.demo.plant import ALARM_TOPIC, Plant
 from foglearn.fleet.broker import Broker, find_mosquitto
 from foglearn.job_polling import full_status
@@ -178,8 +179,9 @@ def upgrade_step_by_step(folder: Path, site_broker: Broker, events: EventClient)
             fleet.fogctl(fogctl, *COMMANDS)
             return file.read_bytes()
 
-        def check_pump(reason: str) -> None:
+        def check_pump(version: str) -> None:
             """Its node has no `policy.alarms`, so the new coordinator must not call it normal."""
+            reason = "upgrade the node" if alarm_refusal(version) else "under `policy` in its agent.yaml"
             assert all(old <= new for old, new in zip(old_fields, events.follow_a_fault(), strict=True))
             wait_until(
                 lambda: (
@@ -263,12 +265,12 @@ def upgrade_step_by_step(folder: Path, site_broker: Broker, events: EventClient)
         assert (client.ask(Ping()).version, client.ask(Ping()).troubles) == (NEW, ())
         check_node_list(OLD, "cloud-1", "agent-3")
         assert check_commands(OLD) == result
-        check_pump("upgrade the node")
+        check_pump(OLD)
 
         # The first stage. Before the next one, the doctor finds nothing and a job finishes.
         upgrade("agent-1", during="long")
         check_node_list(NEW, "cloud-1", "agent-1", "agent-3")
-        check_pump("under `policy` in its agent.yaml")
+        check_pump(NEW)
         fleet.fogctl(NEW, "doctor")
         assert finish("long")["metrics"]["accuracy"] > 0.9
 
