@@ -1,4 +1,4 @@
-"""A fleet with passwords in plain text moves to TLS and sealing while a job runs, by the steps of docs/how-to/enrol.md."""
+"""A fleet with passwords in plain text moves to TLS and sealing while a job runs, by the steps of docs/how-to/upgrade.md."""
 
 from __future__ import annotations
 

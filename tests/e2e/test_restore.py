@@ -35,7 +35,7 @@ def test_a_job_goes_on_with_a_new_coordinator(fleet: Fleet, client: Client, tmp_
     state, copy = tmp_path / "coordinator", tmp_path / "backup"
     job = fleet.submit(client, train={"rounds": 100_000})
     fleet.in_round(client, job, 3)
-    fleet.kill("coordinator", signal.SIGTERM)  # as docs/how-to/coordinator.md says
+    fleet.kill("coordinator", signal.SIGTERM)  # as docs/how-to/upgrade.md says
     shutil.copytree(state, copy)
     fleet.start_coordinator()
     reached = fleet.in_round(client, job, 30)["round"]
