@@ -18,7 +18,7 @@ from tools import DOCS
 
 PICTURE: Final = DOCS / "alarms.png"
 CLOG_S: Final = 30
-"""Long enough to show in the alarm's curve."""
+"""How long the fault lasts before the picture is taken, so that it fills a good part of the curve."""
 
 
 def read_until_ready(demo: subprocess.Popen[str]) -> tuple[str, int]:
