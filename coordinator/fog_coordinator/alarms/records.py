@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_common.wire.api.alarms import Alarm, AlarmKind, Verdict, VerdictEffect
 from fog_common.wire.serving.alarms import MAX_CAUSES, Episode, have_same_cause, join_s
@@ -209,21 +210,26 @@ class AlarmRecords:
             record = seen or self._joined(new, lasts_until)
             part = self._add_part(record, Part(node, episode.key, count=episode.count if seen else 0))
         else:
-            part = next(part for part in record.parts if (part.node, part.key) == (node, episode.key))
+            part = next(part for part in reversed(record.parts) if (part.node, part.key) == (node, episode.key))
             if episode.revision <= part.revision:
                 return
             if witness and record.ended_at is None and part.ended_at is not None:  # the machine is back, still in alarm
                 part.count = max(part.count, min(part.count + 1, episode.count))
+            if witness and record.ended_at is not None and episode.ended_at is None and episode.count <= part.count:
+                if not witness.has_machine:
+                    return  # it has missed the end, which another node has seen
+                # The machine is back in another fault, which this node takes for the one that it saw last.
+                part.count, episode = episode.count - 1, replace(episode, recurred_at=time)
             if (began_at := _news_since_closing(record, part, episode)) is not None:
                 new.started_at = min(began_at, time)
                 self.end(record, new.started_at)
-                seen = self._seen_elsewhere(new, lasts_until, witness) if witness and not witness.has_machine else None
+                seen = self._seen_elsewhere(new, lasts_until, witness)
                 seen = None if seen is record else seen
-                record = seen or self._add(new)
+                record = seen or self._joined(new, lasts_until)
                 count = episode.count if seen else min(part.count, episode.count - 1)
                 part = self._add_part(record, Part(node, episode.key, count=count))
         if witness is not None and witness.has_machine and None in (part.ended_at, episode.ended_at):
-            _take_over(record, node, min(lasts_until, time))
+            _take_over(record, node, episode, min(lasts_until, time))
         if episode.ended_at is None:
             part.ended_at = None
         else:  # a node that was stopped learns of an end only when it runs again
@@ -338,12 +344,14 @@ class AlarmRecords:
                 self.by_machine[machine] = kept
 
 
-def _take_over(record: AlarmRecord, node: str, time: float) -> None:
+def _take_over(record: AlarmRecord, node: str, episode: Episode, time: float) -> None:
     """From now on this node says when the alarm ends. Its evidence counts, unless a verdict has gone to another."""
     for part in record.parts:
         if part.key and part.node != node and part.ended_at is None:
             part.ended_at = max(time, record.started_at)
-    if record.verdict_state is None:
+    # It may have seen only how the score faded, or have its peak from an earlier fault.
+    has_evidence = episode.peak is None or (episode.peak > 1 and episode.peak_at >= record.started_at - WITNESS_SLACK_S)
+    if record.verdict_state is None and has_evidence:
         record.node = node
 
 

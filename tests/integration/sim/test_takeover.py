@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from itertools import groupby
+from itertools import combinations, groupby
+from math import inf
 
 import pytest
 from msgspec.structs import replace
@@ -130,6 +131,19 @@ def test_an_alarm_stays_in_its_deadband_and_counts_once_when_its_machine_moves_a
         world.wait(1000)
         assert world.states()["a"] == "alarm"
     assert [(each.node, each.count, each.ended_at) for each in world.alarms()] == [(first, 1, None)]
+
+
+def test_a_verdict_goes_to_the_node_that_saw_the_fault_and_not_to_one_that_saw_it_fade(world):
+    first = world.holders()["a"]
+    world.plant["a"] = 5.0
+    world.wait(20)
+    world.plant["a"] = 0.8
+    world.inject_fault("kill_agent", first, 60)
+    world.wait(50)
+    assert world.states()["a"] == "alarm" and world.holders()["a"] != first
+    world.plant["a"] = QUIET
+    world.wait(50)
+    assert [(each.node, each.count, bool(each.ended_at)) for each in world.alarms()] == [(first, 1, True)]
 
 
 def test_a_node_that_has_lost_all_its_links_raises_no_alarm_for_machines_that_others_have_watched(world):
@@ -299,3 +313,29 @@ def test_no_machine_stays_unwatched_or_watched_twice(world, seed):
     assert checks and online == {*NODES} and all(len(world.watchers(name)) == 1 for name in world.plant)
     assert [(alarm.count, alarm.ended_at) for alarm in world.alarms() if alarm.kind == "anomaly"] == [(1, None)]
     assert [alarm.kind for alarm in world.alarms("open")] == ["anomaly"]
+
+
+@pytest.mark.parametrize("seed", tiered_cases(range(3, 200), 1, 5))
+def test_each_fault_has_one_alarm_however_often_its_machine_moves(monkeypatch, tmp_path, seed):
+    """Each alarm is closed soon after it has ended, while its node may be away."""
+    world, rng = TakeoverWorld(monkeypatch, tmp_path, "a", node_3={"named_sources": {}}), random.Random(seed)
+    world.watching["node-3"].pumps.out_of_reach = {"a"}
+    faults = random_schedule(seed, NODES[:2], horizon_s=900, faults=14, max_duration_s=70, kinds=FAULTS).faults
+    world.inject(Schedule(faults))
+    for _ in range(6):
+        world.plant["a"] = 5.0
+        world.wait(rng.randrange(40, 120))
+        world.plant["a"] = QUIET
+        world.wait(rng.randrange(10, 60))
+        for alarm in world.alarms("open"):
+            if alarm.kind == "anomaly" and alarm.ended_at:
+                world.request("alarms.close", alarms=[alarm.number], verdict="expected")
+        world.wait(rng.randrange(2, 30))
+    world.wait(200)
+
+    alarms = [alarm for alarm in world.alarms() if alarm.kind == "anomaly"]
+    assert alarms and all(alarm.ended_at for alarm in alarms)
+    assert not [alarm for alarm in alarms if alarm.ended_at > (alarm.closed_at or inf)], "a verdict hides a later fault"
+    for one, later in combinations(alarms, 2):
+        overlap_s = min(one.ended_at, later.ended_at) - max(one.started_at, later.started_at)
+        assert overlap_s <= WINDOW_S or later.ended_at > (one.closed_at or inf), (one, later, faults)

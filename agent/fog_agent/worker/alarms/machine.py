@@ -108,8 +108,11 @@ class LiveEpisode(Struct):
 
     @property
     def has_unsaved_edge(self) -> bool:
-        """Whether it has begun, recurred or ended since it was saved."""
-        return not self.saved or (self.saved.count, self.saved.ended_at) != (self.episode.count, self.episode.ended_at)
+        """Whether it has begun, recurred or ended since it was saved. One that was taken over may also leave the deadband."""
+        saved, episode = self.saved, self.episode
+        if not saved or (saved.peak or 0.0) <= 1 < (episode.peak or 0.0):
+            return True
+        return (saved.count, saved.ended_at) != (episode.count, episode.ended_at)
 
     def has_unsaved_evidence(self, at: float) -> bool:
         """It is saved less often as the alarm grows older, so that a power cut loses at most its last third."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container
-from math import inf
 from typing import Final
 
 from msgspec.structs import replace
@@ -67,11 +66,13 @@ def store_verdict(store: LessonStore, given: GivenVerdict, fleet_time: Callable[
             store.save([(replace(earlier, given=given), None)])
         return
     entries = [each for each in map(store.entry, given.episodes) if each and each.machine.model == given.model]
-    # The coordinator splits off what an episode has gained after a verdict.
-    is_split = any(each.given and {*each.given.episodes} & {*given.episodes} for each in store.verdicts())
-    since = given.since - CLOCK_MARGIN_S if is_split else -inf
     samples = [sample for each in entries if (sample := store.sample(each.key))]
-    sample = joined(samples, lambda at: since <= fleet_time(at) <= given.at + CLOCK_MARGIN_S)
+    # The coordinator splits off what an episode has gained after a verdict, which may have gone to another node.
+    since, until = given.since - CLOCK_MARGIN_S, given.at + CLOCK_MARGIN_S
+    sample = joined(samples, lambda at: since <= fleet_time(at) <= until)
+    is_split = any(each.given and {*each.given.episodes} & {*given.episodes} for each in store.verdicts())
+    if sample is None and not is_split:  # a clock has been set
+        sample = joined(samples, lambda at: fleet_time(at) <= until)
     if sample is None:
         raise Refused("it has no evidence of this alarm, which was erased or has expired; answer the next one like it")
     store.save([(replace(entries[-1], key=given.key, first_time=entries[0].first_time, given=given), sample)])
