@@ -23,6 +23,7 @@ from fog_agent.shared.record_policy import RecordPolicy
 from fog_agent.shared.source_config import SensorTopics, SourceConfig
 from fog_agent.worker.alarms.observations import Observer
 from fog_agent.worker.alarms.traces import Trace, curves
+from fog_agent.worker.alarms.verdicts import store_verdict
 from fog_agent.worker.events.changes import ChangeFilter
 from fog_agent.worker.events.feeds import _source_file
 from fog_agent.worker.events.messages import Answer
@@ -34,7 +35,7 @@ from fog_common.wire.data.evidence import HISTORY_S, MAX_POINTS
 from fog_common.wire.data.examples import OrderContent
 from fog_common.wire.serving.alarms import AlarmReceipt, MachineId, MachineSettings, SignedSettings, WatchSettings
 from fog_common.wire.serving.sources import alarm_mismatch
-from fog_common.wire.serving.verdicts import LearningPeriod
+from fog_common.wire.serving.verdicts import GivenVerdict, LearningPeriod
 from foglearn.fleet.identities import Identities
 from support.boards import write_tree
 from support.events import answer
@@ -141,6 +142,26 @@ def test_a_window_that_bridges_a_restart_teaches_neither_a_period_nor_a_verdict(
     (key,) = node.run(5.0, 20).keys
     store = LessonStore(tmp_path)
     assert bool(store.sample(key)) == any(each.count for each in store.periods()) == (not spans_restart)
+
+
+@pytest.mark.parametrize(("since", "keeps_first_rise"), [(50.0, False), (0.0, True), (500.0, True)])
+def test_a_verdict_covers_an_episode_from_its_alarms_start_unless_a_clock_was_set(tmp_path, since, keeps_first_rise):
+    """The first rise may have been an alarm of its own, whose verdict went to another node."""
+    (key,) = Node(tmp_path).run(9.0, 10).run(0.1, 50).run(3.0, 10).run(0.1, 10).keys
+    store = LessonStore(tmp_path)
+    given = GivenVerdict(alarm=2, model="m", episodes=(key,), verdict="normal", since=since, at=600.0, user="anna")
+    store_verdict(store, given, lambda at: at)
+    assert (min(kept.at for kept in store.sample(given.key).inputs) < 50) == keeps_first_rise
+
+
+def test_the_first_anomaly_above_the_deadband_is_saved_at_once(tmp_path):
+    node = Node(tmp_path).run(0.1, 1)
+    content = msgspec.msgpack.encode(WatchSettings((MachineSettings(MachineId("pump", "a"), is_in_alarm=True),)))
+    node.service.step(node.now, SignedSettings("s", node.updates[-1].worker.challenge, content))
+    (key,) = node.run(0.8, 100).keys
+    assert not LessonStore(tmp_path).sample(key).inputs
+    node.run(5.0, 1)
+    assert LessonStore(tmp_path).sample(key).inputs
 
 
 @pytest.mark.parametrize(("alarms", "keeps"), [(None, True), (AlarmPolicy(), True), (AlarmPolicy(0), False)])
