@@ -22,8 +22,8 @@ OLD_COMMIT: Final = "11be9a0f7"
 OLD_PACKAGES: Final = ("common", "learning", "agent", "coordinator", "sim", "api", "lab", "fogctl")
 SETTLE_S: Final = 10.0
 MEASURE_S: Final = 2 * inputs.CLIP_S
-MAX_RATE_DIFFERENCE: Final = 0.2
-"""Answers are counted from messages that come only every five or ten seconds."""
+MAX_RATE_DIFFERENCE: Final = 0.4
+"""Answers are counted from messages that come only every ten seconds, so each count may be off by a sixth."""
 
 
 class Cost(NamedTuple):

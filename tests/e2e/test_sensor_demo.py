@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.commands import CommandRunner
+from support.message_servers import message_server
 from support.readme import follow_the_readmes_sensor_story
 from support.serve_only import serve_only_python
 from support.tutorials import reading_in
@@ -31,6 +32,14 @@ def test_the_sensor_demo_leads_from_a_recording_to_an_alarm(tmp_path: Path):
     assert (data["alarm"]["node"], data["alarm"]["source"]) == ("agent-1", "pump")
     assert data["alarm"]["version"] > data["events"][0]["version"]
     assert not list((tmp_path / "tmp").iterdir())
+
+
+@pytest.mark.slow
+def test_the_sensor_demo_sends_its_alarm_to_a_phone(tmp_path: Path):
+    with message_server() as server, CommandRunner(tmp_path) as commands:
+        result = commands.run(f"fogctl demo --sensor --notify ntfy://{server.host}/pumps", timeout_s=600)
+        assert result.returncode == 0, result.stderr
+        assert "Alarm" in server.take().body["title"]
 
 
 def test_the_readme_leads_from_the_users_sensor_to_an_alarm(tmp_path: Path):

@@ -11,11 +11,12 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from e2e.conftest import ServeOnlyFleet
 from fog_common.wire.api.requests import ReadRollout, StartRollout
 from foglearn import connection
 from foglearn.exporting import roll_out
-from foglearn.fleet.local_fleet import LocalFleet
 from support.pretrained import checkpoint
+from support.serve_only import serve_only_python
 
 DAY, EVENING, STAIN = (200, 60, 60), (60, 40, 140), (60, 200, 60)
 
@@ -53,12 +54,10 @@ def test_one_signed_verdict_teaches_a_new_light_through_a_kill_and_a_stain_still
     camera = Camera(tmp_path / "gate")
     checkpoint(tmp_path / "vit", "vit")
     policy = {"record": {"sources": ["gate"]}, "alarms": {}, "capture": {"labellers": ["operator"]}}
+    fleet = ServeOnlyFleet(tmp_path / "fleet", 1, broker="mosquitto", sealed=True, start_agents=False)
+    fleet.python = serve_only_python(tmp_path / "venv", "video")
     camera.start()
-    with (
-        contextlib.closing(camera),
-        LocalFleet(tmp_path / "fleet", 1, broker="mosquitto", sealed=True, start_agents=False) as fleet,
-        fleet.client(120.0) as client,
-    ):
+    with contextlib.closing(camera), fleet, fleet.client(120.0) as client:
         fleet.start_agent("agent-1", sources={"gate": {"folder": str(camera.folder)}}, policy=policy)
         fleet.wait_for_nodes(client, 1)
         api = connection.Fleet(client, contextlib.ExitStack())

@@ -172,6 +172,12 @@ def test_a_rollback_stays_and_a_version_that_was_trained_anew_is_taught_again(wo
     assert not world.run_pumps(90, a=FAST) and world.watch_status.version == fresh.number + 1
 
 
+def test_a_machine_learns_for_a_week_by_default(world):
+    world.watch(None)
+    world.run_until(lambda: world.watch_status.state == "learning")
+    assert world.watch_status.line.endswith("learning, day 1 of 7")
+
+
 def test_a_watch_stops_goes_on_and_learns_a_machine_anew(world):
     world.watch(method={"hold_s": 4.0}, notify_provisional=True)
     world.run_until(lambda: world.watch_status.state == "learning")

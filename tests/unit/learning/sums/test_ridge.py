@@ -269,6 +269,13 @@ def test_examples_with_hardly_any_weight_do_not_count_as_evidence():
     assert weighted == pytest.approx(alone, abs=0.01)
 
 
+def test_a_class_with_one_example_shows_it_even_in_the_total_of_secure_aggregation():
+    x, y = np.random.default_rng(0).normal(size=(60, 4)), np.array([*[0, 1] * 29, 0, 2])
+    model = model_for(x, y)
+    total = total_sums(Updates(masked([update_of(model, Batch(x[start::3], y[start::3])) for start in range(3)])))
+    assert total["xy"][:, 2] / total["y"][2] == pytest.approx(x[-1], abs=1e-6)
+
+
 def test_sums_without_examples_are_refused_with_a_public_remedy():
     model = model_for(*DATA["classes"])
     with pytest.raises(OpError, match=r"fewer than 5 training examples.*secure_aggregation") as raised:
