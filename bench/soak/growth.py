@@ -1,7 +1,8 @@
 """Decides whether something has grown during a soak run.
 
 Only quiet samples count, and of a process only those of its last life. The median of the last quarter of that time is
-compared with that of the second quarter. The first is left out, because caches and stores fill in it.
+compared with that of the second quarter. The first is left out, because caches and stores fill in it. What is still filling
+in the second has `settled` if it no longer rises at the tolerated rate from the third to the last.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Trend(Struct, frozen=True):
     """How long the subject has lived."""
     early: float | None
     late: float | None
-    verdict: Literal["level", "bounded", "grows", "too short", "never quiet"]
+    verdict: Literal["level", "settled", "bounded", "grows", "too short", "never quiet"]
     bound: str = ""
 
 
@@ -63,8 +64,11 @@ def _trend(samples: Sequence[Sample], quantity: str) -> Trend:
         return Trend(*measured, "too short")
     if early is None or late is None:
         return Trend(*measured, "never quiet")
-    if late - early <= _tolerance(subject, quantity, early):
+    tolerance = _tolerance(subject, quantity, early)
+    if late - early <= tolerance:
         return Trend(*measured, "level")
+    if (middle := median_between(0.5, 0.75)) is not None and late - middle <= tolerance / 2:
+        return Trend(*measured, "settled")
     bound = BOUNDS.get(quantity)
     if bound is not None and late <= bound.limit:
         return Trend(*measured, "bounded", f"{bound.limit:g}: {bound.reason}")

@@ -154,6 +154,8 @@ def test_a_loop_that_has_stopped_cycling_fails():
     [
         (samples("pi-1", "memory MB", lambda at: 40 + at / 600), "grows"),
         (samples("pi-1", "memory MB", lambda at: 40 + min(at, 600)), "level"),
+        (samples("pi-1", "memory MB", lambda at: 40 + min(at, 1800) / 100), "settled"),
+        (samples("pi-1", "memory MB", lambda at: 40 + at / 850), "grows"),
         (samples("pi-1", "open files", lambda at: 20 + at // 600), "grows"),
         (samples("pi-1", "threads", lambda at: 9, is_quiet=False), "never quiet"),
         (samples("pi-2", "memory MB", lambda at: at, pid_at=lambda at: at // 600), "too short"),
