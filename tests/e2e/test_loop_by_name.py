@@ -60,7 +60,12 @@ def test_the_labels_that_the_loop_asks_for_lead_to_a_promoted_version(tmp_path, 
                 labels = [ExampleLabel(example.key, true_class(example.jpeg)) for example in examples]
                 assert labels and not labeller.label(client, "washers", "agent-1", labels).problems
                 given += len(labels)
-            poll(client, ReadLoops("washers"), lambda reply, given=given: reply.loops[0].new_labels in (given, 0))
+
+            def has_counted_them(reply, given=given, needed=needed) -> bool:
+                (loop,) = reply.loops
+                return loop.labels_needed != needed if loop.cycles else loop.new_labels == given
+
+            poll(client, ReadLoops("washers"), has_counted_them)
 
         def has_verdict(reply) -> bool:
             assert not {"loop", "labels"} & {item.kind for item in reply.items}, reply.items

@@ -98,13 +98,14 @@ def test_the_server_goes_to_a_node_that_may_run_its_strategy(tmp_path: Path, mon
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "drained"])
 def test_a_server_that_moves_gets_the_project_and_keeps_its_state(tmp_path: Path, end: signal.Signals):
+    rounds = 5 * ROUNDS if end == signal.SIGTERM else ROUNDS  # the job goes on while its node is drained
     with Fleet(tmp_path / "fleet", 2, sealed=True) as fleet, fleet.client(60.0) as client:
         fleet.start_agent("cloud-2", tier="cloud", site="cloud")
         fleet.wait_for_nodes(client, 4, 300.0)
-        job = foglearn.Fleet(client, contextlib.ExitStack()).submit(SCAFFOLD, changes={"train.rounds": ROUNDS})
+        job = foglearn.Fleet(client, contextlib.ExitStack()).submit(SCAFFOLD, changes={"train.rounds": rounds})
         fleet.kill(first := server_of(fleet.in_round(client, "scaffold", 10)), end, 60.0)
         result = job.wait(timeout=600).result()
         assert server_of(fleet.finished(client, "scaffold")) != first
         np.testing.assert_allclose(
-            as_matrix(weights_of(result, tmp_path / "out")), reference_scaffold(2, [range(2)] * ROUNDS), atol=1e-3
+            as_matrix(weights_of(result, tmp_path / "out")), reference_scaffold(2, [range(2)] * rounds), atol=1e-3
         )
