@@ -1,7 +1,8 @@
 """Matches the inputs of a soak run with the events that have arrived.
 
 An input without an event is excused only if the node's serving worker was dead: from shortly before a kill until the
-source was live again. An outage of the link, the broker or the coordinator excuses nothing.
+source was live again, and a sensor's windows had left the gap. An outage of the link, the broker or the coordinator
+excuses nothing.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from bench.soak.records import Event, Fault, Input, Live, Record
 
 IN_FLIGHT_S: Final = {"camera": 2.0, "sensor": 4.0}
 """An input this shortly before a kill may not have been answered yet. A window also waits for the next reading."""
+BRIDGED_S: Final = {"camera": 0.0, "sensor": 8.0}
+"""A window that bridges a restart gets no answer if it shows a weak anomaly."""
 MAX_RESTART_S: Final = 60.0
 """Nothing is excused later than this after the restart, even if the source is still not live."""
 
@@ -50,7 +53,7 @@ def _count(records: Sequence[Record], node: str, source: str) -> EventCount:
     excuses = [
         (
             fault.at - IN_FLIGHT_S[source],
-            min([fault.until + MAX_RESTART_S, *(at for at in alive_times if at > fault.until)]),
+            min([fault.until + MAX_RESTART_S, *(at + BRIDGED_S[source] for at in alive_times if at > fault.until)]),
         )
         for fault in records
         if isinstance(fault, Fault) and fault.stops_serving and fault.target == node

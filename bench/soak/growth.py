@@ -67,11 +67,11 @@ def _trend(samples: Sequence[Sample], quantity: str) -> Trend:
     tolerance = _tolerance(subject, quantity, early)
     if late - early <= tolerance:
         return Trend(*measured, "level")
-    if (middle := median_between(0.5, 0.75)) is not None and late - middle <= tolerance / 2:
-        return Trend(*measured, "settled")
     bound = BOUNDS.get(quantity)
     if bound is not None and late <= bound.limit:
         return Trend(*measured, "bounded", f"{bound.limit:g}: {bound.reason}")
+    if (middle := median_between(0.5, 0.75)) is not None and late - middle <= tolerance / 2:
+        return Trend(*measured, "settled")
     return Trend(*measured, "grows")
 
 
