@@ -124,8 +124,8 @@ def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: 
 @pytest.mark.slow
 def test_the_demo_names_a_process_that_ended(commands: CommandRunner):
     demo = start_endless_demo(commands)
-    spawner = next(process for process in commands.live_processes() if "fog_agent.worker.spawner" in process.cmdline())
-    spawner.kill()
+    with_forks = [process for process in commands.live_processes() if "fog_agent.worker.spawner" in process.cmdline()]
+    min(with_forks, key=lambda process: process.create_time()).kill()
     _, stderr = demo.communicate(timeout=TIMEOUT_S)
     assert (demo.returncode, stderr.splitlines()[-1]) == (1, "error: spawner ended: killed by SIGKILL: ready")
     assert commands.leftover_processes() == []

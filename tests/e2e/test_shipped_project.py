@@ -76,5 +76,5 @@ def test_a_server_that_evaluates_gets_the_project_after_it_moves_in_a_sealed_fle
         job = client.ask(SubmitJob(ship_projects(client, spec))).job
         fleet.kill(first := server(fleet.in_round(client, job, 3)), end, 60.0)
         moved = fleet.until(client, job, lambda status: server(status) != first, "move")
-        status = fleet.in_round(client, job, moved["round"] + 3)
-        assert server(status).startswith("cloud") and "error" in status["metrics"]
+        status = fleet.until(client, job, lambda status: status["history"], "later round", after=moved["round"] + 2)
+        assert server(status).startswith("cloud") and status["history"][-1]["error"] is not None

@@ -96,11 +96,14 @@ def test_a_site_gossips_on_while_its_bridge_is_down_and_catches_up(sites: Sites,
     sites.fleet.in_round(client, job, 5)
     tap = sites.fleet.traffic_counters["site-1"]
     sites.link("site-1").cut()
-    before = client.request("job.status", job=job)["round"]
-    frames = tap.frames["d2d"]
-    sites.until(lambda: tap.frames["d2d"] > frames + 80, "gossip without the bridge")
-    seen = client.request("job.status", job=job)["round"]
-    assert seen <= before + 5, "the bridge was not down"
+
+    def round_after_gossip(frames: int) -> int:
+        goal = tap.frames["d2d"] + frames
+        sites.until(lambda: tap.frames["d2d"] > goal, "gossip without the bridge")
+        return client.request("job.status", job=job)["round"]
+
+    before = round_after_gossip(40)  # by then, the coordinator has read what was under way
+    assert round_after_gossip(80) <= before + 5, "the bridge was not down"
     sites.link("site-1").heal()
     status = sites.fleet.finished(client, job)
     assert [record["round"] for record in status["history"]] == list(range(1, rounds + 1))
