@@ -66,9 +66,13 @@ def test_extreme_values_from_a_node_do_not_crash_the_coordinator(siege: AttackHa
 def test_extreme_counters_from_a_member_do_not_stop_the_job_history(siege: AttackHarness):
     """C2, from a node that has a worker of the job: sums that only grow, each kept for ever under an incarnation of its
     own.
+
+    The coordinator ignores a heartbeat with less uptime than the node's last one. So the forgeries claim the most,
+    which shuts out the node's real agent, and rounds need a quorum to close without it.
     """
+    siege.start_job({"stragglers": {"quorum": 0.7}})
     with siege.attacker() as attacker:
-        heartbeat = siege.recorded_control_message(MEMBER, "Heartbeat")
+        heartbeat = siege.recorded_control_message(MEMBER, "Heartbeat") | {"uptime_s": float(1 << 53)}
         (worker,) = heartbeat["workers"]
         siege.send_to_coordinator(attacker, *edge_variants(heartbeat))
         for more, number in enumerate((1 << 53, (1 << 64) - 1), 1):
@@ -76,6 +80,8 @@ def test_extreme_counters_from_a_member_do_not_stop_the_job_history(siege: Attac
             siege.send_to_coordinator(
                 attacker, heartbeat | {"workers": [worker | sums | {"incarnation": worker["incarnation"] + more}]}
             )
+    (believed,) = siege.client.request("node.show", node=MEMBER)["workers"]
+    assert (believed["job"], believed["incarnation"]) == (siege.job, worker["incarnation"] + 1)
     assert siege.find_harm(ignored_node=MEMBER) == ""
 
 
