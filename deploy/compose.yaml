@@ -19,7 +19,7 @@ services:
 
   coordinator:
     build: {context: .., dockerfile: deploy/coordinator.Dockerfile}
-    image: foglearn-coordinator:0.4.0
+    image: foglearn-coordinator:0.5.0.dev0
     network_mode: host
     restart: unless-stopped
     logging: *rotated

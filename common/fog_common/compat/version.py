@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-_DECLARED_VERSION: Final = "0.4.0"
+_DECLARED_VERSION: Final = "0.5.0.dev0"
 """The version of a release, or that of the next one with `.devN`. Raise N to tell newer agents from older ones."""
 
 
