@@ -78,6 +78,8 @@ def test_the_labels_that_the_loop_asks_for_lead_to_a_promoted_version(tmp_path, 
         assert {task.node for task in client.ask(ReadJob(cycle.job)).tasks if task.slot >= 0} == {"agent-1", "agent-2"}
         client.ask(ControlRollout(job, "promote"))
         poll(client, ReadRollout(job), lambda rollout: rollout.phase == "done")
-        assert fleet.start_loop("washers").labels_needed == 100  # with the job of the cycle
+        # The cycle may have begun before the last labels arrived, and those count for the next one.
+        needed = 100 - fleet.loops()["washers"].new_labels
+        assert fleet.start_loop("washers").labels_needed == needed  # with the job of the cycle
         client.ask(RemoveJob(cycle.job, client.ask(ReadJob(cycle.job)).digest))
-        assert fleet.start_loop("washers").labels_needed == 100  # with the version's record
+        assert fleet.start_loop("washers").labels_needed == needed  # with the version's record
