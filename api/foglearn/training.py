@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -174,7 +175,7 @@ def _choose(
     if survey.ignore and "features" in draft.data:  # the chosen quantities of a recording are without them already
         job["data"]["features"] = draft.data["features"]
         del job["data"]["ignore"]
-    reasons = [draft.finding, draft.model_reason, *draft.details, _evaluation_reason(survey, draft)]
+    reasons = [draft.finding, *_reasons_that_hold(survey, draft, given)]
     traits = traits_of(draft.model["name"])
     if survey.nodes and traits.is_from_sums:
         reasons.append(_SUMS_DISCLOSURE)
@@ -302,6 +303,23 @@ def _job_of(survey: Survey, draft: Draft, name: str, select: NodeSelector) -> di
     if _is_federated(survey, draft) and not traits_of(draft.model["name"]).learns_machines:
         job["evaluation"] = {"where": "federated"}
     return job
+
+
+def _reasons_that_hold(survey: Survey, draft: Draft, given: Mapping[str, Any]) -> list[str]:
+    """Leave out the sentences on values that the user has replaced. Most of them name their key after `--set`."""
+    has_other_features = _has_key(given, "model.features") or _has_key(given, "model.random_features")
+    model_reason = f"It is `{draft.model['name']}`." if has_other_features else draft.model_reason
+    evaluation_reason = "" if _has_key(given, "evaluation.holdout") else _evaluation_reason(survey, draft)
+    return [
+        reason
+        for reason in (model_reason, *draft.details, evaluation_reason)
+        if not any(_has_key(given, key) for key in re.findall(r"--set ([\w.]+)=", reason))
+    ]
+
+
+def _has_key(document: object, dotted_key: str) -> bool:
+    key, _, rest = dotted_key.partition(".")
+    return isinstance(document, Mapping) and key in document and (not rest or _has_key(document[key], rest))
 
 
 def _evaluation_reason(survey: Survey, draft: Draft) -> str:

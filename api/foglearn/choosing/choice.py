@@ -137,6 +137,7 @@ class Draft:
     other_sections: dict[str, Any] = field(default_factory=dict)
     """The sections that suit only this model, such as `train`."""
     details: list[str] = field(default_factory=list)
+    """A sentence with `--set KEY=` in it is dropped if the user sets that key."""
     warnings: list[str] = field(default_factory=list)
     has_machines: bool = False
     """Whether a classifier learns from several machines, and is small enough to be tested on each."""

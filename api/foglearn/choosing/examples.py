@@ -126,7 +126,10 @@ def draft_for_private_photos(survey: Survey, task: Task | None) -> Draft | None:
             "train": {"rounds": 20, "optimizer": "adam", "lr": 0.003},
             "privacy": {"dp": {"epsilon": epsilon, "classes": classes}},
         },
-        details=[f"Training spends ε {epsilon:g} of that budget for good; --set privacy.dp.epsilon=… changes it."],
+        details=[
+            "Training spends a part of the privacy budget for good.",
+            f"That part is ε {epsilon:g}; --set privacy.dp.epsilon=… changes it.",
+        ],
     )
 
 

@@ -157,8 +157,11 @@ def _forecast(facts: TableFacts, subject: str, label: str, channels: int, rows: 
     draft = Draft(
         "forecast",
         {"name": "ridge"},
-        f"{subject}, and the model learns to forecast the next {horizon} values of {label} from the last {length}.",
+        f"{subject}, and the model learns to forecast {label}.",
         f"It is `ridge`, {NO_TUNING}.",
-        details=["--set data.windows.forecast=… and --set data.windows.length=… change these numbers."],
+        details=[
+            f"It gives the next {horizon} values; --set data.windows.forecast=… changes that.",
+            f"It looks at the last {length} values; --set data.windows.length=… changes that.",
+        ],
     )
     return draft, {"length": length, "forecast": horizon}

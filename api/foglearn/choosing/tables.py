@@ -236,11 +236,12 @@ def _left_out_text(left_out: dict[str, str]) -> str:
 
 def _draft_for_rows(survey: Survey, facts: TableFacts, label: str, task: Task, features: list[str]) -> Draft:
     subject = f"{survey.place} is a table of {facts.rows} rows"
+    columns = "the columns that you chose" if survey.features or survey.ignore else names_text(features)
     data: dict[str, Any] = {}
     if task == "anomalies":
         finding = f"{subject}. They are all taken as normal, and the model learns to report unusual ones."
         name = default_model(task)
-        draft = Draft(task, {"name": name}, finding, f"It is `{name}` on {names_text(features)}, {NO_TUNING}.", data)
+        draft = Draft(task, {"name": name}, finding, f"It is `{name}` on {columns}, {NO_TUNING}.", data)
         draft.warnings += few_normal_examples(facts.rows, "rows")
     else:
         words = f" ({names_text(facts.words(label))})" if facts.words(label) else ""
@@ -254,7 +255,7 @@ def _draft_for_rows(survey: Survey, facts: TableFacts, label: str, task: Task, f
             task,
             {"name": "ridge", **table_random_features(facts.rows_by_node, width)},
             f"{subject}, and the model learns to predict {goal}; --label and --task change that.",
-            f"It is `ridge` on {names_text(features)}, {NO_TUNING}.",
+            f"It is `ridge` on {columns}, {NO_TUNING}.",
             data,
         )
         data["label"] = label
@@ -263,8 +264,8 @@ def _draft_for_rows(survey: Survey, facts: TableFacts, label: str, task: Task, f
             draft.warnings.append("the test rows lie between the training rows in time, so try the model on later ones")
     if task != "anomalies" and facts.has_missing([label]):
         data["missing"] = "drop"
-        draft.details.append("Rows that lack a value are dropped.")
+        draft.details.append("Rows that lack a value are dropped; --set data.missing=… changes that.")
     elif facts.has_missing(features):
         data["missing"] = "mean"
-        draft.details.append("A missing value is filled in with the mean of its column.")
+        draft.details.append("A missing value gets the mean of its column; --set data.missing=… changes that.")
     return draft

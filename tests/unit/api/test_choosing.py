@@ -72,6 +72,32 @@ def recording(kind: str, *classes: str, **keys) -> RecordedDataset:
     return RecordedDataset(name="day", source="belt", kind=kind, usable=True, recordings=tuple(states), **keys)
 
 
+# -- the user's own values -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("task", "changes", "outdated"),
+    [
+        ("anomalies", {"data.windows.length": 60}, "A window has"),
+        ("anomalies", {"data.windows": {"length": 60}}, "A window has"),
+        ("forecast", {"data.windows.forecast": 3}, "the next 8 values"),
+        ("forecast", {"data.windows.length": 20}, "the last 64 values"),
+        ("numbers", {"data.ignore": ["id", "b"]}, "`ridge` on b, c"),
+        ("numbers", {"data.ignore": ["b"]}, "Left out"),
+        ("numbers", {"data.missing": "drop"}, "the mean of its column"),
+        ("numbers", {"model.random_features": 16}, "`ridge` on b, c"),
+        ("numbers", {"evaluation.holdout": 0.5}, "A fifth"),
+    ],
+)
+def test_a_choice_that_the_user_has_replaced_is_not_explained(tmp_path, task, changes, outdated):
+    columns = {"a": noise(0), "b": noise(1), "c": ["", *noise(2)[1:]], "id": ROWS}
+    file = table(tmp_path / "log.csv", **({} if task == "numbers" else {"time": times(10)}), **columns)
+    options = {"task": task, "label": "" if task == "anomalies" else "a"}
+    plain, changed = (choose_local_job(str(file), changes=each, **options).reasons for each in ({}, changes))
+    assert outdated in " ".join(plain) and outdated not in " ".join(changed)
+    assert len(set(plain) - set(changed)) <= 2 and changed[0] == plain[0]
+
+
 # -- photos and arrays ---------------------------------------------------------------------
 
 
