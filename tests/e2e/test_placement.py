@@ -1,4 +1,7 @@
-"""A real fleet with one node slowed four times: the plan by measurement against the naive one, in measured step time."""
+"""A real fleet measures that its cloud node is slow, and plans around it.
+
+The simulator compares the step times, in integration/coordinator/placement/test_slow_node.py.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +53,8 @@ def train_and_get_plan(
     return dict(status["plan"])
 
 
-@pytest.mark.slow  # it compares times: with the other long ones, not where a busy machine must not matter
-def test_the_chosen_plan_beats_the_naive_one_on_a_fleet_with_a_slow_cloud(tmp_path: Path):
+@pytest.mark.slow
+def test_the_chosen_plan_avoids_a_cloud_node_that_was_measured_as_slow(tmp_path: Path):
     require_program("mosquitto", find_mosquitto())
     with SlowCloudFleet(tmp_path, 3, broker="mosquitto") as fleet, fleet.client() as client:
         fleet.wait_for_nodes(client, 4)
@@ -64,14 +67,6 @@ def test_the_chosen_plan_beats_the_naive_one_on_a_fleet_with_a_slow_cloud(tmp_pa
             profile["flops"] and profile["op_s"] and profile["bandwidth_bytes_s"] for profile in speeds.values()
         ), "everything is measured now"
         chosen = train_and_get_plan(client, "chosen", {"cut": "auto"}, {"objective": "latency"})
-        again = (
-            train_and_get_plan(client, "naive-again", {"cut": 1}, None),
-            train_and_get_plan(client, "chosen-again", {"cut": "auto"}, {"objective": "latency"}),
-        )
     assert naive["predicted"]["places"] == {"trunk": CLOUD_NODE}
     assert chosen["predicted"]["places"]["trunk"] != CLOUD_NODE
     assert chosen["predicted"]["guessed"] == []
-    fastest = [
-        min(plan["measured"]["step_s"] for plan in plans) for plans in ((naive, again[0]), (chosen, again[1]))
-    ]  # of two, in turn
-    assert fastest[1] < fastest[0]
