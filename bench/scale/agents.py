@@ -16,7 +16,7 @@ from fog_agent.daemon.messaging import AgentMessaging, OutgoingMessage
 from fog_common.runtime.machine import RoundRecord, Waiting
 from fog_common.telemetry.metrics import ENERGY_USES, NODE_GAUGES, joules_counter
 from fog_common.wire.byte_counters import BytesByPlane
-from fog_common.wire.control.messages import DesiredJob, Heartbeat, Profile, TaskState, WorkerState
+from fog_common.wire.control.messages import DesiredJob, Heartbeat, HeartbeatDelta, Profile, TaskState, WorkerState
 from fog_common.wire.control.usage import Usage, UsageSnapshot
 
 FLEET: Final = "main"
@@ -93,8 +93,8 @@ class StandInAgent:
             for effect in effects:
                 match effect:
                     case do.SendControl() | do.PublishPresence():
-                        if isinstance(effect, do.SendControl) and isinstance(effect.message, Heartbeat):
-                            self.heartbeats += 1
+                        if isinstance(effect, do.SendControl):
+                            self.heartbeats += isinstance(effect.message, Heartbeat | HeartbeatDelta)
                         yield from self.exchange.messages_for(effect)
                     case do.StartWorker(_, incarnation):
                         self._incarnation = incarnation

@@ -106,3 +106,10 @@ def test_a_node_costs_the_same_in_a_rollout_of_any_size():
         core.rollout_controller.sweep(now + 1.0)
         costs.append((heartbeat, (meter() - heartbeat) / nodes))
     assert all(10 < many <= 1.1 * few for few, many in zip(*costs, strict=True)), costs
+
+
+def test_the_benchmarks_count_the_empty_heartbeats_of_idle_nodes_too():
+    fleet = VirtualTimeFleet(FEW, lambda: 0.0)
+    before = fleet.counts["heartbeats"]
+    fleet.run(100.0)
+    assert (fleet.counts["heartbeats"] - before) / len(fleet.agents) == pytest.approx(100 / 5, rel=0.1)
