@@ -31,6 +31,7 @@ from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOu
 from fog_common.identity.interfaces import CertificateHolder, IdentityKeys
 from fog_common.identity.signed_requests import open_reply, sign_request
 from fog_common.ids import CLOUD_SITE, COORDINATOR
+from fog_common.system.inbox import get_within
 from fog_common.wire import topics
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import API_REQUESTS, ApiRequest, Ping, ReplyBody
@@ -409,7 +410,7 @@ class Client:
             now = time.monotonic()
             self._watchdog(now - self._last_event_at)
             try:
-                event = self._events.get(timeout=max(0.0, min(deadline - now, WATCHDOG_INTERVAL_S)))
+                event = get_within(self._events, min(deadline - now, WATCHDOG_INTERVAL_S))
             except queue.Empty:
                 if time.monotonic() >= deadline:
                     return None

@@ -22,6 +22,7 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.errors import JobFailed
 from fog_common.system.child_process import child_environment
 from fog_common.system.die_with_parent import command_tied_to_parent
+from fog_common.system.inbox import get_within
 from fog_common.wire.api.requests import ListAlarms, ListWatches
 from fogctl.show.output import Output
 from foglearn.client import Client
@@ -149,7 +150,7 @@ class SensorDemo:
         """Wait briefly for a message, and print it if it is an event or a status with a new `state`."""
         self.fleet.check_alive()
         try:
-            message = self._plant.alarm_messages.get(timeout=POLL_S)
+            message = get_within(self._plant.alarm_messages, POLL_S)
             fields = json.loads(message.payload)
         except (queue.Empty, ValueError):  # the user may publish anything on the plant's broker
             return

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from fog_common.bus.base import BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
+from fog_common.system.inbox import get_within
 from fog_common.wire.text import format_list, printable
 from fogctl.show.output import Output
 from foglearn.demo.own_data import share_among
@@ -123,7 +124,7 @@ def show_events_for_ever(fleet: LocalFleet, out: Output, welcome: Callable[[], N
         while True:
             fleet.check_alive()
             with contextlib.suppress(queue.Empty):
-                message = messages.get(timeout=CHECK_EVERY_S)
+                message = get_within(messages, CHECK_EVERY_S)
                 text = f"{message.topic} {bytes(message.payload).decode(errors='replace')}"
                 out.note(printable(text, MAX_EVENT_CHARACTERS))
 

@@ -17,6 +17,7 @@ from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received, Will
 from fog_common.bus.mqtt import MqttBus
+from fog_common.system.inbox import get_within
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Presence, Profile
@@ -94,7 +95,7 @@ class AgentSwarm:
                 next_check_at = checked_at + max(0.1, 4 * (checked_at - now))
             due_at = self._timers[0][0] if self._timers else next_check_at
             try:
-                member, event = self._inbox.get(timeout=max(0.0, min(next_check_at, due_at) - time.monotonic()))
+                member, event = get_within(self._inbox, min(next_check_at, due_at) - time.monotonic())
                 while True:  # handle all events first, since they may cancel a timer that is due
                     self._handle(member, event, time.monotonic())
                     member, event = self._inbox.get_nowait()

@@ -17,6 +17,7 @@ from typing import Any
 
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
+from fog_common.system.inbox import get_within
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.fragments import ControlCodec
@@ -73,7 +74,7 @@ class FakeCoordinator:
         seen = []
         while (remaining_s := end - time.monotonic()) > 0:
             try:
-                event = self._events.get(timeout=remaining_s)
+                event = get_within(self._events, remaining_s)
             except queue.Empty:
                 break
             if predicate(event):

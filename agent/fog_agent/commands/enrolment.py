@@ -26,6 +26,7 @@ from fog_common.errors import Refused, Unreachable, WireError
 from fog_common.identity.enrolment_token import EnrolmentToken
 from fog_common.identity.keyring import sign_statement, verified_holder_kind
 from fog_common.identity.keys import PrivateKey, certificate_pem, encode_public_key
+from fog_common.system.inbox import get_within
 from fog_common.wire import topics
 from fog_common.wire.clocks import format_utc
 from fog_common.wire.control import messages
@@ -144,7 +145,7 @@ class EnrolmentClient:
         reason = f"the broker at {self._broker_address} does not answer"
         while (remaining_s := deadline - time.monotonic()) > 0:
             try:
-                event = self._events.get(timeout=min(remaining_s, RESEND_INTERVAL_S))
+                event = get_within(self._events, min(remaining_s, RESEND_INTERVAL_S))
             except queue.Empty:
                 if connected:
                     self._send(self._request)

@@ -26,6 +26,7 @@ from fog_common.runtime.effects import Compute
 from fog_common.runtime.host.host import Host
 from fog_common.runtime.machine import Command, Delivered, Event, Machine, OpCompleted, Peer, Ref, RunOp, Send, Started
 from fog_common.runtime.refs import BlobTable, RefStore
+from fog_common.system.inbox import get_within
 from fog_common.transfer.endpoint import Endpoint
 from fog_common.transfer.messages import Address, PublishFrame
 from fog_common.wire import topics
@@ -101,7 +102,7 @@ def _exchange_messages(
     count = 0
     while (remaining_s := deadline - time.monotonic()) > 0:
         try:
-            event = inbox.get(timeout=remaining_s)
+            event = get_within(inbox, remaining_s)
         except queue.Empty:
             return
         if isinstance(event, Compute):  # an op has come back from the executor's thread, and computes nothing

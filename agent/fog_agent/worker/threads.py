@@ -99,6 +99,7 @@ from fog_common.runtime.personalised_models import KEEP_MODEL_OP
 from fog_common.runtime.serving_events import RequestReceived, Respond, ServedVersions
 from fog_common.system import child_process
 from fog_common.system.heap import keep_freed_memory, release_spare_buffer, return_freed_memory
+from fog_common.system.inbox import get_within
 from fog_common.system.logs import log_to_stderr
 from fog_common.system.memory import available_bytes, set_memory_limit
 from fog_common.transfer.messages import PublishFrame
@@ -269,7 +270,7 @@ class Worker:
         with self._core_lock:
             self._wakes_at = self.core.next_timer()
         try:
-            return self._inbox.get(timeout=max(0.0, self._wakes_at - time.monotonic()))
+            return get_within(self._inbox, self._wakes_at - time.monotonic())
         except queue.Empty:
             return None
 

@@ -26,9 +26,23 @@ class Inbox(Generic[Item]):
     def next(self, timeout_s: float) -> Item | None:
         """Return the oldest item, or None if none arrives within `timeout_s`."""
         try:
-            return self._queue.get(timeout=max(0.0, timeout_s))
+            return get_within(self._queue, timeout_s)
         except queue.Empty:
             return None
+
+
+def get_within(items: queue.SimpleQueue[Item], timeout_s: float) -> Item:
+    """Return the oldest item, or raise `queue.Empty` after `timeout_s`, which may be negative.
+
+    Use it for any short or computed timeout, on a queue with one reader. Before Python 3.13, `SimpleQueue.get` may
+    first have to take its lock from an earlier `put`. If the timeout passes meanwhile, it then waits for ever.
+    `get_nowait` takes that lock beforehand.
+    """
+    try:
+        return items.get_nowait()
+    except queue.Empty:
+        pass
+    return items.get(timeout=max(0.0, timeout_s))
 
 
 def stop_on_signals(put: Callable[[StopRequested], None]) -> None:

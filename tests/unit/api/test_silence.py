@@ -35,6 +35,9 @@ class Outage:
     def empty(self) -> bool:
         return not self.events
 
+    def get_nowait(self) -> BusEvent:
+        return self.get(0.0)
+
     def get(self, timeout: float) -> BusEvent:
         if self.kind and self.now >= BACK_AT:
             self.kind = ""

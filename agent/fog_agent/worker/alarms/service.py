@@ -32,6 +32,7 @@ from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import SeriesSettings
 from fog_agent.worker.ticks import next_tick
 from fog_common.errors import FogError, Refused, WireError
+from fog_common.system.inbox import get_within
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.data.evidence import MAX_PICTURE_SIDE, Evidence, EvidencePhoto
 from fog_common.wire.data.examples import ExampleAction, OrderContent
@@ -237,7 +238,7 @@ class AlarmService:
             now = time.monotonic()
             wait_s = TICK_S if now < self._calm_from else next_tick(now, UPDATE_EVERY_S) - now
             try:
-                frame = self._inbox.get(timeout=wait_s)
+                frame = get_within(self._inbox, wait_s)
             except queue.Empty:
                 frame = None
             try:

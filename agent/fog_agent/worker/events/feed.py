@@ -39,6 +39,7 @@ from fog_agent.worker.http.worker_interface import InferenceWorker
 from fog_agent.worker.op_threads import InlineRunner
 from fog_agent.worker.ticks import next_tick
 from fog_common.errors import ConfigError
+from fog_common.system.inbox import get_within
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.data.examples import MAX_EVENTS
 from fog_common.wire.serving.deployment import Signature
@@ -431,7 +432,7 @@ class Feed:
         replies: dict[str, InferReply] = {}
         while len(replies) < len(requests):
             try:
-                request_id, reply = inbox.get(timeout=TICK_S)
+                request_id, reply = get_within(inbox, TICK_S)
             except queue.Empty:
                 if self._closed.is_set():
                     return []

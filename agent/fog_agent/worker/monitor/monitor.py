@@ -34,6 +34,7 @@ from fog_agent.worker.ticks import next_tick
 from fog_common.compat.formats import FormatError
 from fog_common.errors import FogError
 from fog_common.runtime.serving_events import ServedVersions
+from fog_common.system.inbox import get_within
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.serving.deployment import Deployment, ServingState
@@ -237,7 +238,7 @@ class Monitor:
                 self._run_logging_errors(self.tick)
                 next_tick_at = next_tick(now, SLOW_TICK_S) if self._may_tick_slowly else now + TICK_S
             with contextlib.suppress(queue.Empty):
-                work = self._work_queue.get(timeout=max(0.0, next_tick_at - time.monotonic()))
+                work = get_within(self._work_queue, next_tick_at - time.monotonic())
                 if work is None:
                     return
                 self._run_logging_errors(work)
