@@ -103,14 +103,21 @@ def test_a_job_is_submitted_paused_resumed_and_downloaded_on_the_page(visitor, f
     visitor.run_action("Stop")
     visitor.expect_state("finished")
 
-    status, usage = fogctl("job", "status", "long"), fogctl("topology", "long")["usage"]["agent-1"]
+    def expect_counters(timeout_ms=None):
+        status, usage = fogctl("job", "status", "long"), fogctl("topology", "long")["usage"]["agent-1"]
+        expect(visitor.tile("Bytes")).to_have_text(format_bytes(status["bytes"]["total"]), timeout=timeout_ms)
+        expect(visitor.tile("Energy")).to_have_text(f"{status['energy_j']['value']:.1f} J", timeout=timeout_ms)
+        expect(page.locator(".status")).to_have_text(status["line"], timeout=timeout_ms)
+        expect(visitor.card("Tree")).to_contain_text(f"↑ {format_bytes(usage['up_bytes'])}", timeout=timeout_ms)
+        return status
+
+    try:
+        status = expect_counters(10_000)
+    except AssertionError:  # the workers' last reports may raise the counters after the job has finished
+        status = expect_counters()
     expect(visitor.tile("Accuracy")).to_have_text(format_number(status["metrics"]["accuracy"]))
     expect(visitor.tile("Round")).to_have_text(f"{status['round']} of 100000")
-    expect(visitor.tile("Bytes")).to_have_text(format_bytes(status["bytes"]["total"]))
-    expect(visitor.tile("Energy")).to_have_text(f"{status['energy_j']['value']:.1f} J")
-    expect(page.locator(".status")).to_have_text(status["line"])
     expect(curve).to_have_attribute("aria-label", f"Bytes so far over {len(status['history'])} rounds")
-    expect(visitor.card("Tree")).to_contain_text(f"↑ {format_bytes(usage['up_bytes'])}")
     with page.expect_download() as download:
         visitor.run_action("Download")
     with zipfile.ZipFile(download.value.path()) as archive:
