@@ -38,3 +38,19 @@ class WithConstants(Network):
 
     def forward(self, x):
         return super().forward(x * torch.tensor([0.5]))
+
+
+class WithList(nn.Module):
+    """Up to commit 3eb31fd6b, `cut: 1` meant the end of the whole list, and not of its first entry."""
+
+    def __init__(self, input_shape, classes):
+        super().__init__()
+        self.stem = nn.Linear(math.prod(input_shape), 4)
+        self.layers = nn.ModuleList(Residual(4) for _ in range(2))
+        self.head = nn.Linear(4, classes)
+
+    def forward(self, x):
+        x = torch.tanh(self.stem(x.flatten(1)))
+        for layer in self.layers:
+            x = layer(x)
+        return self.head(x)
