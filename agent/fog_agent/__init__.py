@@ -3,7 +3,3 @@
 It consists of two programs: the long-lived `daemon/`, and the `worker/` that it starts for each job. They never import
 each other and have only `shared/` in common. Read `app.py` first: it is the command `fog-agent`.
 """
-
-from fog_common.compat import deprecation
-
-deprecation.install()

@@ -12,8 +12,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from fog_common.compat import deprecation
-
 if TYPE_CHECKING:
     from fog_common.errors import ConfigError as ConfigError
     from fog_common.errors import FogError as FogError
@@ -73,7 +71,6 @@ if TYPE_CHECKING:
     from foglearn.sweeps import SweepRun as SweepRun
     from foglearn.sweeps import sweep as sweep
 
-deprecation.install()  # lets modules that have moved be imported by their old names
 
 _NAMES_BY_MODULE: Final = {
     "fog_common.errors": ("ConfigError", "FogError", "JobFailed", "Refused", "TimedOut", "Unreachable"),

@@ -4,7 +4,3 @@ It holds the wire formats, the MQTT connection, message transfer, the runtime th
 security and configuration. Read `runtime/machine.py` first. Importing the package makes the module names of earlier
 releases importable.
 """
-
-from fog_common.compat import deprecation
-
-deprecation.install()

@@ -2,7 +2,3 @@
 
 Each folder imports only from those below it, in the order that pyproject.toml lists.
 """
-
-from fog_common.compat import deprecation
-
-deprecation.install()

@@ -1,5 +1,1 @@
 """fogctl, the command line with which an operator runs jobs and manages nodes. Start reading at app.py."""
-
-from fog_common.compat import deprecation
-
-deprecation.install()

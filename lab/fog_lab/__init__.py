@@ -4,7 +4,3 @@
 `testbed/` has the fleets and network links that tests use. The product imports none of it, except that the command
 `fogctl paper` loads the experiments when it runs.
 """
-
-from fog_common.compat import deprecation
-
-deprecation.install()

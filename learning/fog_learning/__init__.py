@@ -12,13 +12,11 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fog_common.compat import deprecation
 from fog_common.errors import ConfigError
 
 if TYPE_CHECKING:
     from fog_learning.serving.results.loaded import LoadedModel
 
-deprecation.install()  # lets imports find modules under their former names
 
 # onnxruntime sends telemetry to its maker unless this is set before its import.
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")

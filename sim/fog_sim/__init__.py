@@ -2,7 +2,3 @@
 
 Read `world.py` first.
 """
-
-from fog_common.compat import deprecation
-
-deprecation.install()

@@ -18,7 +18,6 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.config import load
 from fog_common.energy.hardware import LTE, BoardName, Radio, RadioName, resolve_radio
 from fog_common.errors import ConfigError
@@ -342,6 +341,3 @@ def fleet(name: str) -> Fleet:
         trace_path = Path(name).parent / Path(loaded.mobility.trace).expanduser()
         return replace(loaded, mobility=replace(loaded.mobility, trace=str(trace_path)))
     raise ConfigError(f"links {name!r}: neither a preset ({', '.join(PRESETS)}) nor a file")
-
-
-alias_deprecated_names(__name__)

@@ -91,31 +91,28 @@ def commands() -> Iterator[str]:
     yield from (f"fogctl paper run {name}" for name in EXPERIMENTS)
 
 
-def key_lines(path: str, kind: kinds.Type, old_keys: dict[str, Any], enclosing: tuple[type, ...] = ()) -> Iterator[str]:
+def key_lines(path: str, kind: kinds.Type, enclosing: tuple[type, ...] = ()) -> Iterator[str]:
     """Yield the keys and enumerated values that the type `kind` allows below `path`.
 
-    Args:
-        old_keys: The deprecated keys of each struct, by its qualified name.
-        enclosing: The structs that are being expanded, at which a recursive type stops.
+    `enclosing` has the structs that are being expanded, at which a recursive type stops.
     """
     match kind:
         case kinds.StructType() if kind.cls not in enclosing:
             if kind.tag_field is not None:
                 path = f"{path}[{kind.tag}]"
                 yield path
-            yield from (f"{path}.{key}" for key in old_keys.get(f"{kind.cls.__module__}.{kind.cls.__qualname__}", ()))
             for field in kind.fields:
                 yield f"{path}.{field.encode_name}"
-                yield from key_lines(f"{path}.{field.encode_name}", field.type, old_keys, (*enclosing, kind.cls))
+                yield from key_lines(f"{path}.{field.encode_name}", field.type, (*enclosing, kind.cls))
         case kinds.DictType():
             yield from (f"{path}.{key}" for key in getattr(kind.key_type, "values", ()))
-            yield from key_lines(f"{path}.*", kind.value_type, old_keys, enclosing)
+            yield from key_lines(f"{path}.*", kind.value_type, enclosing)
         case kinds.CollectionType():
-            yield from key_lines(f"{path}[]", kind.item_type, old_keys, enclosing)
+            yield from key_lines(f"{path}[]", kind.item_type, enclosing)
         case kinds.UnionType():
-            yield from (line for option in kind.types for line in key_lines(path, option, old_keys, enclosing))
+            yield from (line for option in kind.types for line in key_lines(path, option, enclosing))
         case kinds.Metadata():
-            yield from key_lines(path, kind.type, old_keys, enclosing)
+            yield from key_lines(path, kind.type, enclosing)
         case kinds.LiteralType():
             yield from (f"{path}={value}" for value in kind.values)
         case kinds.EnumType():
@@ -123,12 +120,9 @@ def key_lines(path: str, kind: kinds.Type, old_keys: dict[str, Any], enclosing: 
 
 
 def _keys(types: dict[str, Any]) -> Iterator[str]:
-    from fog_common.compat.aliases import KEYS
 
     for path, struct in types.items():
-        yield from (
-            line.removeprefix(".").replace(" .", " ") for line in key_lines(path, kinds.type_info(struct), KEYS)
-        )
+        yield from (line.removeprefix(".").replace(" .", " ") for line in key_lines(path, kinds.type_info(struct)))
 
 
 def job_keys() -> Iterator[str]:
@@ -159,7 +153,6 @@ def job_keys() -> Iterator[str]:
 
 def configuration_keys() -> Iterator[str]:
     from fog_agent.shared.config import AgentConfig
-    from fog_common.compat.aliases import JOULES_PER_BYTE
     from fog_common.energy.model import READERS_WITHOUT_SENSOR, EnergyConfig
     from fog_common.energy.sensors import SENSORS
     from fog_common.wire.api.retraining import LoopFile
@@ -179,7 +172,6 @@ def configuration_keys() -> Iterator[str]:
     }
     yield from _keys({f"{name} ": struct for name, struct in (files | {"loop": LoopFile}).items()})
     yield from (f"agent energy.reader={name}" for name in (EnergyConfig().reader, *READERS_WITHOUT_SENSOR, *SENSORS))
-    yield from (f"agent energy.joules_per_byte.{link}" for link in JOULES_PER_BYTE)
 
 
 def routes() -> Iterator[str]:

@@ -3,7 +3,3 @@
 It imports neither numpy nor torch. Read `core.py` first, which makes the decisions, and then `service.py`, which does
 the I/O.
 """
-
-from fog_common.compat.deprecation import alias_deprecated_names
-
-alias_deprecated_names(__name__)

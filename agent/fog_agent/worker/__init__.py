@@ -2,7 +2,3 @@
 
 Read `core.py` first: it is the state machine that makes the decisions. `threads.py` does the I/O for it on a real node.
 """
-
-from fog_common.compat.deprecation import alias_deprecated_names
-
-alias_deprecated_names(__name__)

@@ -85,7 +85,6 @@ from fog_agent.worker.request_errors import HttpError
 from fog_agent.worker.timestamps import iso_now
 from fog_common.bus.base import Bus, BusEvent, Connected, Disconnected, LinkStats, OnEvent, Received, SubscriptionDenied
 from fog_common.bus.mqtt import MqttBus
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.disclosure import problem_of, problem_with_type_name
 from fog_common.energy.model import EnergyBreakdown
 from fog_common.errors import FogError, OpError, TooLarge
@@ -152,7 +151,6 @@ def measure_speed_gauges(
 
 
 log = logging.getLogger(__name__)
-alias_deprecated_names(__name__)
 
 RSS_READ_INTERVAL_S: Final = 1.0
 """The minimum seconds between two reads of the resident memory.

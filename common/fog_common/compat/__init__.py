@@ -1,4 +1,4 @@
-"""Compatibility with earlier releases: old names, the versions of stored formats, and Python 3.10.
+"""The version of foglearn, the versions of its stored formats, and what Python 3.10 lacks.
 
-Read `aliases.py` first.
+Read `formats.py` first.
 """

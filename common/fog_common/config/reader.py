@@ -14,8 +14,6 @@ The reader accepts a subset of YAML: one document with a mapping at its root, an
 duplicate keys, NaN or infinity. Plain scalars follow YAML 1.2, so `1e-3` is a number, and `no` and `on` are text. There
 are two exceptions. A key that takes only a boolean accepts `on`, `off`, `yes` and `no`, and a key that takes only text
 accepts a number as it was written.
-
-A deprecated key (see `fog_common.compat.aliases`) is read as its replacement, with a FutureWarning.
 """
 
 from __future__ import annotations
@@ -33,9 +31,8 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
 
-from fog_common.compat.deprecation import warn_operator
 from fog_common.config.passwords import hide_passwords
-from fog_common.config.validation import KeyPath, coerce_scalars, find_problems, format_value, iter_sections
+from fog_common.config.validation import KeyPath, coerce_scalars, find_problems, format_value
 from fog_common.errors import ConfigError, raise_first
 
 T = TypeVar("T")
@@ -433,12 +430,11 @@ class _Composer:
 def _convert_value(document: Document, value: Any, type: type[T], path: KeyPath) -> T:
     """Convert `value`, which lies at `path` in the document, to `type`.
 
-    A value that does not fit gets a second chance after deprecated keys are rewritten and scalars are coerced.
+    A value that does not fit gets a second chance after scalars are coerced.
     """
     if (too_deep_path := _find_too_deep_path(value)) is not None:
         raise document.error((*path, *too_deep_path), f"nested deeper than {MAX_VALUE_DEPTH} levels")
     if any(find_problems(value, type, path)):
-        value = _rewrite_deprecated_keys(document, value, type, path)
         value = coerce_scalars(value, type, document.number_literals, path)
         problems = islice(find_problems(value, type, path), MAX_EXTRA_ERRORS + 1)
         raise_first([document.error(problem_path, text) for problem_path, text in problems])
@@ -486,35 +482,6 @@ def _with_entry_name(path: tuple[str, ...], value: Any, type: Any, message: str)
     return path
 
 
-def _rewrite_deprecated_keys(document: Document, value: Any, type: Any, path: KeyPath) -> Any:
-    """Return a copy of the value in which deprecated keys are replaced, and warn about each.
-
-    Raise ConfigError for a key that cannot be rewritten.
-    """
-    from fog_common.compat.aliases import KEYS
-
-    value = _copy_containers(value)
-    for section_path, struct, section in iter_sections(value, type, path):
-        for key, rewrite in KEYS.get(struct, {}).items():
-            if key not in section:
-                continue
-            if isinstance(rewrite, str) and rewrite in section:
-                _fail(document, (*section_path, key), f"{rewrite} replaces this deprecated key; remove one of the two")
-            try:
-                old_value = section.pop(key)
-                new_keys = {rewrite: old_value} if isinstance(rewrite, str) else rewrite(old_value, section)
-            except ValueError as error:
-                _fail(document, (*section_path, key), str(error))
-            section.update(new_keys)
-            if isinstance(rewrite, str):
-                replacement = rewrite
-            else:
-                replacement = ", ".join(f"{name}: {_to_flow_yaml(item)}" for name, item in new_keys.items())
-            warning = document.error((*section_path, key), f"this key is deprecated; write `{replacement}` instead")
-            warn_operator(str(warning))
-    return value
-
-
 def _copy_containers(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: _copy_containers(item) for key, item in value.items()}
@@ -522,13 +489,6 @@ def _copy_containers(value: Any) -> Any:
         items = [_copy_containers(item) for item in value]
         return items if isinstance(value, list) else tuple(items)
     return value
-
-
-def _to_flow_yaml(value: Any) -> str:
-    """Return the value as one line of YAML."""
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{key}: {_to_flow_yaml(item)}" for key, item in value.items()) + "}"
-    return f"{value:.12g}" if isinstance(value, float) else msgspec.json.encode(value).decode()
 
 
 def _find_too_deep_path(value: Any) -> KeyPath | None:

@@ -35,14 +35,6 @@ def find_problems(value: Any, type: Any, path: KeyPath = ()) -> Iterator[tuple[K
     return _find_problems(value, _type_info(type), path)
 
 
-def iter_sections(value: Any, type: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, str, dict[str, Any]]]:
-    """Yield (path, qualified name of the struct, mapping) for each mapping that represents a struct.
-
-    The caller may change a mapping before the iteration descends into it.
-    """
-    return _iter_sections(value, _type_info(type), path)
-
-
 def coerce_scalars(value: Any, type: Any, number_literals: Mapping[KeyPath, str], path: KeyPath = ()) -> Any:
     """Return a copy of the value in which scalars are converted wherever the type accepts only one kind.
 
@@ -191,29 +183,6 @@ def _coerce_scalars(value: Any, type_info: kinds.Type, number_literals: Mapping[
             return _coerce_scalars(value, type_info.type, number_literals, path)
         case _:
             return value
-
-
-def _iter_sections(value: Any, type_info: kinds.Type, path: KeyPath) -> Iterator[tuple[KeyPath, str, dict[str, Any]]]:
-    match type_info, value:
-        case kinds.StructType(), dict() if (
-            type_info.tag_field is None or value.get(type_info.tag_field) == type_info.tag
-        ):
-            yield path, f"{type_info.cls.__module__}.{type_info.cls.__qualname__}", value
-            for field in type_info.fields:
-                yield from _iter_sections(value.get(field.encode_name), field.type, (*path, field.encode_name))
-        case kinds.DictType(), dict():
-            for key, item in value.items():
-                yield from _iter_sections(item, type_info.value_type, (*path, str(key)))
-        case kinds.CollectionType(), list() | tuple():
-            for index, item in enumerate(value):
-                yield from _iter_sections(item, type_info.item_type, (*path, index))
-        case kinds.UnionType(), _:
-            for option in type_info.types:
-                yield from _iter_sections(value, option, path)
-        case kinds.Metadata(), _:
-            yield from _iter_sections(value, type_info.type, path)
-        case _:
-            pass
 
 
 def _structs_by_tag(type_info: kinds.UnionType) -> dict[str, kinds.StructType]:

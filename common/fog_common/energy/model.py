@@ -13,7 +13,6 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.energy.hardware import Board, BoardName, Radio, RadioName, resolve_board, resolve_radio
 
 NonNegative = Annotated[float, Meta(ge=0)]
@@ -131,6 +130,3 @@ class PowerModel(Struct, frozen=True):
 def carbon_g(joules: float, gco2_per_kwh: float | None) -> float | None:
     """Convert joules to grams of CO2, or return None if the carbon intensity is unknown."""
     return None if gco2_per_kwh is None else joules / JOULES_PER_KWH * gco2_per_kwh
-
-
-alias_deprecated_names(__name__)

@@ -19,7 +19,6 @@ from urllib.parse import quote, unquote
 import msgspec
 from msgspec import Meta, Struct
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import FogError, Refused
 from fog_common.privacy.accountant import Charge, compute_epsilon
 from fog_common.privacy.budget import DEFAULT_DELTA, PrivacyBudget
@@ -193,6 +192,3 @@ def _drop_torn_line(content: bytes) -> bytes:
     before, newline, last = content.rpartition(b"\n")
     # An entry is a flat JSON object, so a line with its closing brace is complete even without a newline.
     return content if b"}" in last else before + newline
-
-
-alias_deprecated_names(__name__)

@@ -51,7 +51,6 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct, field
 
 from fog_common.compat.backports import Self
-from fog_common.compat.deprecation import alias_deprecated_names, keep_old_members
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond, ServedVersions, ShuttingDown
 from fog_common.telemetry.metrics import RefusalReason
 from fog_common.wire.control.peers import Peer as Peer  # noqa: PLC0414 - re-exported for machines
@@ -573,23 +572,5 @@ class Machine(Struct, kw_only=True):
         return 0
 
     def _round_log(self) -> Any:
-        """Return the root's RoundLog, or None. A plug-in may also keep it in a field named `ledger`."""
-        return getattr(self, "round_log", None) or getattr(self, "ledger", None)
-
-
-# Plug-ins may still call or override these methods under their deprecated names.
-keep_old_members(
-    Machine,
-    {
-        "copied": "state_for_replica",
-        "counted": "serving_counters",
-        "figures": "latest_metrics",
-        "kept": "kept_models",
-        "note": "status_note",
-        "own_model": "personalised_model",
-        "stored": "state_for_checkpoint",
-        "take_answered": "take_request_sample",
-    },
-    keywords={"most": "max_requests"},
-)
-alias_deprecated_names(__name__)
+        """Return the root's RoundLog, or None."""
+        return getattr(self, "round_log", None)

@@ -22,7 +22,6 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.byte_counters import DISK_WRITTEN_COUNTER
 from fog_common.wire.control.link_report import LinkReport
 
@@ -771,6 +770,3 @@ def series_specs(metric: Metric) -> Iterator[SeriesSpec]:
 def series_names() -> list[str]:
     """Return every name that a query can ask for, sorted."""
     return sorted(spec.name for metric in METRICS for spec in series_specs(metric))
-
-
-alias_deprecated_names(__name__)

@@ -27,7 +27,6 @@ from fog_common.cli import error_exit, json_envelope, standard_streams
 from fog_common.cli.conversions import LightCommand
 from fog_common.cli.extras import require_extra
 from fog_common.cli.help_text import ProgramGroup
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.compat.version import version
 from fog_common.errors import ConfigError, Refused
 from fog_common.ids import validate_id
@@ -394,8 +393,6 @@ def _run(arguments: list[str]) -> int:
         )
     return code if isinstance(code, int) else 0
 
-
-alias_deprecated_names(__name__)
 
 if __name__ == "__main__":
     main()

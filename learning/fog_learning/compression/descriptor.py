@@ -36,7 +36,6 @@ from typing import Final
 
 from msgspec import UNSET
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_learning.core.costs.codec_sizes import TCS_LOCAL_SHARE, payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.op_table import ops_named
@@ -101,6 +100,3 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
         unchanged_share = (1 - up.amount + sender_chosen_share) * (1 - sender_chosen_share) ** max(1, updates)
         down = Scheme("union", 1 - unchanged_share)
     return float(payload_bytes(up, shapes, value_bytes(job))), float(payload_bytes(down, shapes, value_bytes(job)))
-
-
-alias_deprecated_names(__name__)

@@ -20,7 +20,6 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
 from fog_learning.core.costs.demands import Requirements
@@ -505,6 +504,3 @@ class Method(Struct, frozen=True):
             if op.name == name:
                 return op
         raise OpError(f"method {self.name} names no op {name!r}, only {', '.join(op.name for op in self.ops)}")
-
-
-alias_deprecated_names(__name__)

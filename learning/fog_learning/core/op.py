@@ -16,7 +16,6 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.data.consent import Statistic
 
 Arguments = Mapping[str, float | int | str]
@@ -159,6 +158,3 @@ class Op(Struct, frozen=True, kw_only=True):
     """
     secrets: bool = False
     """Whether it gets the node's keys and secret randomness as the input `secrets`."""
-
-
-alias_deprecated_names(__name__)

@@ -18,7 +18,6 @@ from typing import Final
 from msgspec import Struct
 
 from fog_common import config
-from fog_common.compat.deprecation import keep_old_members
 from fog_common.errors import ConfigError
 from fog_common.runtime.personalised_models import CollectionPolicy
 from fog_common.telemetry.metrics import METRICS
@@ -116,9 +115,6 @@ class MethodRegistry(Mapping[str, Method]):
     def __len__(self) -> int:
         return len(self._targets)
 
-
-# Keeps the deprecated names of two members working.
-keep_old_members(MethodRegistry, {"allowed": "allow_temporarily", "load": "load_all"}, keywords={})
 
 METHODS: Final = MethodRegistry(BUILT_IN_METHODS)
 

@@ -12,7 +12,6 @@ from math import isfinite
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import alias_deprecated_names, keep_old_members
 from fog_common.runtime.machine import CloseRound, Command, Finish, Metrics, Ref, ReportMetric, RoundRecord
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.evaluation.anomaly_scores import THRESHOLD, count_above, histogram_of, with_threshold
@@ -312,24 +311,3 @@ class RoundLog(Struct):
         oldest_pending_round = min(self.unrated, default=record.round + self.rounds + 1)
         complete_rounds = sorted(round_number for round_number in self.rated if round_number < oldest_pending_round)
         return [CloseRound(self.rated.pop(round_number)) for round_number in complete_rounds]
-
-
-# Custom methods may still use the earlier names, which are on the left.
-keep_old_members(
-    RoundLog,
-    {
-        "hold": "hold_model",
-        "keeps": "keeps_models",
-        "last": "is_last_round",
-        "note": "add_metrics",
-        "numbers": "latest_metrics",
-        "rate": "record_evaluation",
-        "rates": "is_evaluated",
-        "rates_here": "is_evaluated_centrally",
-        "shown": "displayed_round",
-        "skip_ratings": "skip_evaluations",
-        "waits_for": "awaits_evaluation",
-    },
-    keywords={"number": "round_number", "numbers": "metrics"},
-)
-alias_deprecated_names(__name__)

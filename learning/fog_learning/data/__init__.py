@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
 from fog_learning.data.partition import check_partition, partition
 
@@ -24,8 +23,3 @@ def dataset_search_paths(name: str, paths: Mapping[str, str], env: Mapping[str, 
     if name in paths:
         return [Path(paths[name]).expanduser()]
     return [Path(env["FOGLEARN_DATA"]).expanduser() / name] if env.get("FOGLEARN_DATA") else []
-
-
-alias_deprecated_names(
-    __name__
-)  # names that have been renamed or moved out of this package can still be imported from it

@@ -17,7 +17,6 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.disclosure import RUN_CHECK_HINT, problem_of
 from fog_common.wire.data.contents import DatasetContents
 from fog_learning.data import LoadOptions
@@ -179,8 +178,6 @@ def _describe_table(path: Path, for_announcement: bool) -> tuple[str, ...]:
         summary += f", with numbers in all columns but {format_column_names(non_numeric_columns, MAX_NAMES_SHOWN)}"
     return (*files.notes, *table.notes, summary)
 
-
-alias_deprecated_names(__name__)
 
 if __name__ == "__main__":
     os.nice(10)  # the node may be busy with a job

@@ -13,7 +13,6 @@ import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.data.inputs import ExampleSummary, Moments, NodeColumn
 from fog_learning.data.base import Dataset
 from fog_learning.data.lazy import iter_row_blocks
@@ -119,6 +118,3 @@ def _channel_moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
         mean += delta * chunk_weight
         count += chunk_count
     return tuple((mean + first_values[:, 0]).tolist()), tuple(m2.tolist())
-
-
-alias_deprecated_names(__name__)

@@ -2,7 +2,3 @@
 
 Read `sections.py` first. The checks between keys are in `features/`, and `validation/` reads a file.
 """
-
-from fog_common.compat.deprecation import alias_deprecated_names
-
-alias_deprecated_names(__name__)

@@ -12,8 +12,6 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from fog_common.compat.deprecation import alias_deprecated_names
-
 Rule = Literal["mean", "clipped", "median", "trimmed_mean", "krum", "multi_krum", "each"]
 
 EXTRA_UPDATES_NEEDED: Final[dict[str, int]] = {"trimmed_mean": 1, "krum": 3, "multi_krum": 3}
@@ -71,6 +69,3 @@ def byzantine_tolerance(rule: str, byzantine: int, updates: int) -> int | None:
     # The 1e-9 keeps a rounding error from pushing a whole number up to the next one.
     f = byzantine or ceil(DEFAULT_BYZANTINE_SHARE * updates - 1e-9)
     return f if updates >= 2 * f + EXTRA_UPDATES_NEEDED[rule] else None
-
-
-alias_deprecated_names(__name__)

@@ -15,7 +15,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import ConfigError
 
 
@@ -59,6 +58,3 @@ def ineffective_key_warnings(ineffective_keys: Iterable[IneffectiveKeys], raw_jo
                     f"{ineffective.section}.{key}", f"this key has no effect: {ineffective.why}; {remedy}"
                 )
     return warnings
-
-
-alias_deprecated_names(__name__)

@@ -3,7 +3,3 @@
 In a folder, `method.py` declares the method to the rest of the system, `ops` holds the tensor code that only this
 method uses, and the other modules hold the state machines that its nodes run. Read `fedavg/method.py` first.
 """
-
-from fog_common.compat.deprecation import alias_deprecated_names
-
-alias_deprecated_names(__name__)

@@ -11,8 +11,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 
-from fog_common.compat.deprecation import alias_deprecated_names
-
 Array = np.ndarray[Any, Any]
 BLOCK_VALUES = 1 << 16
 """The number of values drawn at a time, which is small enough to stay in the cache."""
@@ -72,6 +70,3 @@ class SecretStream:
             pairs[0] = radius * np.cos(angle)
             pairs[1] = radius * np.sin(angle)
         return values[:count]
-
-
-alias_deprecated_names(__name__)

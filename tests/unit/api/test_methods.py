@@ -6,7 +6,6 @@ import ast
 import re
 import subprocess
 import sys
-import warnings
 
 import pytest
 
@@ -62,29 +61,3 @@ def test_the_module_imports_neither_torch_nor_numpy():
 def test_the_names_of_an_earlier_release_give_the_same_objects():
     assert [old for old, new in OLD_NAMES.items() if getattr(methods, old) is not getattr(methods, new)] == []
     assert set(OLD_NAMES) <= set(methods.__all__)
-
-
-def test_a_machine_may_override_and_call_methods_by_their_old_names():
-    with pytest.warns(FutureWarning, match="Machine.(note|figures) is deprecated"):
-
-        class Root(methods.Machine):
-            ledger: methods.Ledger
-
-            def note(self):
-                return "resting"
-
-            def figures(self):
-                return {**super().figures(), "extra": 1.0}
-
-    class Derived(Root):
-        pass
-
-    root = Derived(methods.Ledger(3, methods.Evaluation()))
-    root.ledger.close(methods.RoundRecord(root.ledger.open(), 1.0), rate=True)
-    with pytest.warns(FutureWarning, match="RoundLog.rate is deprecated; use RoundLog.record_evaluation"):
-        commands = root.ledger.rate(number=1, numbers={"loss": 0.5})
-    with warnings.catch_warnings(action="ignore"):
-        assert root.latest_metrics() == {"loss": 0.5, "extra": 1.0}
-        assert (root.ledger.last, root.ledger.numbers, root.kept()) == (False, {"loss": 0.5}, {})
-    assert methods.Measure("loss", 0.5) in commands
-    assert root.status_note() == "resting"

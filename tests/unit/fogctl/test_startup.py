@@ -65,7 +65,7 @@ def command_modules(modules: set[str]) -> set[str]:
 def test_the_version_and_the_help_need_no_parser(tmp_path: Path, option: str, text: str) -> None:
     output, modules = run_fogctl(tmp_path, option)
     assert text in output
-    assert not modules & {*HEAVY, "typer", "msgspec", "importlib.metadata", "fog_common.compat.aliases"}
+    assert not modules & {*HEAVY, "typer", "msgspec", "importlib.metadata"}
 
 
 def test_completing_a_verb_imports_no_command(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ def test_completing_a_verb_imports_no_command(tmp_path: Path) -> None:
 def test_listing_the_nodes_imports_only_that_command(tmp_path: Path) -> None:
     output, modules = run_fogctl(tmp_path, "node", "list", preparation=ANSWERING_BUS)
     assert output.startswith("no nodes yet")
-    assert not modules & {*HEAVY, "fog_common.compat.aliases"} and command_modules(modules) == {"nodes"}
+    assert not modules & {*HEAVY} and command_modules(modules) == {"nodes"}
 
 
 def test_completing_a_job_imports_nothing_heavy(tmp_path: Path) -> None:

@@ -20,7 +20,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import CapturedRow
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, is_media
@@ -177,6 +176,3 @@ def to_model_inputs(stored: InferTensors, signature: Signature) -> InferTensors:
         array_tensor(spec, tensor_array(tensor).astype(DTYPES[spec.datatype])) if tensor.datatype == "UINT8" else tensor
         for spec, tensor in pairs
     )
-
-
-alias_deprecated_names(__name__)

@@ -10,7 +10,6 @@ from collections.abc import Iterable
 
 from msgspec import UNSET, Struct, UnsetType
 
-from fog_common.compat.deprecation import warn
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.types import NonNegativeInt, OptionalSlot, ShortStr
 
@@ -56,24 +55,6 @@ class Peer(Struct, frozen=True, gc=False):
     @property
     def live(self) -> bool:
         return self.incarnation > 0
-
-    # The next three properties are deprecated.
-
-    @property
-    def bytes_s(self) -> float:
-        warn("Peer.bytes_s", "Peer.link.bandwidth_bytes_s")
-        return self.link.bandwidth_bytes_s or 0.0
-
-    @property
-    def rtt_s(self) -> float:
-        warn("Peer.rtt_s", "Peer.link.rtt_s")
-        return self.link.rtt_s or 0.0
-
-    @property
-    def byte_j(self) -> float:
-        """The joules that the node's network interface uses per byte."""
-        warn("Peer.byte_j", "Peer.link.byte_j")
-        return self.link.byte_j or 0.0
 
 
 def model_groups_on(tasks: Iterable[Peer], node: str) -> list[str]:

@@ -2,7 +2,3 @@
 
 Read `node.py` first.
 """
-
-from fog_common.compat.deprecation import alias_deprecated_names
-
-alias_deprecated_names(__name__)

@@ -15,7 +15,6 @@ from typing import Final
 
 import msgspec
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.wire.api.rollouts import GateResult, LabelGate, RolloutPolicy
 from fog_common.wire.serving.deployment import ShadowCounts
 from fog_common.wire.serving.monitoring import MAX_COMPARED_ROWS, LabelCounts
@@ -173,6 +172,3 @@ def format_accuracies(counts: LabelCounts) -> str:
 
 def _percent(ratio: float) -> str:
     return f"{ratio * 100:.4g}%"
-
-
-alias_deprecated_names(__name__)

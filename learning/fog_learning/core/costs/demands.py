@@ -27,7 +27,6 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.buffers import is_large
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_learning.core.costs.sums import FITTING_COPIES, SUMMING_COPIES, exchanged_values, reading_bytes, working_bytes
 from fog_learning.data.known import DATASETS
 from fog_learning.job.blocks import shared_blocks
@@ -223,6 +222,3 @@ def evaluation_phases(job: JobFile, spec: ModelSpec, role: str, test_examples: i
 def activation_count(spec: ModelSpec) -> int:
     """Return how many values one example's forward pass keeps for the backward pass."""
     return sum(prod(facts.output_shape) for facts in spec.facts())
-
-
-alias_deprecated_names(__name__)

@@ -14,7 +14,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.runtime.machine import Machine, OpParams, Peer
 from fog_learning.core.costs.demands import Requirements
 from fog_learning.core.op import Arguments
@@ -112,6 +111,3 @@ SYNCHRONOUS = replace(
     },
 ).with_inferred_support()  # derives which optional features it supports from its ops and from `refuses`
 METHOD = with_asynchronous_variant(SYNCHRONOUS, TRAIN_OP, EVALUATE_OP)
-
-
-alias_deprecated_names(__name__)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression import descriptor as compression
 from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role
@@ -90,6 +89,3 @@ SYNCHRONOUS = Method(
 SECURE = secure_variant(SYNCHRONOUS)
 UNMASKED = with_asynchronous_variant(SYNCHRONOUS)  # without secure aggregation, which masks the updates
 METHOD = replace(UNMASKED, variant=lambda job: SECURE if job.privacy.secure else UNMASKED.variant(job))
-
-
-alias_deprecated_names(__name__)

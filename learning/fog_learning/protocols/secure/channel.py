@@ -19,7 +19,6 @@ from typing import Final, Literal
 from msgspec import UNSET, Struct, UnsetType, field
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.runtime.machine import (
     Command,
     Delivered,
@@ -592,6 +591,3 @@ class SecureClientChannel(Struct):
             case OpFailed(("answered", str(head), int(round_number), int(view), int(incarnation), int(count)), reason):
                 return [Send(head, Declined((round_number, view, incarnation, count), "failed", reason))]
         return None
-
-
-alias_deprecated_names(__name__)

@@ -19,7 +19,6 @@ import psutil
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_common.errors import ConfigError
 from fog_common.files.folder import FolderFileStore
 from fog_common.files.store import disk_space_error, stored_file
@@ -169,6 +168,3 @@ def build_export_files(model: BlockModel, precision: Precision = "float32") -> E
         full_model.export, precision=precision, flops=float(model.flops), blocks=blocks, borders=cut_points, exits=exits
     )
     return ExportFiles(export, contents)
-
-
-alias_deprecated_names(__name__)

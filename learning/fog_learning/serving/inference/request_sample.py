@@ -11,7 +11,6 @@ from typing import Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fog_common.compat.deprecation import alias_deprecated_names
 from fog_learning.serving.inference.messages import InferTensors, tensor_bytes
 
 MAX_SAMPLED_REQUESTS: Final = 4096
@@ -79,6 +78,3 @@ def _hash_priority(serial: int) -> int:
     """
     value = serial * 0x9E3779B97F4A7C15 % (1 << 64)
     return (value ^ (value >> 30)) * 0xBF58476D1CE4E5B9 % (1 << 64)
-
-
-alias_deprecated_names(__name__)

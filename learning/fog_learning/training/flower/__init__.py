@@ -2,7 +2,3 @@
 
 All of it runs in the child process that a worker starts for that code. Read `client.py` first.
 """
-
-from fog_common.compat.deprecation import alias_deprecated_names
-
-alias_deprecated_names(__name__)

@@ -2,7 +2,3 @@
 
 Read `parent.py`, the worker's end, and then `child.py`.
 """
-
-from fog_common.compat.deprecation import alias_deprecated_names
-
-alias_deprecated_names(__name__)
