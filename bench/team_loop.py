@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import nn
 
+from fog_learning.environments.opening import open_environment
 from fog_learning.job.sections import JobFile
-from fog_learning.research.environments.opening import open_environment
-from fog_learning.research.marl.plan import team_settings_of
+from fog_learning.methods.marl.plan import team_settings_of
 
 
 def train(job: JobFile) -> tuple[int, float]:

@@ -17,7 +17,7 @@ from fog_common.system.heap import keep_freed_memory
 from fog_learning.data.loading import load_dataset
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build_module
-from fog_learning.research.segments import layers_of
+from fog_learning.training.segments import layers_of
 
 LR, MOMENTUM = 0.05, 0.9
 WARMUP: Final = 2

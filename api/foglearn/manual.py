@@ -20,7 +20,7 @@ MERGED_PAGES: Final = {
     "how-to/replace-ca": "how-to/tls",
     "how-to/sweep": "how-to/simulate",
     "methods/early-exit": "methods/split-inference",
-    "methods/environments": "methods/multi-agent",
+    "environments": "methods/multi-agent",
     "methods/multi-task": "methods/personalised",
     "results/cluster": "results/scale",
     "results/detectors": "results/accuracy",

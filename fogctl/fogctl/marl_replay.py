@@ -19,15 +19,15 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.slots import PersonalisedModelInfo
 from fog_common.wire.text import printable
 from fog_learning.core.registry import plan_of
+from fog_learning.environments.animation.files import check_format, write_flight
+from fog_learning.environments.animation.flight import record_flight
+from fog_learning.environments.episodes import ActingPolicy, play_episodes
+from fog_learning.environments.greedy import greedy_policy
+from fog_learning.environments.opening import open_environment
+from fog_learning.environments.settings import UavSettings
+from fog_learning.environments.spaces import Spaces
 from fog_learning.job.sections import JobFile
-from fog_learning.research.environments.animation.files import check_format, write_flight
-from fog_learning.research.environments.animation.flight import record_flight
-from fog_learning.research.environments.episodes import ActingPolicy, play_episodes
-from fog_learning.research.environments.greedy import greedy_policy
-from fog_learning.research.environments.opening import open_environment
-from fog_learning.research.environments.settings import UavSettings
-from fog_learning.research.environments.spaces import Spaces
-from fog_learning.research.marl.plan import TeamPlan
+from fog_learning.methods.marl.plan import TeamPlan
 from fogctl.show.output import align_columns
 
 

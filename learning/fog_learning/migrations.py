@@ -36,6 +36,8 @@ from fog_learning.compression.messages import ModelDelivery
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
+from fog_learning.methods.centralized.center import Center
+from fog_learning.methods.fcddt.trunk import Trunk
 from fog_learning.methods.fog.aggregator import Aggregator
 from fog_learning.methods.fog.root import Root
 from fog_learning.methods.fog.trainer import LeafTrainer
@@ -48,8 +50,6 @@ from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.trainer import Trainer
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import Child
-from fog_learning.research.centralized.center import Center
-from fog_learning.research.fcddt.trunk import Trunk
 from fog_learning.validation.job_reader import resolve_method
 
 

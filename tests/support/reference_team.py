@@ -23,9 +23,9 @@ from torch.nn.functional import elu, mse_loss
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.research.marl.ops.mixing import initial_mixer_weights
-from fog_learning.research.marl.ops.replay import sample_batch_ids
-from fog_learning.research.marl.plan import team_settings_of
+from fog_learning.methods.marl.ops.mixing import initial_mixer_weights
+from fog_learning.methods.marl.ops.replay import sample_batch_ids
+from fog_learning.methods.marl.plan import team_settings_of
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation

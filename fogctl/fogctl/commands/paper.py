@@ -167,7 +167,7 @@ def run(
 def _check_gif_option(experiments: list[Experiment]) -> None:
     """Raise ConfigError if --gif cannot be honoured, so that the command fails before any experiment runs."""
     from fog_lab.papers import EXPERIMENTS
-    from fog_learning.research.environments.animation.files import check_format
+    from fog_learning.environments.animation.files import check_format
 
     if not any(experiment.has_animations for experiment in experiments):
         animated = ", ".join(name for name, experiment in EXPERIMENTS.items() if experiment.has_animations)

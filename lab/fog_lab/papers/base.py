@@ -22,7 +22,7 @@ from fog_common.wire.api.slots import PairMatrixInfo
 from fog_sim.runs.runner import Runner
 
 if TYPE_CHECKING:
-    from fog_learning.research.environments.animation.flight import FlightRecord
+    from fog_learning.environments.animation.flight import FlightRecord
 
 _Case = TypeVar("_Case")
 _T = TypeVar("_T")

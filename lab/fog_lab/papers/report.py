@@ -151,7 +151,7 @@ def write_report(
             written.append(draw_plot(plot, folder / f"{experiment.name}-{plot.name}.png"))
     extensions = ("svg", "gif") if gif else ("svg",)
     for animation in outcome.animations:
-        from fog_learning.research.environments.animation.files import write_flight
+        from fog_learning.environments.animation.files import write_flight
 
         written += [
             write_flight(animation.flight, animation.title, folder / f"{experiment.name}-{animation.name}.{extension}")

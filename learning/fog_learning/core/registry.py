@@ -1,10 +1,10 @@
 """The learning methods that this process may load, and the lookup of the one that a job's section `method` names.
 
-Each method has a descriptor, a `Method` object that declares what it consists of. The methods in `methods/` and
-`research/` (one folder each) are always allowed. Others come with installed packages, as an entry point of the group
-`foglearn.methods` whose name is the method's and whose object is its descriptor. The configuration of the process must
-then allow the name (`methods: [NAME, ...]` of agent, coordinator and the command-line tool fogctl). A job only names a
-method; it never brings the method's code along.
+Each method has a descriptor, a `Method` object that declares what it consists of. The methods in `methods/` (one folder
+each) are always allowed. Others come with installed packages, as an entry point of the group `foglearn.methods` whose
+name is the method's and whose object is its descriptor. The configuration of the process must then allow the name
+(`methods: [NAME, ...]` of agent, coordinator and the command-line tool fogctl). A job only names a method; it never
+brings the method's code along.
 """
 
 from __future__ import annotations
@@ -26,9 +26,8 @@ from fog_learning.core.method import Method
 from fog_learning.job.sections import JobFile, PersonalisedModelsSection
 
 BUILT_IN_METHODS: Final = {
-    file.parent.name: f"fog_learning.{folder}.{file.parent.name}.method:METHOD"
-    for folder in ("methods", "research")
-    for file in (Path(__file__).parents[1] / folder).glob("*/method.py")
+    file.parent.name: f"fog_learning.methods.{file.parent.name}.method:METHOD"
+    for file in (Path(__file__).parents[1] / "methods").glob("*/method.py")
 }
 """The import path of each built-in method's descriptor, by the method's name."""
 ENTRY_POINT_GROUP: Final = "foglearn.methods"

@@ -32,17 +32,17 @@ UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
         ("local_epochs",),
         "counts the steps of its two models by method.local_steps and method.own_steps",
     ),
-    "research.centralized.ops": (("local_epochs",), "takes a batch of every node in each of its method.round_steps"),
+    "methods.centralized.ops": (("local_epochs",), "takes a batch of every node in each of its method.round_steps"),
     ROW_MOVEMENT_MODULE: (
         ("schedule", "local_epochs", "class_weights"),
         "trains once on the rows of each interval, whose number and classes vary (data.arrive)",
     ),
-    "research.distill.ops.student": (
+    "methods.distill.ops.student": (
         ("schedule", "local_epochs", "class_weights", "label_smoothing"),
         "also learns from the outputs of other nodes, in separate steps",
     ),
-    "research.fcddt.ops": (OPTIONAL_TRAIN_KEYS, "cuts the model, so that no node has the whole training step"),
-    "research.vertical.ops.training": (
+    "methods.fcddt.ops": (OPTIONAL_TRAIN_KEYS, "cuts the model, so that no node has the whole training step"),
+    "methods.vertical.ops.training": (
         OPTIONAL_TRAIN_KEYS,
         "cuts the model, so that no node has the whole training step",
     ),

@@ -1,6 +1,6 @@
 """Stand-in ops for testing vertical federated learning, and a single-process reference for a job's result with them.
 
-An op is a computation that a node requests by name. The real ones are in fog_learning.research.vertical.ops.training.
+An op is a computation that a node requests by name. The real ones are in fog_learning.methods.vertical.ops.training.
 Each data source, identified by its slot number, has different features of the same examples and runs its own branch of
 the model. The shared rest is split into segments. The first segment starts with the junction, which joins the branches
 and has a column of weights for each source. `blocks` stands for a segment's other weights, `opt` for the optimiser

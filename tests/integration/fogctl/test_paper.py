@@ -11,8 +11,8 @@ import pytest
 
 from fog_lab.papers import EXPERIMENTS, Experiment, ExperimentOutcome
 from fog_lab.papers.base import Animation
-from fog_learning.research.environments.animation.flight import record_flight
-from fog_learning.research.environments.settings import UavSettings
+from fog_learning.environments.animation.flight import record_flight
+from fog_learning.environments.settings import UavSettings
 from support.cli import data_of, run
 from support.runs import stopped_once
 

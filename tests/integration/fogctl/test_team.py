@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from fog_learning.research.marl.ops.playing import episode_seeds
-from fog_learning.research.marl.plan import team_settings_of
+from fog_learning.methods.marl.ops.playing import episode_seeds
+from fog_learning.methods.marl.plan import team_settings_of
 from fog_learning.validation.job_reader import job_from
 from support.cli import data_of, run
 from support.few import tiered_cases

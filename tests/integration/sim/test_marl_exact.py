@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import torch
 
-from fog_learning.research.environments.opening import open_environment
-from fog_learning.research.marl.ops.playing import episode_seeds
-from fog_learning.research.marl.plan import team_settings_of
+from fog_learning.environments.opening import open_environment
+from fog_learning.methods.marl.ops.playing import episode_seeds
+from fog_learning.methods.marl.plan import team_settings_of
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local

@@ -16,12 +16,12 @@ import torch
 from fog_common.errors import ConfigError, JobFailed
 from fog_common.runtime.delivery.consent_gate import RowPermissions
 from fog_common.runtime.machine import Finish
+from fog_learning.environments.settings import UavSettings
+from fog_learning.environments.uav import UavField
 from fog_learning.job.sections import JobFile, job_spec
-from fog_learning.research.environments.settings import UavSettings
-from fog_learning.research.environments.uav import UavField
-from fog_learning.research.marl.ops.playing import episode_seeds
-from fog_learning.research.marl.ops.replay import sample_batch_ids
-from fog_learning.research.marl.plan import team_settings_of
+from fog_learning.methods.marl.ops.playing import episode_seeds
+from fog_learning.methods.marl.ops.replay import sample_batch_ids
+from fog_learning.methods.marl.plan import team_settings_of
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.direct_calls import DirectTasks

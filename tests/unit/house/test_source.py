@@ -25,13 +25,7 @@ OF_ONE_METHOD: Final = ("fog_lab.papers", "fog_lab.campaigns", "fogctl.marl_repl
 def method_at(module: str) -> str:
     """The method in whose folder the module lies; "" outside."""
     parts = module.split(".")
-    return (
-        parts[2]
-        if parts[:2] in (["fog_learning", "methods"], ["fog_learning", "research"])
-        and len(parts) > 2
-        and parts[2] in METHODS
-        else ""
-    )
+    return parts[2] if parts[:2] == ["fog_learning", "methods"] and len(parts) > 2 and parts[2] in METHODS else ""
 
 
 def test_there_are_no_import_cycles() -> None:
@@ -83,7 +77,7 @@ IO_BUILTINS: Final = {"open", "print", "input", "breakpoint", "exec", "eval"}
 
 def is_ops(module: str) -> bool:
     return "ops" in module.split(".")[-2:] and module.startswith(
-        ("fog_learning.methods", "fog_learning.protocols", "fog_learning.research")
+        ("fog_learning.methods", "fog_learning.protocols", "fog_learning.methods")
     )
 
 

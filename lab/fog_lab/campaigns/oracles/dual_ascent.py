@@ -23,7 +23,7 @@ from fog_lab.campaigns.oracles.vectors import VectorOracle
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
-from fog_learning.research.fmtl.ops.dual_ascent import EPSILON, ascend, batch_rows
+from fog_learning.methods.fmtl.ops.dual_ascent import EPSILON, ascend, batch_rows
 from fog_sim.standins.shares_ops import examples
 
 CLASSES = 3

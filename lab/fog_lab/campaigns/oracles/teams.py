@@ -28,7 +28,7 @@ from fog_lab.campaigns.oracles.base import Verdict
 from fog_learning.core.arrays import Array
 from fog_learning.core.backend import OpResult, open_backend
 from fog_learning.job.sections import JobFile
-from fog_learning.research.marl.plan import team_settings_of
+from fog_learning.methods.marl.plan import team_settings_of
 from fog_sim.local import LocalRun, run_local
 
 

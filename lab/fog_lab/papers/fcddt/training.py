@@ -19,11 +19,11 @@ from msgspec import Struct
 from fog_lab.papers.base import ExperimentSettings, ResultTable, format_verdict
 from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, star_tasks
 from fog_learning.data.known import known_shape
+from fog_learning.methods.centralized import costs as centralized
+from fog_learning.methods.fcddt import costs as fcddt
+from fog_learning.methods.fcddt.messages import Plan, trunk_block_range
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
-from fog_learning.research.centralized import costs as centralized
-from fog_learning.research.fcddt import costs as fcddt
-from fog_learning.research.fcddt.messages import Plan, trunk_block_range
 from fog_sim.costs import OpenBackend
 from fog_sim.links import LAN
 

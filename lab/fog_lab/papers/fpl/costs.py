@@ -20,11 +20,11 @@ from fog_lab.papers.fpl.learning import ARMS, SOURCES, FiveSourceSetup
 from fog_learning.core.backend import OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.known import known_shape
+from fog_learning.methods.centralized import costs as centralized
+from fog_learning.methods.vertical.costs import joint_sizes
+from fog_learning.methods.vertical.settings import JointSettings
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
-from fog_learning.research.centralized import costs as centralized
-from fog_learning.research.vertical.costs import joint_sizes
-from fog_learning.research.vertical.settings import JointSettings
 from fog_learning.validation.job_reader import resolve_method
 from fog_sim.cell import Cell, Terminal
 from fog_sim.exact_consensus import ExactBackend

@@ -13,8 +13,8 @@ from typing import Final
 
 import numpy as np
 
-from fog_learning.research.environments.settings import UavSettings
-from fog_learning.research.environments.uav import MOVES, UavField
+from fog_learning.environments.settings import UavSettings
+from fog_learning.environments.uav import MOVES, UavField
 
 MAX_JOINT_POSITIONS: Final = 10**6
 

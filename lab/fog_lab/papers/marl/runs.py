@@ -19,13 +19,13 @@ from fog_common.wire.byte_counters import ByteUse
 from fog_lab.papers.base import paired_difference
 from fog_lab.papers.fixed_fleet import FixedFleet, FixedTask, star_tasks
 from fog_learning.data.random_streams import stream
+from fog_learning.environments.animation.flight import FlightRecord, record_flight
+from fog_learning.environments.episodes import play_episodes
+from fog_learning.environments.greedy import greedy_policy
+from fog_learning.environments.opening import open_environment
+from fog_learning.environments.settings import UavSettings
+from fog_learning.methods.marl.plan import team_settings_of
 from fog_learning.models import resolve_model
-from fog_learning.research.environments.animation.flight import FlightRecord, record_flight
-from fog_learning.research.environments.episodes import play_episodes
-from fog_learning.research.environments.greedy import greedy_policy
-from fog_learning.research.environments.opening import open_environment
-from fog_learning.research.environments.settings import UavSettings
-from fog_learning.research.marl.plan import team_settings_of
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.local import run_local

@@ -21,7 +21,7 @@ from fog_learning.core.backend import Backend
 from fog_learning.core.evaluation.evaluation_sums import PER_SLOT_PREFIX
 from fog_learning.data import Dataset, LoadOptions
 from fog_learning.job.sections import JobFile
-from fog_learning.research.fmtl.ops.relations import SMOOTHING
+from fog_learning.methods.fmtl.ops.relations import SMOOTHING
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import OpCosts, model_costs
 

@@ -1,6 +1,6 @@
 """The backend of a node that runs only the frozen front of a pretrained model, with ONNX Runtime instead of torch.
 
-Its two ops take and give what those of the same names in `research.fcddt.ops` do, and draw the same batches.
+Its two ops take and give what those of the same names in `methods.fcddt.ops` do, and draw the same batches.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_lab.campaigns import chaos
-from fog_learning.research.distill.machines import ConsensusServer, Student
+from fog_learning.methods.distill.machines import ConsensusServer, Student
 from fog_sim.faults import Fault, Schedule
 
 SHORT = replace(chaos.DISTILLED, job={**chaos.DISTILLED.job, "train": {"rounds": 6}, "stragglers": {}})

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from fog_lab.campaigns.chaos import MULTI_TASK, play
-from fog_learning.research.fmtl.ops import relations
+from fog_learning.methods.fmtl.ops import relations
 from fog_sim.faults import Schedule
 
 

@@ -18,11 +18,11 @@ from fog_lab.papers.fcddt.mixed_traffic import HYPERPERIOD_S, LearningTraffic, N
 from fog_lab.papers.fcddt.training import Column, StepBytes, TrafficTable, TrainingSetup, bytes_per_step
 from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_learning.data import Dataset
+from fog_learning.methods.centralized import costs as centralized_traffic
+from fog_learning.methods.fcddt import costs as fcddt_traffic
+from fog_learning.methods.fcddt.messages import Plan
 from fog_learning.models import resolve_model
 from fog_learning.protocols.star import traffic as fedavg_traffic
-from fog_learning.research.centralized import costs as centralized_traffic
-from fog_learning.research.fcddt import costs as fcddt_traffic
-from fog_learning.research.fcddt.messages import Plan
 from fog_learning.validation.job_reader import job_from
 
 ONE_SEED = ExperimentSettings(quick=True, seeds=1, env={})

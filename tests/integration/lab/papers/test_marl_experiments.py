@@ -12,9 +12,9 @@ from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.marl import agents, uav
 from fog_lab.papers.marl.optimum import optimal_served_fraction
 from fog_lab.papers.marl.runs import INDIVIDUAL_REWARD, LEARNERS, UAV_SETTINGS, TeamResult, UavTeam
-from fog_learning.research.environments.animation.flight import FlightRecord
-from fog_learning.research.environments.settings import UavSettings
-from fog_learning.research.environments.uav import UavField
+from fog_learning.environments.animation.flight import FlightRecord
+from fog_learning.environments.settings import UavSettings
+from fog_learning.environments.uav import UavField
 
 TINY = UavTeam(agents=2, rounds=1, updates=2, hidden=8, batch=16, unseen_episodes=4)
 

@@ -9,7 +9,7 @@ import pytest
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.marl import starts
 from fog_learning.job.sections import JobFile
-from fog_learning.research.marl.plan import team_settings_of
+from fog_learning.methods.marl.plan import team_settings_of
 from fog_sim.local import LocalRun, run_local
 
 

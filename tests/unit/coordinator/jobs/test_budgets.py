@@ -242,7 +242,7 @@ def test_a_stopped_split_model_is_joined_before_it_is_returned():
 
 def test_a_model_over_several_sources_is_joined_once_their_parameters_have_come():
     from fog_common.runtime.machine import RunOp
-    from fog_learning.research.vertical.messages import Parameters
+    from fog_learning.methods.vertical.messages import Parameters
 
     junction = _fresh_root("fpl")
     junction.weights, branch = Blob("a" * 64, 10), Blob("b" * 64, 10)

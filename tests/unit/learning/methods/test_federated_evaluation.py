@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Metrics
 from fog_learning.job.sections import JobFile
+from fog_learning.methods.vertical.ops.training import vertical_model_of
 from fog_learning.models.build import build_module
 from fog_learning.models.joint import build_joint_network
-from fog_learning.research.vertical.ops.training import vertical_model_of
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.local import run_local

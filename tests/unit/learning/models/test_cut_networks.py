@@ -9,10 +9,10 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from fog_learning.job.sections import Data, Evaluation, JobFile, Train
+from fog_learning.methods.fcddt import messages
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build_deferred, build_module
 from fog_learning.models.deferred_init import DeferredInit
-from fog_learning.research.fcddt import messages
 from fog_learning.training.backends.torch import TorchBackend
 from foglearn.cut_measurement import measure_cut_module, missing_measurement_note
 from support.inline import InlineRun

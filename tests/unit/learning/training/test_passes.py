@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from fog_learning.job.sections import JobFile
-from fog_learning.research.segments import backward, forward
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.training.segments import backward, forward
 
 
 @pytest.mark.parametrize("halve", [False, True])

@@ -18,8 +18,8 @@ from fog_learning.compression.codecs.activations import decode_rows, encode_rows
 from fog_learning.core.costs.cut_codecs import coded_row_bytes
 from fog_learning.job.compression import CodecChoice
 from fog_learning.job.compression_scheme import Scheme
-from fog_learning.research.segments import pack_activations, unpack_activations
 from fog_learning.serving.inference import segments
+from fog_learning.training.segments import pack_activations, unpack_activations
 from fog_learning.validation.job_reader import job_from, resolve_method
 from support.few import example_count
 from support.serving import serving_job

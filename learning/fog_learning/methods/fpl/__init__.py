@@ -1,0 +1,1 @@
+"""Flexible parallel learning. `method.py` defines the method, and `methods/vertical` has its protocol."""

@@ -1,0 +1,105 @@
+"""The messages of vertical federated learning (protocol: `fog_learning.methods.vertical.junction`).
+
+Sources, the nodes with data, each run their own copy of the model's first layers (a branch). The junction joins their
+outputs (features), and segments run later layers. After a failure the junction holds a roll call, in which all go back
+to one checkpoint. A checkpoint's label is the number of rounds before it.
+
+Each message names the junction's process (`junction_instance`) and the number of its last roll call (`generation`), so
+that outdated ones can be ignored. Steps count from 1, and share the bounded integer type `Round` with rounds.
+`member_index` is the number of a source (its slot) or of a segment. A `Ref` is a reference to tensors that travel with
+the message. Tags and `name=` arguments are the names on the wire.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct, field
+
+from fog_common.runtime.machine import Ref
+from fog_common.wire.types import AnyFloat, CheckpointLabel, NonNegativeInt, Round, ShortStr, SlotNumber, Text
+
+
+class RollbackRequest(Struct, frozen=True, tag="Return"):
+    """Junction -> source or segment: roll back to this checkpoint or the newest older one, and send a LabelReport."""
+
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    label: CheckpointLabel
+
+
+class LabelReport(Struct, frozen=True, tag="Here"):
+    """Source or segment -> junction: the sender is at the checkpoint with this label.
+
+    `last_learned_step` is the last step that trained it. `labelled_examples` holds the ids and classes of a
+    source's examples, and has nothing to do with checkpoint labels.
+    """
+
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    member_index: SlotNumber = field(name="place")
+    label: CheckpointLabel
+    last_learned_step: Round = field(name="learned")
+    labelled_examples: Ref | None = field(default=None, name="rows")
+
+
+class BeginStep(Struct, frozen=True, tag="Begin"):
+    """Junction -> source: continue with this step.
+
+    `example_ids` lists the examples on which the job trains. It is None if these are exactly the source's own.
+    `held_out_ids` lists the examples on which the model is evaluated, if the sources have them.
+    """
+
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    example_ids: Ref | None = field(default=None, name="ids")
+    held_out_ids: Ref | None = field(default=None, name="held")
+
+
+class Forward(Struct, frozen=True, tag="Forward"):
+    """Towards the loss: the sender's output for the batch of the step."""
+
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    member_index: SlotNumber = field(name="place")
+    features: Ref
+
+
+class Backward(Struct, frozen=True, tag="Backward"):
+    """Towards the sources: the gradient of what the receiver sent, and the loss of the step."""
+
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    gradient: Ref
+    loss: AnyFloat
+
+
+class Parameters(Struct, frozen=True, tag="Parameters"):
+    """Source or segment -> junction: its parameters after this step, for an average, an evaluation or the result."""
+
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    member_index: SlotNumber = field(name="place")
+    weights: Ref
+    held_out_features: Ref | None = field(default=None, name="held")
+
+
+class MeanBranch(Struct, frozen=True, tag="MeanBranch"):
+    """Junction -> sources: the mean of all branches after this step."""
+
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    weights: Ref
+
+
+class MemberStepFailed(Struct, frozen=True, tag="Trouble"):
+    """Source or segment -> junction: it cannot do this step. `reason` is shown to the user."""
+
+    junction_instance: ShortStr = field(name="life")
+    generation: NonNegativeInt = field(name="era")
+    step_number: Round = field(name="number")
+    member_index: SlotNumber = field(name="place")
+    reason: Text = field(name="why")
