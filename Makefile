@@ -33,7 +33,7 @@ PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ARGS ?=
 # the first seed of the fault campaigns
 SEED ?= 0
-CAMPAIGN := $(BIN)/python -m fog_lab.campaigns.chaos --processes $(CORES) --first $(SEED)
+CAMPAIGN := $(BIN)/python -m fog_testkit.campaigns.chaos --processes $(CORES) --first $(SEED)
 # the commit that `make digests` compares this tree with
 BASE ?=
 # of the machines that get the Debian packages: architecture, python3, and torch ('' = the tested one, none = no such package)

@@ -22,7 +22,7 @@ import psutil
 from fog_common.system.child_process import child_environment
 from fog_common.wire.api.requests import SubmitJob
 from fog_common.wire.api.states import ENDED_STATES
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from fogctl.jobfile import read_job_spec
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet

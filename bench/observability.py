@@ -39,7 +39,7 @@ from fog_common.wire.control.messages import Announce, Heartbeat, Profile
 from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.core import Core
 from fog_coordinator.shell.metrics_page import MetricsPages, ScrapeRequest, ScrapeResult
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.job_polling import full_status

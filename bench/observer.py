@@ -12,7 +12,7 @@ from typing import Final
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.wire import topics
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 
 USER: Final = "bench"
 RULES: Final = ("read $SYS/#", f"read {topics.PREFIX}/#", "readwrite raw/#")

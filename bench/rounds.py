@@ -23,7 +23,7 @@ import psutil
 from bench.observer import admit_observer
 from fog_common.bus.base import BrokerConfig, BusEvent, Received
 from fog_common.bus.mqtt import MqttBus
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 

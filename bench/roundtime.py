@@ -26,7 +26,7 @@ from bench import rawloop
 from bench.observer import admit_observer
 from bench.rounds import JOB, NODES, WARMUP_ROUNDS
 from fog_common.bus.base import BrokerConfig
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 

@@ -24,7 +24,7 @@ from bench import rawloop
 from bench.rounds import JOB, NODES
 from bench.roundtime import RoundTiming, running_job
 from fog_common.system.ports import HOST, free_port
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.fleet.broker import Broker
 from foglearn.fleet.identities import Identities
 from foglearn.fleet.local_fleet import LocalFleet

@@ -29,9 +29,10 @@ import numpy as np
 import psutil
 
 from fog_learning.data.array_files.sklearn_sets import load_digits
-from fog_sim.costs import OpenBackend, standin_backend, torch_backend
+from fog_sim.costs import OpenBackend, torch_backend
 from fog_sim.links import Fleet, LinkModel
 from fog_sim.world import Simulation
+from fog_testkit.standins.opening import standin_backend
 
 SIZES: Final = (100, 1000, 10_000)
 ROUNDS: Final = 5

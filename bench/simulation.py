@@ -20,12 +20,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import OpCosts, torch_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation
+from fog_testkit.fleets.tls import TlsFleet
 from fogctl.jobfile import read_job_spec
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet

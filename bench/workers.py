@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from bench.rounds import JOB, NODES
 from fog_common.system.child_process import child_environment
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.fleet.local_fleet import CLOUD_NODE
 
 ROUNDS: Final = 60

@@ -19,11 +19,11 @@ from typing import Any, Final
 
 from bench.alarms.hall import MODEL, Hall, agent_keys
 from bench.chaos.fleet import CLOCK_SHIM_FOLDER
-from bench.cluster import engines
-from bench.cluster.fleet import COORDINATORS, StandbyFleet
 from bench.cluster.relay import Relay
 from fog_common.wire.api.alarms import MAX_LISTED_ALARMS, Alarm
 from fog_common.wire.serving.alarms import MIN_JOIN_S
+from fog_testkit.fleets import engines
+from fog_testkit.fleets.cluster import COORDINATORS, StandbyFleet
 
 NODES: Final = ("agent-1", "agent-2")
 MACHINES: Final = 12

@@ -28,14 +28,14 @@ from typing import Final
 
 from bench.attacks.coded import run_with_forged_updates
 from bench.attacks.corpus import Corpus, topic_with_sender
-from bench.attacks.fleet import JOBS, MEMBER, OUTSIDER
 from bench.attacks.forging import rewrite_sender
 from bench.attacks.harness import AttackHarness
 from bench.attacks.mutation import mutate_payload
-from bench.attacks.raw_client import CapturedMessage
 from bench.attacks.simulated import run_attacked, run_clean
 from fog_common.errors import WireError
 from fog_common.wire import topics
+from fog_testkit.fleets.guarded import JOBS, MEMBER, OUTSIDER
+from fog_testkit.raw_client import CapturedMessage
 
 MESSAGES_PER_BATCH: Final = 200
 """The number of messages between two checks of the fleet."""

@@ -13,14 +13,14 @@ from typing import Any, Final
 import numpy as np
 
 from bench.attacks.mutation import corrupt_bytes
-from fog_lab.campaigns.chaos import CODED, JOB
-from fog_lab.campaigns.oracles.vectors import BUFFER_NAME, VectorOracle
 from fog_learning.core.arrays import PAYLOAD_TENSOR, Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import OpCosts, nominal_costs
 from fog_sim.world import Simulation
+from fog_testkit.campaigns.chaos import CODED, JOB
+from fog_testkit.campaigns.oracles.vectors import BUFFER_NAME, VectorOracle
 
 HOSTILE_TASK: Final = "trainer-0"
 """The trainer that forges. It has slot 0, which is the number of its part of the training data."""

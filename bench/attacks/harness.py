@@ -14,14 +14,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from bench.attacks.fleet import HONEST_NODES, MEMBER, GuardedFleet, submit
 from bench.attacks.forging import Frame, decode_message, pack
-from bench.attacks.raw_client import CapturedMessage, RawMqttClient
 from bench.chaos import truth
 from fog_common.errors import FogError
 from fog_common.transfer import frames
 from fog_common.wire import topics
 from fog_common.wire.api.states import ENDED_STATES
+from fog_testkit.fleets.guarded import HONEST_NODES, MEMBER, GuardedFleet, submit
+from fog_testkit.raw_client import CapturedMessage, RawMqttClient
 
 TIMEOUT_S: Final = 120.0
 """The longest wait for the next round. A busy machine needs a few seconds, and a harmed job never gets there."""

@@ -14,11 +14,11 @@ from typing import Any, Final, NamedTuple
 
 from bench.attacks.corpus import Corpus, topic_with_sender
 from bench.attacks.mutation import mutate_payload
-from fog_lab.campaigns.chaos import SLOW, STAR
 from fog_sim.costs import OpCosts, nominal_costs
 from fog_sim.interfaces import Port
 from fog_sim.network import Connection
 from fog_sim.world import Simulation
+from fog_testkit.campaigns.chaos import SLOW, STAR
 
 OUTSIDER: Final = "stranger"
 BATCH_INTERVAL_S: Final = 0.05

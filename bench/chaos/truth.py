@@ -18,10 +18,10 @@ from typing import Any
 from blake3 import blake3
 
 from fog_common.runtime.machine import RoundRecord
-from fog_lab.campaigns.oracles.base import compare_with_one_process
 from fog_learning.validation.job_reader import job_from
 from fog_sim.local import run_local
-from fog_sim.standins.integers import DEFAULT_SIZE, StandinBackend, Value, examples, training_increment
+from fog_testkit.campaigns.oracles.base import compare_with_one_process
+from fog_testkit.standins.integers import DEFAULT_SIZE, StandinBackend, Value, examples, training_increment
 
 Tree = tuple["int | Tree", ...]
 """Slots, and nested tuples for clusters, each of which is averaged before it enters its parent's mean."""

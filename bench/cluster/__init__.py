@@ -1,4 +1,4 @@
 """Benchmarks of a fleet that uses three RabbitMQ nodes, PostgreSQL and an S3 store, all on loopback.
 
-Read `fleet.py` first.
+The fleet is `fog_testkit.fleets.cluster`.
 """

@@ -25,8 +25,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from bench.cluster import costs, faults, outages, private_network
-from bench.cluster.fleet import ClusterFleet, cluster_fleet
+from bench.cluster import costs, outages, private_network
+from fog_testkit.fleets import cluster_faults
+from fog_testkit.fleets.cluster import ClusterFleet, cluster_fleet
 
 DEFAULT_PARTS: Final = (
     "kills=20",
@@ -58,9 +59,9 @@ def main() -> int:
     options = parser.parse_args()
     missed = False
     parts: dict[str, Callable[[ClusterFleet, int], dict[str, float]]] = {
-        "kills": faults.broker_kills,
-        "takeovers": faults.takeovers,
-        "schedules": partial(faults.schedules, first=options.first),
+        "kills": cluster_faults.broker_kills,
+        "takeovers": cluster_faults.takeovers,
+        "schedules": partial(cluster_faults.schedules, first=options.first),
         "revocations": costs.revocations,
         "gigabytes": costs.broker_cpu,
     }

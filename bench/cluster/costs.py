@@ -17,8 +17,6 @@ from typing import Final
 
 import psutil
 
-from bench.cluster.engines import scratch_folder, wait_until
-from bench.cluster.fleet import ClusterFleet, cluster_fleet
 from bench.rawloop import CHUNK_BYTES, cpu_seconds
 from bench.scale.agents import make_stand_in_agents
 from bench.scale.live import SETTLE_S, STEADY_S, LiveFleet
@@ -26,7 +24,9 @@ from bench.scale.swarm import Swarm
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Disconnected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.wire import topics
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.cluster import ClusterFleet, cluster_fleet
+from fog_testkit.fleets.engines import scratch_folder, wait_until
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.fleet.local_fleet import raise_open_file_limit
 
 CHUNKS_IN_FLIGHT: Final = 16

@@ -18,9 +18,9 @@ import psutil
 
 import foglearn
 from bench.cluster import private_network, relay
-from bench.cluster.engines import PREFIX, TIMEOUT_S, ServerProcess, is_listening, wait_until
-from bench.cluster.faults import check_job_intact, job_file
-from bench.cluster.fleet import COORDINATORS, ClusterFleet
+from fog_testkit.fleets.cluster import COORDINATORS, ClusterFleet
+from fog_testkit.fleets.cluster_faults import check_job_intact, job_file
+from fog_testkit.fleets.engines import PREFIX, TIMEOUT_S, ServerProcess, is_listening, wait_until
 
 PARTITIONS: Final = ("leader in the minority", "leader in the majority", "one link")
 

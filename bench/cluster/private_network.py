@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from bench.cluster.fleet import ClusterFleet, cluster_fleet
+from fog_testkit.fleets.cluster import ClusterFleet, cluster_fleet
 
 _OUTER_NETWORK: Final = "FOGLEARN_BENCH_OUTER_NETWORK"
 """The environment variable that tells the scenario's process which namespace it must not change."""

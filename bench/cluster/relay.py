@@ -8,8 +8,8 @@ import socket
 import threading
 from collections.abc import Iterator
 
-from bench.cluster.fleet import COORDINATORS, StandbyFleet
 from fog_common.bus.base import BrokerConfig
+from fog_testkit.fleets.cluster import COORDINATORS, StandbyFleet
 
 
 class Relay:

@@ -21,10 +21,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from bench.cluster.engines import wait_until
 from fog_common.system.ports import free_port
 from fog_common.wire.api.requests import ListJobs, ListModels, ReadJob, ReadLoops, ReadRollout
 from fog_common.wire.api.retraining import ACTIVE_CYCLE_PHASES
+from fog_testkit.fleets.engines import wait_until
 from foglearn.demo.retraining_loop import LABELS_PER_CYCLE, ShiftScenario, capture_options, demo_data
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 from foglearn.job_polling import ask_with_retry

@@ -35,7 +35,6 @@ from bench.chaos.serving.clients import ClientLoop, infer_over_http
 from bench.chaos.serving.harness import TIMEOUT_S, ServingHarness
 from bench.chaos.serving.model import NAME, Rows, digest_of, expected_digest
 from bench.chaos.serving.verdict import Reply, RequestRecord
-from bench.cluster.engines import wait_until
 from fog_common.bus.base import BusEvent, Connected, Disconnected
 from fog_common.bus.mqtt import MqttBus
 from fog_common.errors import FogError, Refused, Unreachable
@@ -44,8 +43,9 @@ from fog_common.identity.interfaces import HolderKind
 from fog_common.ids import COORDINATOR
 from fog_common.wire.api.authority import CaStatus
 from fog_common.wire.api.requests import ListNodes, ReadCaStatus, ReadJob, RevokeOperators, SubmitJob
-from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.serving.inference.messages import InferTensor
+from fog_testkit.fleets.engines import wait_until
+from fog_testkit.fleets.tls import TlsFleet
 from fogctl import app
 from foglearn.client import Client
 from foglearn.fleet.ca_folder import certificate_file

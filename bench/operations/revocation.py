@@ -36,8 +36,8 @@ from fog_common.errors import FogError, Refused
 from fog_common.files.store import MemoryFileStore
 from fog_common.system.ports import HOST
 from fog_common.wire.api.requests import ListJobs, ReadAudit, SubmitJob
-from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.serving.inference.messages import InferTensor
+from fog_testkit.fleets.tls import TlsFleet
 from fogctl import app
 from foglearn.client import Client
 from foglearn.data_stats import data_stats
@@ -71,7 +71,7 @@ class FleetWithBen(TlsFleet):
 @contextmanager
 def running_fleet(broker: str) -> Iterator[TlsFleet]:
     if broker == "rabbitmq":
-        from bench.cluster.fleet import cluster_fleet
+        from fog_testkit.fleets.cluster import cluster_fleet
 
         with cluster_fleet(1, [BEN], **FLEET_OPTIONS) as cluster:
             yield cluster

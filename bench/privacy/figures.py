@@ -113,7 +113,7 @@ def _measure_secure_sum(nodes: int, dropped: int) -> dict[str, float]:
     from fog_agent.worker.task_log_folder import LogFolder
     from fog_common.identity.keyring import Keyring
     from fog_common.system.heap import keep_freed_memory
-    from fog_lab.testbed.secure_sum import HEAD, SecureSum
+    from fog_lab.papers.attacks.secure_sum import HEAD, SecureSum
     from fog_learning.core.arrays import Arrays
     from fog_learning.privacy.secrets import NodeSecrets
     from fog_learning.protocols.secure.channel import SumUnmasked
@@ -179,7 +179,7 @@ def measure_live_round() -> dict[str, dict[str, Any]]:
     """
     from bench.rounds import JOB, NODES
     from bench.roundtime import running_job
-    from fog_lab.testbed.tls_fleet import TlsFleet
+    from fog_testkit.fleets.tls import TlsFleet
 
     wall_times: dict[bool, list[float]] = {True: [], False: []}
     with ExitStack() as fleets:

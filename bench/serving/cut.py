@@ -31,9 +31,9 @@ from fog_common.bus.mqtt import MqttBus
 from fog_common.bus.packets import publish_header
 from fog_common.wire import topics
 from fog_common.wire.api.requests import SetNode
-from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.split_settings import row_bytes
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE, LocalFleet
 

@@ -20,8 +20,8 @@ import numpy as np
 from bench.serving.clients import build_http_request, http_loop
 from bench.serving.served import IMAGES, IN_FLIGHT, REPEATS, SAMPLE_S, SHAPE, ServedModel, memory_mb, reference_process
 from bench.workers import LIGHT_LIBRARIES, over_imports
-from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.serving.inference.messages import InferTensor
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.inference import InferenceClient
 
 BROKER_REQUESTS: Final = 1500

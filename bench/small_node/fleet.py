@@ -23,7 +23,7 @@ from bench.small_node import meters
 from bench.small_node.inputs import Rows
 from fog_common.wire.api.fleet import WorkerInfo
 from fog_common.wire.api.requests import ReadNode
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn import connection, submission
 from foglearn.fleet.broker import Broker
 

@@ -248,13 +248,3 @@ def _learner_backend(
     flops["train"] = flops.get("train", 0.0) / dry_run_rows
     costs = nominal_costs(job, backend.shared.size_bytes // _FLOAT32_BYTES)
     return backend, replace(costs, measured_flops=flops, rows=rows)
-
-
-def standin_backend(job: JobFile, slots: dict[str, int], roster_size: int, **options: Any) -> tuple[Backend, OpCosts]:
-    """Open a backend that computes on exact integers, for fault tests. `options` go to StandinBackend."""
-    if method_of(job).serves:
-        return open_backend("standin_sessions", job, slots, roster_size), nominal_costs(job, 0)
-    from fog_sim.standins.integers import StandinBackend
-
-    backend = StandinBackend(job, slots, roster_size, **options)
-    return backend, nominal_costs(job, backend.size)

@@ -87,7 +87,7 @@ def _make_packet(topic: str, payload: bytes, retained: bool = False) -> Packet:
 
 
 class Carrier(Protocol):
-    """A custom link model that replaces a port's uplink and tracks each connection (see fog_lab.testbed.bad_link)."""
+    """A custom link model that replaces a port's uplink and tracks each connection."""
 
     def can_connect(self) -> bool: ...
 

@@ -1,7 +1,8 @@
 """Tests on real RabbitMQ, PostgreSQL and SeaweedFS: make test-cluster."""
 
 import pytest
-from bench.cluster.engines import PREFIX
+
+from fog_testkit.fleets.engines import PREFIX
 
 
 @pytest.fixture(scope="package", autouse=True)

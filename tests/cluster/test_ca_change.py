@@ -2,11 +2,11 @@
 
 import signal
 
-from bench.cluster import engines
-from bench.cluster.fleet import COORDINATORS, ClusterFleet
 from bench.operations.ca_change import ABSENT, ChangeRun, CopiesFleet, copy_files
 
 from fog_coordinator.shell.config import StoreConfig
+from fog_testkit.fleets import engines
+from fog_testkit.fleets.cluster import COORDINATORS, ClusterFleet
 from foglearn.fleet import rabbitmq
 
 

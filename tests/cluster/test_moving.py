@@ -3,13 +3,12 @@
 import signal
 import subprocess
 
-from bench.cluster import engines
-from bench.cluster.faults import check_downloads, check_job_intact, job_file
-from bench.cluster.fleet import ClusterFleet
-
 import foglearn
 from fog_coordinator.shell import app
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets import engines
+from fog_testkit.fleets.cluster import ClusterFleet
+from fog_testkit.fleets.cluster_faults import check_downloads, check_job_intact, job_file
+from fog_testkit.fleets.tls import TlsFleet
 
 
 def test_results_versions_and_an_unfinished_job_move_from_mosquitto_and_sqlite():

@@ -1,7 +1,6 @@
 """The access tests of mosquitto, on three RabbitMQ nodes, and what only RabbitMQ needs."""
 
 import pytest
-from bench.cluster import engines
 from msgspec.structs import replace
 
 from broker import test_broker_init as shared
@@ -11,6 +10,7 @@ from fog_coordinator.security.user_directories import ManagementApi
 from fog_coordinator.shell.config import load_config
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
 from fog_coordinator.state.effects import ChangeUsers, EffectQueue, UserChange
+from fog_testkit.fleets import engines
 from foglearn.fleet.broker_folder import write_fleet_folder
 from foglearn.fleet.identities import Identities
 from support import cli

@@ -8,7 +8,6 @@ from contextlib import closing
 import msgspec
 import pytest
 import sqlalchemy as sql
-from bench.cluster import engines
 from msgspec.structs import replace
 
 from compat.test_fleets import ALL
@@ -19,6 +18,7 @@ from fog_coordinator.shell.journal import Journal
 from fog_coordinator.shell.lease import Lease, LeaseLost
 from fog_coordinator.shell.object_store import open_store
 from fog_coordinator.state.effects import JournalRow
+from fog_testkit.fleets import engines
 from foglearn.fleet.identities import Identities
 from support.postgresql import execute
 from support.recordings import Recording

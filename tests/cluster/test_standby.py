@@ -7,10 +7,7 @@ import sys
 
 import pytest
 import sqlalchemy as sql
-from bench.cluster import costs, faults, outages
-from bench.cluster.engines import wait_until
-from bench.cluster.faults import check_downloads, check_job_intact, job_file
-from bench.cluster.fleet import COORDINATORS, cluster_fleet
+from bench.cluster import costs, outages
 
 from fog_agent import app as agent
 from fog_agent.daemon.node.assignment_files import AssignmentFiles
@@ -18,6 +15,10 @@ from fog_agent.shared.config import load_config
 from fog_common.bus.tls import is_loopback
 from fog_common.errors import FogError, Refused
 from fog_coordinator.shell.database import create_engine
+from fog_testkit.fleets import cluster_faults
+from fog_testkit.fleets.cluster import COORDINATORS, cluster_fleet
+from fog_testkit.fleets.cluster_faults import check_downloads, check_job_intact, job_file
+from fog_testkit.fleets.engines import wait_until
 from support import cli
 
 
@@ -49,13 +50,13 @@ def test_all_servers_use_only_loopback_addresses(fleet):
 
 
 def test_a_job_has_the_same_weights_after_the_kill_of_each_broker_node(fleet):
-    assert faults.broker_kills(fleet, 3)["rounds"] > 200
+    assert cluster_faults.broker_kills(fleet, 3)["rounds"] > 200
     assert not any("access list" in fleet.log(name) for name in fleet.processes)
 
 
 def test_the_standby_serves_all_results_and_versions_after_a_kill(fleet):
     before = term_known_to_agent(fleet)
-    faults.takeovers(fleet, 2)
+    cluster_faults.takeovers(fleet, 2)
     assert term_known_to_agent(fleet) == before + 2
 
 
@@ -171,7 +172,7 @@ def test_an_alarm_is_named_everywhere_and_changes_no_leader(fleet, resource, tmp
 
 
 def test_mixed_faults_lose_nothing(fleet):
-    assert faults.schedules(fleet, 2)["requests, all answered"]
+    assert cluster_faults.schedules(fleet, 2)["requests, all answered"]
 
 
 def test_a_node_enrols_while_the_first_broker_is_down_and_is_revoked(fleet, tmp_path, capsys):

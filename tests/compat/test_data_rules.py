@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from fog_common.compat.version import VERSION
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_coordinator.security.table_mac import TableMac
-from fog_lab.campaigns.bad_links import SizedBackend
 from fog_learning.training.backends.torch import TorchBackend
 from fog_sim.costs import nominal_costs
 from fog_sim.links import fleet
 from fog_sim.world import Simulation
+from fog_testkit.campaigns.bad_links import SizedBackend
 
 JOB = {
     "name": "plant",

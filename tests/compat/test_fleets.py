@@ -15,7 +15,6 @@ from urllib.request import urlopen
 import msgspec
 import pytest
 import torch
-from bench.cluster.engines import wait_until
 from msgspec.msgpack import decode, encode
 
 import fog_learning
@@ -39,6 +38,7 @@ from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.shell.journal import Journal
 from fog_learning.core.registry import METHODS
 from fog_learning.validation.job_reader import job_from
+from fog_testkit.fleets.engines import wait_until
 from fogctl import app
 from foglearn.files import fetch_into
 from foglearn.fleet.broker import find_mosquitto

@@ -6,7 +6,6 @@ import tarfile
 from urllib.request import Request, urlopen
 
 import pytest
-from bench.cluster.engines import wait_until
 from PIL import Image
 
 from compat.record_3eb31fd6b import ARCHIVE, NODES, PAUSED_JOBS, ROUNDS, agent_options
@@ -18,6 +17,7 @@ from fog_common.identity.keyring import Keyring
 from fog_common.sealing.signed_tables import check_grant, fields_digest, signed_fields
 from fog_common.system.ports import HOST, free_port
 from fog_coordinator.security.table_mac import TableMac
+from fog_testkit.fleets.engines import wait_until
 from foglearn import connection
 from foglearn.demo.plant import Plant
 from foglearn.fleet.broker import Broker, find_mosquitto

@@ -12,7 +12,7 @@ import pytest
 from fog_common.errors import Unreachable
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.states import ENDED_STATES
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import LocalFleet

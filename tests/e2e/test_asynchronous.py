@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import Fleet
-from fog_lab.campaigns.oracles.buffered import counting_violations
 from fog_learning.validation.job_reader import job_from
 from fog_sim.replay import replay
-from fog_sim.standins.integers import StandinBackend
+from fog_testkit.campaigns.oracles.buffered import counting_violations
+from fog_testkit.standins.integers import StandinBackend
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE
 from foglearn.job_polling import full_status

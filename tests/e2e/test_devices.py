@@ -12,9 +12,9 @@ import time
 from pathlib import Path
 
 import yaml
-from bench.attacks.fleet import MEMBER, GuardedFleet
-from bench.attacks.raw_client import TIMEOUT_S, RawMqttClient
 
+from fog_testkit.fleets.guarded import MEMBER, GuardedFleet
+from fog_testkit.raw_client import TIMEOUT_S, RawMqttClient
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program

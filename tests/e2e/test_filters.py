@@ -15,7 +15,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_common.energy.sensors import SENSORS
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.fleet.broker import find_mosquitto
 from support import filters
 from support.broker import require_program

@@ -13,7 +13,7 @@ import pytest
 
 from e2e.conftest import Fleet
 from fog_common.wire.api.json_form import reply_to_json
-from fog_lab.campaigns.oracles.base import compare_with_one_process
+from fog_testkit.campaigns.oracles.base import compare_with_one_process
 from foglearn.client import Client
 from foglearn.fleet.local_fleet import CLOUD_NODE
 from foglearn.job_polling import full_status

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from e2e.conftest import Fleet
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles import traced_learner
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles import traced_learner
 from foglearn.client import Client
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.local_fleet import CLOUD_NODE

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from bench.attacks.raw_client import RawMqttClient
 
 import foglearn
+from fog_testkit.raw_client import RawMqttClient
 from support.example_projects import fleet_with_client, fogctl
 from support.pretrained import checkpoint, post, serve_model, train_and_load, write_photos, write_texts
 

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 import foglearn
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.fleet.broker_folder import Member
 from support.broker import require_program

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from bench.attacks.fleet import MEMBER, GuardedFleet
 
 from fog_agent.worker.http.request import JSON_LENGTH_HEADER
 from fog_common.wire.api.requests import ReadJob
 from fog_learning.serving.inference.messages import InferTensor
+from fog_testkit.fleets.guarded import MEMBER, GuardedFleet
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.inference import InferenceClient

@@ -9,8 +9,6 @@ import struct
 import msgspec
 import numpy as np
 import pytest
-from bench.attacks.raw_client import RawMqttClient
-from bench.cluster.engines import wait_until
 from bench.loop.kills import VICTIMS, run_three_cycles
 from PIL import Image
 from playwright.sync_api import expect
@@ -24,6 +22,8 @@ from fog_common.sealing.sealer import Sealer, job_key
 from fog_common.sealing.signed_tables import JOB_KEY_CONTEXT
 from fog_common.wire import topics
 from fog_common.wire.control import messages
+from fog_testkit.fleets.engines import wait_until
+from fog_testkit.raw_client import RawMqttClient
 from foglearn.demo.retraining_loop import capture_options, post_json
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program

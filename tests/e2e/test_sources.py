@@ -12,12 +12,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from bench.wiretap import Wiretap
 from PIL import Image
 
 from fog_common.bus.base import BrokerConfig, Connected, Received
 from fog_common.bus.mqtt import MqttBus
 from fog_common.wire.api.requests import ListMachines, ReadJob, ReadLoops
+from fog_testkit.wiretap import Wiretap
 from foglearn import connection
 from foglearn.fleet.local_fleet import LocalFleet
 from foglearn.job_polling import poll

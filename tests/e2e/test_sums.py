@@ -6,12 +6,12 @@ import wave
 
 import numpy as np
 import pytest
-from bench.cluster.engines import wait_until
 from PIL import Image
 
 import foglearn
 from e2e.conftest import ServeOnlyFleet
 from fog_common.wire.api.requests import StartRollout
+from fog_testkit.fleets.engines import wait_until
 from foglearn.demo.retraining_loop import capture_options, post_json
 from foglearn.exporting import roll_out
 from foglearn.fleet.broker import find_mosquitto

@@ -6,11 +6,12 @@ import contextlib
 import signal
 
 import pytest
-from bench.cluster import engines, relay
-from bench.cluster.engines import wait_until
-from bench.cluster.faults import check_downloads, check_job_intact, job_file
-from bench.cluster.fleet import COORDINATORS, StandbyFleet
+from bench.cluster import relay
 
+from fog_testkit.fleets import engines
+from fog_testkit.fleets.cluster import COORDINATORS, StandbyFleet
+from fog_testkit.fleets.cluster_faults import check_downloads, check_job_intact, job_file
+from fog_testkit.fleets.engines import wait_until
 from foglearn.fleet.broker import find_mosquitto
 from support import cli
 from support.broker import require_program

@@ -6,11 +6,11 @@ import json
 
 import numpy as np
 import pytest
-from bench.attacks.fleet import MEMBER, GuardedFleet
 
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data import LoadOptions
 from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
+from fog_testkit.fleets.guarded import MEMBER, GuardedFleet
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
 from support.echo_server import fetch, request_body

@@ -12,8 +12,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from bench.cluster.engines import scratch_folder, wait_until
-from bench.cluster.faults import poll_in_background
 
 from e2e.conftest import PATIENCE_S, SecureFleet
 from fog_common.bus.base import BrokerConfig
@@ -22,6 +20,8 @@ from fog_common.system.ports import HOST, free_port
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ListMachines, Ping, ReadJob, ReadNode
 from fog_common.wire.versions import alarm_refusal
+from fog_testkit.fleets.cluster_faults import poll_in_background
+from fog_testkit.fleets.engines import scratch_folder, wait_until
 from foglearn.demo.plant import ALARM_TOPIC, Plant
 from foglearn.fleet.broker import Broker, find_mosquitto
 from foglearn.job_polling import full_status

@@ -18,9 +18,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_lab.testbed.tls_fleet import TlsFleet
 from fog_learning.protocols.offload.movement import planning, solvers
 from fog_learning.protocols.offload.movement.problem import movement_problem
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
 from support.commands import CommandRunner

@@ -92,11 +92,10 @@ def loaded(*names):
     print(*(name for name in names if name in sys.modules), sep=",")
 
 def opened(name, **more):
-    loaded("torch", "numpy", "fog_sim.standins.integers", "fog_sim.standins.shares")
+    loaded("torch", "numpy", "fog_testkit.standins.integers")
     return open_backend(name, JobFile("j", {"name": "fedavg"}, {"name": "cnn"}), {"t": 0}, 4, **more)
 
 opened("standin")
-opened("shares")
 backend = opened("torch", env={}, evaluates=True)
 loaded("torch", "numpy")
 assert backend.preflight() == []
@@ -107,8 +106,7 @@ backend.run("evaluate", "s", backend.run("mean", "s", {"sum": total}, {})[0], {}
 loaded("sympy", "torch._dynamo", "sklearn", "scipy", "pandas")
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    standin, shares = "fog_sim.standins.integers", "fog_sim.standins.shares"
-    assert done.stdout.splitlines() == ["", standin, f"{standin},{shares}", "torch,numpy", ""], done.stderr
+    assert done.stdout.splitlines() == ["", "fog_testkit.standins.integers", "torch,numpy", ""], done.stderr
     assert done.stderr == ""
 
 
@@ -124,7 +122,7 @@ def test_the_worker_needs_neither_torch_nor_onnx_and_turns_the_runtimes_telemetr
 def test_tables_import_neither_numpy_nor_torch():
     code = (
         "import sys, fog_learning.data.tables.reader, fog_learning.models, fog_learning.data, "
-        "fog_learning.data.partition, fog_learning.core.op_table\nimport fog_sim.standins.integers\n"
+        "fog_learning.data.partition, fog_learning.core.op_table\nimport fog_testkit.standins.integers\n"
         "fog_learning.models.resolve_model({'name': 'vgg16'}, (3, 32, 32), 10)\n"
         "print(*(m for m in ('numpy', 'torch', 'sklearn', 'PIL', 'pyarrow', 'python_calamine') if m in sys.modules))"
     )

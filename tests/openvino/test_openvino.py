@@ -12,7 +12,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from bench.attacks.fleet import MEMBER, GuardedFleet
 
 from fog_agent.commands.provider_check import check_providers
 from fog_common.errors import ConfigError
@@ -22,6 +21,7 @@ from fog_common.wire.serving.deployment import ProviderState
 from fog_learning.serving.providers.comparison import TOLERANCE
 from fog_learning.serving.runtime.onnx_backend import OnnxBackend
 from fog_learning.validation.job_reader import job_from
+from fog_testkit.fleets.guarded import MEMBER, GuardedFleet
 from fogctl import app
 from foglearn.fleet.broker import find_mosquitto
 from foglearn.job_polling import poll

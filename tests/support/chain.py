@@ -31,10 +31,10 @@ from fog_common.runtime.machine import (
 from fog_common.runtime.serving_events import Deployed, RequestReceived, Respond
 from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.split import Hop, NodeSplit, SegmentChain
-from fog_lab.campaigns.split_model import INPUT, StandinBlocks
 from fog_learning.core.backend import open_backend
 from fog_learning.serving.inference.messages import InferAnswer, InferRequest, InferTensor
 from fog_learning.validation.job_reader import job_from, resolve_method
+from fog_testkit.campaigns.split_model import INPUT, StandinBlocks
 from support.serving import serving_job
 
 BLOCKS: Final = StandinBlocks(random.Random(0))
@@ -77,7 +77,7 @@ class ManualChain:
         self._export = export
         self._chain = chain
         self._fallback = plan.get("fallback", True)
-        self._backend = open_backend("standin_sessions", self._job, {}, 1)
+        self._backend = open_backend("standin", self._job, {}, 1)
         self._files = MemoryFileStore()
         for content in BLOCKS.contents:
             self._files.put(content)

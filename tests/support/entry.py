@@ -55,7 +55,7 @@ def desired_job(
 class ManualWorker:
     """A prepared and connected worker, whose replies, log lines (`notes`) and errors are collected for the test."""
 
-    def __init__(self, backend: str = "standin_sessions", **plan: Any) -> None:
+    def __init__(self, backend: str = "standin", **plan: Any) -> None:
         self.now = 0.0
         self.files = MemoryFileStore()
         self.last_request_id = 0

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import Command, Event, Finish, Peer, ReportMetric, RunOp, SaveCheckpoint
 from fog_common.wire.facts import NodeLink
 from fog_learning.job.sections import JobFile, Stragglers, Train
-from fog_sim.standins.shares_ops import OPS, SLOTS, examples, expected_shares, training_increment
+from fog_testkit.standins.shares_ops import OPS, SLOTS, examples, expected_shares, training_increment
 from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star
 

@@ -31,7 +31,8 @@ from fog_learning.serving.export.source import export_source
 from fog_learning.training.backends.baseline import BaselineBackend
 from fog_learning.training.backends.baseline_refit import RefitBackend
 from fog_sim.coordinator import USER
-from fog_sim.costs import model_costs, standin_backend
+from fog_sim.costs import model_costs
+from fog_testkit.standins.opening import standin_backend
 from fogctl.prediction.local_model import LocalModel
 from support.fed_fleet import equip, live_source, report_sources
 from support.serving import ServingWorld

@@ -1,8 +1,8 @@
 """Builds simulated fleets whose nodes move along given tracks, for tests of learning with mobile nodes."""
 
-from fog_lab.campaigns import chaos
 from fog_sim.links import Fleet, MobilityModel
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from support.shares import shares_backend
 
 TWO_GROUPS = {1: [(0, 0)], 2: [(0, 10)], 3: [(0, 20)], 4: [(0, 1000)], 5: [(0, 1010)], 6: [(0, 1020)]}

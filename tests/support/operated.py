@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fog_lab.campaigns import chaos
-from fog_sim.costs import OpenBackend, standin_backend
+from fog_sim.costs import OpenBackend
 from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.shape import flat_fleet
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 
 
 def spec(name: str = "a", rounds: int = 8, **sections: Any) -> dict[str, Any]:

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sql
-from bench.cluster import engines
 
 from fog_common.system.ports import free_port
 from fog_coordinator.shell.database import create_engine
 from fog_coordinator.shell.journal import count_rows
+from fog_testkit.fleets import engines
 from support.broker import require_program
 
 

@@ -40,7 +40,7 @@ def standin_version(
 ) -> ModelVersion:
     """Return a registry entry for a model whose file has this content.
 
-    Any bytes will do. `fog_sim.standins.sessions` lists markers that make the model misbehave.
+    Any bytes will do. `fog_testkit.standins.sessions` lists markers that make the model misbehave.
     """
     file = stored_file(content)
     return ModelVersion(

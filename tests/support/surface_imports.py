@@ -5,7 +5,7 @@ tests/compat/surface, in one of three forms:
 
     fog_sim.links.Fleet                    can be imported
     fog_learning.load(path, node=, *, x=)  can be called like this, where `=` marks an optional parameter
-    python -m fog_lab.campaigns.chaos      can be run
+    python -m fog_testkit.campaigns.chaos      can be run
 """
 
 from __future__ import annotations

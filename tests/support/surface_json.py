@@ -160,7 +160,7 @@ class KeyCollector:
 def _backend(job: Any, slots: dict[str, int], roster_size: int, **_: Any) -> Any:
     from fog_coordinator.planning.planner import model_spec_of
     from fog_sim.costs import model_costs
-    from fog_sim.standins.integers import StandinBackend
+    from fog_testkit.standins.integers import StandinBackend
 
     spec = model_spec_of(job)
     return StandinBackend(job, slots, roster_size, size=spec.parameters // 2), model_costs(job, spec, 359, roster_size)

@@ -7,10 +7,9 @@ import queue
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from bench.wiretap import Wiretap
-
 from fog_common.bus.base import BrokerConfig, BusEvent, Connected, Received
 from fog_common.bus.mqtt import MqttBus
+from fog_testkit.wiretap import Wiretap
 
 TIMEOUT_S: Final = 60.0
 

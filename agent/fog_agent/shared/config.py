@@ -194,7 +194,7 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """How many seconds a worker may take to exit before it is killed."""
 
     backend: Literal["torch", "standin"] = "torch"
-    """What the workers compute with. `standin` learns nothing, and exists for tests without torch."""
+    """What the workers compute with. `standin` learns nothing, and is for the tests in a checkout."""
     warm_spawner: bool = False
     """Keep a process that has already imported torch, and fork the workers that need torch from it. They start sooner
     and share its memory, but that memory stays in use between jobs. Restart the agent after upgrading torch or

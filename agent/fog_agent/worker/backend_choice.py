@@ -75,12 +75,11 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
 
 
 def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Backend:
-    """Open the backend that suits the kind of job.
-
-    On a normal node `setup.backend` is "torch". Tests set it to a stand-in that only imitates the computations.
-    """
+    """Open the backend that suits the kind of job."""
     # A slot is one numbered part of the job's training data.
     local_slots, slot_count = slots_of(desired, setup.node)
+    if setup.backend == "standin" and not method_of(job).gives_exports:
+        return open_backend("standin", job, local_slots, slot_count)
     files = FolderFileStore.in_state_dir(Path(setup.state_dir))
     # The weight files from which the model starts. Submitting the job has fixed ("pinned") each by its digest.
     base_weight_paths = {
@@ -93,17 +92,17 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         "weights": setup.weights | base_weight_paths,
         "allow_models": setup.allow_models,
     }
-    if job.models and setup.backend == "torch":
+    if job.models:
         options["groups"] = model_groups_on(desired.placement.tasks, setup.node)
-    if method_of(job).segments is not None and setup.backend == "torch":
+    if method_of(job).segments is not None:
         options["runs_root"] = method_of(job).root in roles_on(desired, setup.node)
-    if is_pretrained(job.model) and setup.backend == "torch":
+    if is_pretrained(job.model):
         options["feature_cache"] = Path(setup.state_dir) / "features.sqlite"
     # A retraining job starts from a served model, its parent, and trains on requests that the node has captured.
     parent_weight_paths = {}
     if job.retrain and job.retrain.source:
         parent_weight_paths[job.retrain.model] = str(files.path(job.retrain.source.digest))
-    if job.retrain and not job.learns_machines and setup.backend == "torch":
+    if job.retrain and not job.learns_machines:
         from fog_agent.worker.monitor.training_snapshot import training_snapshot_path
         from fog_learning.training.captured import CAPTURED_DATASET_NAME
 
@@ -119,12 +118,10 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
     if desired.torch_free:
         # Huge pages in the heap would make unused memory resident.
         os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")
-    # A serving job runs in onnxruntime sessions, or in tests in their stand-ins.
     if method_of(job).serves:
-        name = "onnx" if setup.backend == "torch" else "standin_sessions"
         threads = serving_threads(setup, job, hardware_probes.cores(), hardware_probes.cpu_quota())
         return open_backend(
-            name,
+            "onnx",
             job,
             local_slots,
             slot_count,
@@ -137,7 +134,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         # The line above has replaced `weights`, so add the model's own files again.
         options["weights"] = options["weights"] | base_weight_paths
         return open_backend("exports", job, local_slots, slot_count, **options)
-    if job.learner is not UNSET and setup.backend == "torch":  # the job trains with a Learner, the user's own code
+    if job.learner is not UNSET:  # the job trains with a Learner, the user's own code
         roles = roles_on(desired, setup.node)
         options["on_unfit"] = _exit_as_unfit
         if not roles.isdisjoint(method_of(job).learner_roles(job)):
@@ -150,7 +147,7 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         options |= {"try_export": True, "memory_bytes": setup.memory_bytes}
         needs_dry_run = desired.inputs is None  # the model's inputs are known once the job has begun
         return open_backend("learner", job, local_slots, slot_count, roles=roles, trial=needs_dry_run, **options)
-    if job.learns_machines and setup.backend == "torch":
+    if job.learns_machines:
         place = setup.machine_place(setup.ledger_names.get(job.data.name, ""))
         machine_options: dict[str, Any] = {"paths": setup.datasets, "place": place, "withhold": setup.withhold}
         name = "baseline_refit" if job.retrain else "baseline"
@@ -165,11 +162,11 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         options |= _frozen_base_options(setup, job, desired)
         machine_options |= {key: options[key] for key in ("weights", "feature_cache", "base_host")}
         return open_backend(f"photo_{name}", job, local_slots, slot_count, **machine_options)
-    if job.trains_with_numpy and setup.backend == "torch":
+    if job.trains_with_numpy:
         if is_pretrained(job.model):
             options |= _frozen_base_options(setup, job, desired)
         return open_backend("sums" if job.fits_from_sums else "detector", job, local_slots, slot_count, **options)
-    if desired.torch_free and setup.backend == "torch" and front_of(job.model) is not None:
+    if desired.torch_free and front_of(job.model) is not None:
         return open_backend(
             "onnx_front",
             job,
@@ -179,14 +176,14 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
             weights=options["weights"],
             on_unfit=_exit_as_unfit,
         )
-    if desired.torch_free and setup.backend == "torch" and find_spec("numpy") is not None:
+    if desired.torch_free and find_spec("numpy") is not None:
         from fog_learning.training.backends.numpy import PlainBackend
 
         numpy_backend = PlainBackend(job, local_slots, slot_count, on_unfit=_exit_as_unfit, **options)
         # `knows_model` is false if only torch can tell which tensors the model has.
         if numpy_backend.knows_model or find_spec("torch") is None:
             return numpy_backend
-    return open_backend(setup.backend, job, local_slots, slot_count, **options)
+    return open_backend("torch", job, local_slots, slot_count, **options)
 
 
 def serving_threads(setup: WorkerSetup, job: JobFile, cores: int, cpu_quota: float | None) -> int:

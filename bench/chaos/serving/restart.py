@@ -34,7 +34,7 @@ from bench.chaos.serving.model import NAME, expected_digest, request_rows
 from bench.chaos.serving.verdict import FAULTY_NODE, Reply
 from fog_common.errors import FogError
 from fog_common.wire.api.requests import ReadJob
-from fog_lab.testbed.tls_fleet import TlsFleet
+from fog_testkit.fleets.tls import TlsFleet
 from foglearn.client import Client
 
 MAX_RESTART_S: Final = 10.0

@@ -132,7 +132,7 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             Experiment(f"fog-{name}", title, f"fog learning, section {paper_section}", f"fog.{name}")
             for name, title, paper_section in (
                 ("trees", "automatic trees against brute force, and on planted groups", "III-B"),
-                ("mobility", "accuracy, time and energy by speed; faults among nodes that move", "IV 10"),
+                ("mobility", "accuracy, time and energy by speed", "IV 10"),
                 ("error", "the bound on the consensus error; automatic against fixed turns", "IV 3"),
                 ("contributions", "contributions against exact Shapley values, with graded label noise", "IV 8"),
             )

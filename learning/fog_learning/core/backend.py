@@ -39,15 +39,13 @@ BACKENDS: Final = {
     "onnx_front": ("fog_learning.training.backends.onnx_front", "OnnxFrontBackend"),
     "onnx": ("fog_learning.serving.runtime.onnx_backend", "OnnxBackend"),
     "exports": ("fog_learning.serving.export.backend", "ExportBackend"),
-    "standin_sessions": ("fog_sim.standins.sessions", "StandinSessions"),
-    "standin": ("fog_sim.standins.integers", "StandinBackend"),
-    "shares": ("fog_sim.standins.shares", "SharesBackend"),
+    "standin": ("fog_testkit.standins.opening", "open_standin"),
 }
 """The module and class of each backend. A module is imported only when its backend is opened.
 
 `plain` needs only numpy, `learner` runs a user's own training code, `sums` fits `ridge` and `kmeans`, and
 `baseline` and `detector` train those models. `onnx_front` runs a frozen front, `onnx` serves models, and `exports`
-converts them to ONNX. The last three imitate ops for tests and simulations.
+converts them to ONNX. `standin` imitates ops for tests, and only a checkout has it.
 """
 
 

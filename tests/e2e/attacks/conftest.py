@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from bench.attacks.fleet import JOBS
 from bench.attacks.harness import AttackHarness
 
+from fog_testkit.fleets.guarded import JOBS
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
 

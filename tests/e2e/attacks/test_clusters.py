@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from bench.attacks.fleet import MEMBER
 from bench.attacks.harness import AttackHarness
-from bench.attacks.raw_client import RawMqttClient
 from blake3 import blake3
 
-from fog_sim.standins.integers import DEFAULT_SIZE, StandinBackend, Value
+from fog_testkit.fleets.guarded import MEMBER
+from fog_testkit.raw_client import RawMqttClient
+from fog_testkit.standins.integers import DEFAULT_SIZE, StandinBackend, Value
 
 pytestmark = pytest.mark.slow
 

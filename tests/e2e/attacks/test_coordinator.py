@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bench.attacks.fleet import CLOUD_NODE, MEMBER, OUTSIDER, SPARE_CLOUD_NODE
 from bench.attacks.forging import decode_message, pack
 from bench.attacks.harness import TIMEOUT_S, AttackHarness
 from bench.attacks.mutation import edge_variants
 
 from fog_common.errors import FogError
 from fog_common.wire import topics
+from fog_testkit.fleets.guarded import CLOUD_NODE, MEMBER, OUTSIDER, SPARE_CLOUD_NODE
 from foglearn.fleet.broker import find_mosquitto
 from support.broker import require_program
 from support.cli import run

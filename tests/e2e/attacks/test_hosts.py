@@ -8,11 +8,11 @@ import os
 
 import pytest
 from bench.attacks import forging
-from bench.attacks.fleet import CLOUD_NODE, MEMBER, OUTSIDER
 from bench.attacks.harness import AttackHarness
 from blake3 import blake3
 
 from fog_common.wire import topics
+from fog_testkit.fleets.guarded import CLOUD_NODE, MEMBER, OUTSIDER
 from support.few import tiered_cases
 
 HOST = "@host"

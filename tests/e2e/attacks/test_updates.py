@@ -8,13 +8,13 @@ import struct
 from typing import Any
 
 import pytest
-from bench.attacks.fleet import MEMBER
 from bench.attacks.forging import Frame
 from bench.attacks.harness import AttackHarness
-from bench.attacks.raw_client import CapturedMessage
 from blake3 import blake3
 
 from fog_common.wire import tensors
+from fog_testkit.fleets.guarded import MEMBER
+from fog_testkit.raw_client import CapturedMessage
 
 pytestmark = pytest.mark.slow
 

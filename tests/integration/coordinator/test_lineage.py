@@ -19,8 +19,8 @@ from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.registry.lineage import inherited_account, version_privacy
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.effects import EffectQueue
-from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_sim.costs import nominal_costs
+from fog_testkit.campaigns.oracles.privacy import PrivacyOracle
 from fogctl.commands import loop
 from fogctl.show.versions import version_lines
 from support.loops import LoopWorld

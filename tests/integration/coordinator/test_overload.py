@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce
-from fog_lab.campaigns import chaos
-from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import LinkModel
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 
 
 def simulation(nodes: int) -> Simulation:

@@ -11,11 +11,11 @@ import yaml
 from msgspec.structs import replace
 
 from fog_coordinator.api.prometheus import MetricsExporter
-from fog_lab.campaigns import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.links import LAN, Fleet, NodeModel, TierModel
 from fog_sim.shape import NodeSpec, flat_fleet
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from fogctl.session import Session
 from support.cli import run
 

@@ -18,7 +18,7 @@ from fog_common.errors import Refused, TimedOut, Unreachable
 from fog_common.wire.serving.deployment import ServedColumn, TensorSpec
 from fog_coordinator.core import Core
 from fog_learning.serving.inference.messages import InferTensor, pack_texts
-from fog_sim.standins.sessions import standin_outputs
+from fog_testkit.standins.sessions import standin_outputs
 from fogctl.session import Session
 from foglearn.client import reply_body
 from foglearn.inference import InferenceClient

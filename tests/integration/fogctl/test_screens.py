@@ -31,8 +31,8 @@ from fog_learning.job.sections import JobFile
 from fog_sim.costs import OpCosts, model_costs
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodeSpec
-from fog_sim.standins.integers import StandinBackend
 from fog_sim.world import Simulation
+from fog_testkit.standins.integers import StandinBackend
 from fogctl.app import app
 from fogctl.commands.doctor import Check
 from support.announcing_fleet import AnnouncingFleet

@@ -10,8 +10,6 @@ import pytest
 
 import foglearn
 from fog_common.runtime.machine import RoundRecord
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.asynchronous_fog import AsyncFogOracle, training_change
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.fixed_fleet import FixedFleet, FixedTask
 from fog_lab.papers.stragglers import fog_async
@@ -19,7 +17,9 @@ from fog_learning.core.arrays import Array, Arrays
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import nominal_costs
 from fog_sim.links import NodeModel
-from fog_sim.standins.integers import examples
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.asynchronous_fog import AsyncFogOracle, training_change
+from fog_testkit.standins.integers import examples
 from support.few import tiered_cases
 
 TASKS = fog_async.SiteFleet(sites=3, per_site=2).tasks()

@@ -4,15 +4,15 @@ import pytest
 
 from fog_common.errors import ConfigError
 from fog_coordinator.planning import tree_search
-from fog_lab.campaigns import chaos
 from fog_lab.papers.fog import trees
 from fog_learning.protocols.rounds import local_steps
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
 from fog_sim.shape import Group, nodes_of_groups
-from fog_sim.standins import shares_ops
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins import shares_ops
 from support.mobility import TWO_GROUPS, fleet_on_a_line, run_to_finish
 from support.shares import shares_backend
 

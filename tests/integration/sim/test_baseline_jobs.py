@@ -5,13 +5,13 @@ import pytest
 
 import foglearn
 from fog_common.errors import ConfigError
-from fog_lab.campaigns import chaos
 from fog_learning.job.sections import job_spec
 from fog_learning.training.backends.baseline import BaselineBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from support.machines import JOB, WINDOWS, hall, pump
 
 HALL = JOB | {"data": {"name": "hall", "windows": WINDOWS | {"group": "machine"}}}

@@ -17,9 +17,10 @@ from fog_common.identity.keyring import Keyring
 from fog_common.wire.api.authority import CaStatus
 from fog_common.wire.api.requests import ReadCaStatus
 from fog_common.wire.security.enrolment import TrustUpdate
-from fog_lab.campaigns.oracles.privacy import PrivacyOracle
-from fog_sim.costs import nominal_costs, standin_backend
+from fog_sim.costs import nominal_costs
 from fog_sim.node import SimNode
+from fog_testkit.campaigns.oracles.privacy import PrivacyOracle
+from fog_testkit.standins.opening import standin_backend
 from support.changing_ca import ChangingCa, judge_in_this_process
 from support.operated import spec
 from support.serving import ServingWorld

@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, star_tasks
 from fog_sim.cell import Cell
-from fog_sim.costs import standin_backend
 from fog_sim.faults import SLOW_RATE_BYTES_S, Fault, Schedule
 from fog_sim.interfaces import Port
 from fog_sim.links import LAN, WIRED, CellModel, TierModel, fleet
 from fog_sim.shape import Group, nodes_of_groups
 from fog_sim.virtual_time import Kernel
 from fog_sim.world import Simulation
+from fog_testkit.standins.opening import standin_backend
 
 JOB = {
     "name": "cell",

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 import torch
-from bench.wiretap import Wiretap
 
 import foglearn
 from fog_common.errors import ConfigError
@@ -16,6 +15,7 @@ from fog_common.wire.api.requests import FetchResult
 from fog_coordinator.registry.model_card import build_model_card
 from fog_sim.costs import torch_backend
 from fog_sim.identities import WRAPPING_BYTES, SimKeys
+from fog_testkit.wiretap import Wiretap
 from support.operated import OperatedFleet
 from support.rooms import JOB, LOCAL_JOB, RARE_ROOM, ROOMS, write_rooms
 

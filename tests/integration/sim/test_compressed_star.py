@@ -9,11 +9,11 @@ from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.effects import Replica
 from fog_common.runtime.host import inbound
 from fog_common.runtime.replicas import deltas
-from fog_lab.campaigns import chaos
 from fog_learning.compression.messages import MAX_KEPT_CHANGES
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 
 MODEL_BYTES = 4 * (64 * 128 + 128 + 128 * 10 + 10)
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.compressed_tree import CodedTreeOracle
 from fog_learning.compression.messages import MAX_KEPT_CHANGES
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.compressed_tree import CodedTreeOracle
 from support.few import tiered_cases
 
 

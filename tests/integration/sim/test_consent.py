@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from fog_common.wire import topics
 from fog_common.wire.data.consent import NodeAllowList, RowPolicies, RowPolicy
-from fog_lab.campaigns import chaos
 from fog_learning.core.backend import Backend, OpResult
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import OpCosts, torch_backend
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from support.few import tiered_cases
 
 NODES: Final = ("node-1", "node-2", "node-3")

@@ -15,11 +15,11 @@ import pytest
 
 from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_coordinator.state.jobs.history import ClosedRound
-from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodeSpec, flat_fleet
 from fog_sim.world import Simulation
+from fog_testkit.standins.opening import standin_backend
 
 LINK: Final = LinkModel(up_bytes_s=1e8, down_bytes_s=1e8, latency_s=0.01)
 QUICK: Final = Fleet(

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from fog_coordinator.state.timeouts import Rules
-from fog_lab.campaigns import chaos
-from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 from support.shares import shares_backend
 
 MANY = {**chaos.JOB, "train": {"rounds": 400}}

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_lab.campaigns import chaos
 from fog_learning.validation.job_reader import job_from
-from fog_sim.costs import standin_backend
 from fog_sim.disk import JobDisk
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 
 EVERY_S = 30.0
 JOB = {**chaos.JOB, "train": {"rounds": 80}}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from fog_sim.costs import standin_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
+from fog_testkit.standins.opening import standin_backend
 
 JOB = {"name": "job", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 8}}
 TRAINERS = ("node-1", "node-2", "node-3")

@@ -13,8 +13,6 @@ import pytest
 
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import FetchResult
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.base import RingOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.backend import OpResult
 from fog_learning.training.backends.torch import TorchBackend
@@ -24,6 +22,8 @@ from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS
 from fog_sim.shape import flat_fleet
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.base import RingOracle
 from fogctl.show.history import history_lines
 from fogctl.show.watch import summary_rows
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from fog_common.errors import OpError
-from fog_lab.campaigns import chaos
 from fog_learning.job.sections import JobFile
 from fog_sim.costs import nominal_costs
-from fog_sim.standins.shares import SharesBackend
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.shares import SharesBackend
 
 ROUNDS = 4
 TREE = {"method": {"name": "fog", "local_steps": 2}, "topology": {"layers": [{"on": "member", "size": 2}]}}

@@ -8,9 +8,10 @@ import pytest
 
 from fog_common.wire.api.requests import FetchResult
 from fog_common.wire.tensors import layout_of
-from fog_lab.campaigns import chaos
-from fog_sim.costs import standin_backend, torch_backend
+from fog_sim.costs import torch_backend
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 
 ROUNDS = 5
 METHODS: dict[str, dict[str, Any]] = {

@@ -9,13 +9,14 @@ from functools import partial
 from typing import Any
 
 import pytest
-from bench.wiretap import Wiretap
 
 from fog_common.errors import TimedOut
 from fog_common.wire.control import messages
-from fog_sim.costs import OpenBackend, standin_backend, torch_backend
+from fog_sim.costs import OpenBackend, torch_backend
 from fog_sim.links import PRESETS, Fleet, LinkModel
 from fog_sim.world import START_S, Simulation
+from fog_testkit.standins.opening import standin_backend
+from fog_testkit.wiretap import Wiretap
 from support.lines import lines_by_file, superlinear_files
 
 WITHOUT_MODEL = partial(standin_backend, size=1)

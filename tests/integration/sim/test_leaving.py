@@ -8,10 +8,10 @@ import re
 import pytest
 
 from fog_common.wire.api.requests import ReadLog, ReadNode, StopJob
-from fog_lab.campaigns import chaos
-from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 from fogctl.show.output import node_state_text
 
 

@@ -11,11 +11,12 @@ import msgspec
 import pytest
 
 from fog_common.runtime.checkpoints.record import CheckpointRecord
-from fog_sim.costs import OpenBackend, standin_backend
+from fog_sim.costs import OpenBackend
 from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
+from fog_testkit.standins.opening import standin_backend
 from support.endpoints import unacked_messages
 from support.shares import shares_backend
 

@@ -16,7 +16,7 @@ from fog_coordinator.state.jobs.history import MAX_LOG_LINES, JobLog
 from fog_coordinator.state.jobs.job_table import MERGE_WINDOW_S, NodeMessageLog
 from fog_coordinator.state.problem_texts import merge_similar_problems
 from fog_sim.costs import nominal_costs
-from fog_sim.standins.integers import StandinBackend
+from fog_testkit.standins.integers import StandinBackend
 from fogctl.show.output import Output
 from fogctl.show.watch import JobProgressView, job_status_lines
 from foglearn.job_polling import require_finished

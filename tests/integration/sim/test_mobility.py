@@ -5,15 +5,15 @@ from pathlib import Path
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_lab.campaigns import chaos
 from fog_learning.protocols.offload.movement.costs import flows_by_pair
 from fog_learning.protocols.tree.graphs import contact_graph, edges_of
 from fog_sim.costs import torch_backend
 from fog_sim.links import fleet
 from fog_sim.mobility import contact_duration_s
 from fog_sim.position_traces import load_tracks
-from fog_sim.standins import shares_ops
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins import shares_ops
 from support import cli
 from support.mobility import TWO_GROUPS, fleet_on_a_line, run_to_finish
 from support.shares import shares_backend

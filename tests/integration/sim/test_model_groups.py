@@ -15,7 +15,6 @@ from fog_common.runtime.machine import Peer
 from fog_common.wire import tensors
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.control.table_delta import encode_delta, expand_table
-from fog_lab.campaigns import chaos
 from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_learning.job.sections import job_spec
 from fog_learning.models.groups import MODEL_GROUP_PARAM, check_groups_match_fleet
@@ -26,6 +25,7 @@ from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from support.loners import loners, spec  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("loners")

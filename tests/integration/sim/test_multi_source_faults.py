@@ -7,11 +7,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.base import compare_with_one_process
-from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.base import compare_with_one_process
+from fog_testkit.standins.opening import standin_backend
 from support.few import tiered_cases
 
 SHORT = replace(chaos.MULTI_SOURCE, job={**chaos.MULTI_SOURCE_JOB, "train": {"rounds": 8}})

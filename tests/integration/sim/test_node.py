@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.supervisor import MAX_CRASHES_WITHOUT_PROGRESS
 from fog_common.wire.api.requests import ReadNode
-from fog_lab.campaigns import chaos
 from fog_learning.core.registry import METHODS
-from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.worker import SimWorker
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 
 
 def test_an_agent_that_stops_cleanly_is_offline_at_once_and_returns_under_its_name():

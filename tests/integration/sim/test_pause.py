@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from fog_lab.campaigns import chaos
 from fog_learning.core.registry import METHODS
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
@@ -15,6 +14,7 @@ from fog_sim.faults import FaultKind
 from fog_sim.links import fleet
 from fog_sim.shape import shape_for
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from fogctl.jobfile import read_job_spec
 from foglearn.job_polling import wait_until_ended
 from support.few import tiered_cases

@@ -17,10 +17,10 @@ from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.control.retained_jobs import JobEnd
 from fog_coordinator.core import Core
 from fog_coordinator.security.operators import Operators
-from fog_lab.campaigns import chaos
 from fog_sim import coordinator
 from fog_sim.disk import SimDisk
 from fog_sim.faults import Fault, Schedule
+from fog_testkit.campaigns import chaos
 from support.operated import spec
 from support.serving import ServingWorld
 from support.terminal import Terminal

@@ -14,7 +14,6 @@ from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob
 from fog_common.wire import tensors
 from fog_common.wire.api.requests import CancelJob, FetchResult, ReadJob, StopJob
-from fog_lab.campaigns import chaos
 from fog_learning.core.registry import METHODS
 from fog_learning.models.groups import MODEL_GROUP_PARAM
 from fog_learning.training.backends.torch import TorchBackend
@@ -22,6 +21,7 @@ from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from fogctl.show.result_files import result_file_lines
 from fogctl.show.watch import summary_rows
 from foglearn.result import write_result

@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-from bench.wiretap import Wiretap
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -15,8 +14,6 @@ from fog_common.wire import topics
 from fog_common.wire.api.requests import FetchResult, ReadNode, StopJob
 from fog_common.wire.security.privacy import PrivacyLedgerState
 from fog_coordinator.api.prometheus import MetricsExporter
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.protocols.secure.channel import AttemptAbandoned, SecureServerChannel
 from fog_learning.protocols.secure.ops import member
@@ -26,6 +23,9 @@ from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.privacy import PrivacyOracle
+from fog_testkit.wiretap import Wiretap
 
 SECURE = {"privacy": {"secure_aggregation": True}}
 JOB = chaos.JOB | {"train": {"rounds": 2}}
@@ -253,7 +253,7 @@ def test_a_secure_job_has_the_model_and_the_metrics_of_a_plain_one(sections):
 def test_any_learner_can_be_masked_but_its_own_loop_cannot_be_private():
     job, allowed = (
         chaos.UNEVALUATED_LEARNER_JOB | {"train": {"rounds": 2}},
-        ["fog_lab.campaigns.oracles.traced_learner"],
+        ["fog_testkit.campaigns.oracles.traced_learner"],
     )
     run = foglearn.simulate(job | SECURE, allow_models=allowed)
     assert [record.updates for record in run.status.history] == [4, 4] and run.result().privacy.secure_aggregation

@@ -8,13 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Ref
-from fog_lab.campaigns import chaos
 from fog_learning.protocols.tree import member
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Schedule
 from fog_sim.links import fleet
 from fog_sim.shape import Group, nodes_of_groups
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 
 
 @pytest.mark.slow

@@ -11,13 +11,13 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Command, Delivered, Event, Send
-from fog_lab.campaigns import chaos
 from fog_learning.protocols.evaluator.descriptor import Evaluator
 from fog_learning.protocols.evaluator.remote import EvaluationResult
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import OpenBackend, torch_backend
 from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from support.shares import shares_backend
 
 ON_DATA_NODE = {"by": "data_node"}

@@ -10,7 +10,7 @@ import pytest
 from fog_common.errors import ConfigError
 from fog_coordinator.api.prometheus import MetricsExporter
 from fog_learning.job.sections import JobFile
-from fog_sim.costs import standin_backend
+from fog_testkit.standins.opening import standin_backend
 from support.operated import OperatedFleet, spec
 
 

@@ -9,9 +9,6 @@ from typing import Any
 import pytest
 from msgspec.structs import asdict, replace
 
-from fog_lab.campaigns.bad_links import HEALTHY_FLEET, STAR_JOB, SizedBackend
-from fog_lab.campaigns.oracles.links import RepeatOracle
-from fog_lab.testbed.bad_link import BadLink, LinkSchedule
 from fog_learning.core.backend import Backend
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.rounds.slow_members import BACKOFF_AFTER_ROUNDS, NEAR_MISS_SHARE
@@ -19,6 +16,9 @@ from fog_sim.costs import OpCosts, nominal_costs
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import LinkModel
 from fog_sim.world import Simulation
+from fog_testkit.bad_link import BadLink, LinkSchedule
+from fog_testkit.campaigns.bad_links import HEALTHY_FLEET, STAR_JOB, SizedBackend
+from fog_testkit.campaigns.oracles.links import RepeatOracle
 
 MODEL_BYTES, TRAIN_S, ROUNDS = 100_000, 12.0, 60
 THIN_UP = LinkModel(up_bytes_s=MODEL_BYTES / 40, down_bytes_s=250_000, latency_s=0.3)

@@ -8,9 +8,9 @@ import pytest
 
 from fog_common.wire.api.requests import ReadLog, ReadNode, RevokeNode
 from fog_coordinator.state.timeouts import Rules
-from fog_lab.campaigns import chaos
-from fog_sim.costs import standin_backend
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 from support.serving import ServingWorld
 
 ENDLESS = {"train": {"rounds": 10_000}}

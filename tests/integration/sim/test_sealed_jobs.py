@@ -14,8 +14,8 @@ from fog_common.sealing.signed_tables import JOB_KEY_CONTEXT
 from fog_common.wire import topics
 from fog_coordinator.security.signed_requests import RequestAuthenticator
 from fog_coordinator.state.credentials import Credentials
-from fog_lab.campaigns import chaos
 from fog_sim.identities import SimKeys
+from fog_testkit.campaigns import chaos
 from foglearn.client import Signer
 from foglearn.inference import InferenceClient
 from support.faulty_network import new_sealer

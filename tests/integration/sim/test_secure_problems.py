@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.requests import FetchResult, ReadJob
 from fog_common.wire.data.inputs import ExampleSummary
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_sim.costs import nominal_costs
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.privacy import PrivacyOracle
 from fogctl.show.watch import problem_lines
 
 STAR = chaos.JOB | chaos.SECURE_AGGREGATION | {"train": {"rounds": 3}, "data": {"scale": "none"}}

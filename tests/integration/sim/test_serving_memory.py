@@ -16,7 +16,7 @@ from fog_common.wire.serving.deployment import ExportParts, SessionMemory, Tenso
 from fog_coordinator.state.serving.memory import DECODER_BYTES, JOB_BYTES, MACHINE_BYTES
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.serving.inference.messages import InferAnswer
-from fog_sim.standins.sessions import StandinSessions
+from fog_testkit.standins.sessions import StandinSessions
 from support.fed_fleet import FedWorld, live_source
 from support.serving import REQUEST, SIGNATURE, ServingWorld, standin_version
 

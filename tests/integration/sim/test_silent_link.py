@@ -10,9 +10,9 @@ from fog_common.wire import topics
 from fog_coordinator.messaging.link_proof import GIVE_UP_S
 from fog_coordinator.state.timeouts import Rules
 from fog_sim import network
-from fog_sim.costs import standin_backend
 from fog_sim.links import PRESETS
 from fog_sim.world import Simulation
+from fog_testkit.standins.opening import standin_backend
 
 JOB = {"name": "job", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "train": {"rounds": 100_000}}
 PROBE = f"/coordinator/coordinator/{topics.PROBE}"

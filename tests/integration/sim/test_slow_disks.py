@@ -7,9 +7,9 @@ from __future__ import annotations
 import pytest
 
 from fog_common.runtime.checkpoints.record import CheckpointRecord
-from fog_sim.costs import standin_backend
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.world import Simulation
+from fog_testkit.standins.opening import standin_backend
 
 ROUNDS = 30
 

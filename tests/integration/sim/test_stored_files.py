@@ -14,12 +14,12 @@ from fog_common.wire import topics
 from fog_common.wire.files import chunks
 from fog_common.wire.files.chunks import ChunkQuery
 from fog_common.wire.serving.deployment import FileState
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.base import StarOracle
 from fog_sim.costs import nominal_costs
 from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.links import Fleet, LinkModel
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.base import StarOracle
 from foglearn.files import download, upload
 from foglearn.result import fetch_result
 from support.terminal import SimClient

@@ -7,11 +7,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fog_lab.campaigns import chaos
 from fog_learning.core.arrays import Arrays
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 
 pytestmark = pytest.mark.slow
 

@@ -9,12 +9,12 @@ from contextlib import closing
 import pytest
 
 from fog_common.errors import ConfigError, OpError
-from fog_lab.campaigns import chaos
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from support.learner_jobs import PROJECT, learner_spec
 
 TOP = {"compression": {"up": {"topk": 0.5}, "down": {"quantize": 8}}}

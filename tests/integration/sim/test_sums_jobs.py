@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 import foglearn
 from fog_common.errors import ConfigError
-from fog_lab.campaigns import chaos
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.costs.demands import shared_parameter_count
 from fog_learning.job.sections import job_spec
@@ -16,6 +15,7 @@ from fog_learning.training.backends.sums import SumsBackend
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from support.cli import run as fogctl
 
 RIDGE = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "ridge"}, "data": {"name": "digits"}}

@@ -19,14 +19,15 @@ from fog_common.runtime.effects import HOST_ADDRESSEE, RESULT_ADDRESSEE
 from fog_common.transfer import frames
 from fog_common.wire.api.jobs import BytesByUse, JobStatus
 from fog_common.wire.api.requests import ReadJob
-from fog_lab.campaigns import chaos
 from fog_learning.validation.job_reader import job_from
 from fog_sim import worker
-from fog_sim.costs import standin_backend, torch_backend
+from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS, NodeModel
 from fog_sim.shape import shape_for
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 from support.few import tiered_cases
 from support.paths import ROOT
 

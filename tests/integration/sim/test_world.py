@@ -14,14 +14,14 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.checkpoints.record import CheckpointRecord
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.inspector import ScheduleOutcome
-from fog_sim.costs import standin_backend
 from fog_sim.disk import JobDisk
 from fog_sim.faults import Fault, Schedule, random_schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.inspector import ScheduleOutcome
+from fog_testkit.standins.opening import standin_backend
 from support.few import tiered_cases
 
 JOB = {**chaos.JOB, "train": {"rounds": 4}}
@@ -51,7 +51,7 @@ def test_the_same_seed_gives_the_same_log():
 
 def test_the_log_does_not_depend_on_the_hash_seed():
     script = (
-        "from fog_lab.campaigns.chaos import play; from fog_sim.faults import Fault, Schedule; "
+        "from fog_testkit.campaigns.chaos import play; from fog_sim.faults import Fault, Schedule; "
         "print(play(5, Schedule([Fault(2.0, 'power_loss', 'node-2', 4.0)])))"
     )
     outputs = {

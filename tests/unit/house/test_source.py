@@ -18,7 +18,7 @@ from support.source import ROOT, deploy_modules, find_cycles, imports, imports_i
 
 KNOWN: Final[tuple[tuple[str, ...], ...]] = ()
 """Import cycles that are still tolerated. The list only shrinks."""
-OF_ONE_METHOD: Final = ("fog_lab.papers", "fog_lab.campaigns", "fogctl.marl_replay")
+OF_ONE_METHOD: Final = ("fog_lab.papers", "fog_testkit.campaigns", "fogctl.marl_replay")
 """The experiments of a paper, the oracles of the fault campaign and the replay of a team are each about one method."""
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, Will
-from fog_lab.testbed.bad_link import BadLink, LinkSchedule, OnOffCycle
 from fog_sim.interfaces import Port
 from fog_sim.links import WIRED, LinkModel
 from fog_sim.network import Connection, SimBroker
 from fog_sim.virtual_time import Kernel
+from fog_testkit.bad_link import BadLink, LinkSchedule, OnOffCycle
 
 LINK = LinkModel(up_bytes_s=10_000, down_bytes_s=20_000, latency_s=0.05)
 WILL = Will(topic="will", payload=b"gone")

@@ -25,9 +25,9 @@ from fog_lab.papers.attacks.leakage_attacks import (
     match_gradient,
     score_reconstructions,
 )
+from fog_lab.papers.attacks.secure_sum import SecureSum
 from fog_lab.papers.backend import load_dataset_cached, open_backend
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, ImageGallery, TableRow, format_verdict, mean_std
-from fog_lab.testbed.secure_sum import SecureSum
 from fog_learning.compression.codecs.activations import decode_rows, encode_rows
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.torch_weights import as_arrays, as_weights

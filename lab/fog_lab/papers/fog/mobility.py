@@ -2,7 +2,7 @@
 
 It compares a star with two trees of clusters, in which nearby nodes send their updates to a cluster head. One tree
 keeps its first clusters, and in the other the coordinator re-forms them as the nodes move. It also runs moving nodes
-under injected faults, and on unusual mobility traces (CSV files of positions over time).
+on unusual mobility traces (CSV files of positions over time).
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError, JobFailed
-from fog_lab.campaigns import chaos
 from fog_lab.papers.backend import open_backend
 from fog_lab.papers.base import (
     ExperimentOutcome,
@@ -100,16 +99,6 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
         )
 
 
-def run_fault_campaign(count: int, seed: int) -> tuple[list[str], int]:
-    """Run `count` random schedules of faults.
-
-    Return the first violated invariant of each failing schedule, and the number of tree changes.
-    """
-    results = chaos.campaign(seed * count, count, scenarios=chaos.MOBILE)
-    violations = [f"{result.scenario} {result.seed}: {result.violations[0]}" for result in results if result.violations]
-    return violations, sum(result.new_trees for result in results)
-
-
 TRACES: Final = {
     "a single node": "0,node-1,10,0\n",
     "a node out of everyone's range": "0,node-1,10,0\n0,node-2,20,0\n0,node-3,-190,0\n",
@@ -142,7 +131,6 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
     seeds = settings.seed_range(full=5, quick=1)
     fleet = MobileFleet(nodes=6, rounds=8) if settings.quick else MobileFleet()
     speeds = QUICK_SPEEDS if settings.quick else SPEEDS
-    schedule_count = 6 if settings.quick else 100
     runs = settings.run_per_seed(
         {
             (speed, topology): partial(fleet.simulate, topology, fleet.links(speed))
@@ -152,17 +140,10 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         seeds,
         "by speed",
     )
-    fault_cases = {"faults": partial(run_fault_campaign, schedule_count)}
-    campaigns = settings.run_per_seed(fault_cases, seeds, "fault schedules")["faults"]
     trace_problems = settings.run_per_seed(
         {name: partial(check_trace, rows) for name, rows in TRACES.items()}, seeds, "traces"
     )
-    violations = [text for texts, _ in campaigns for text in texts]
     missing = sum(metrics["missing"] for seed_runs in runs.values() for metrics in seed_runs)
-    schedules = (
-        f"{len(violations)} of {schedule_count * len(seeds)} schedules with violations, "
-        f"{sum(trees for _, trees in campaigns)} new trees"
-    )
 
     def metric_by_seed(speed: float, topology: str, metric: str) -> list[float]:
         return [metrics[metric] for metrics in runs[speed, topology]]
@@ -205,11 +186,6 @@ def run(settings: ExperimentSettings) -> ExperimentOutcome:
         ],
         findings=[
             format_verdict("without faults every round has every update", not missing, f"{missing:g} missing"),
-            format_verdict(
-                "under faults no update is lost or counted twice",
-                not violations,
-                "; ".join([schedules, *violations[:3]]),
-            ),
             *(
                 verdict_above(
                     f"at {speed:g} m/s re-forming saves energy against {topology}",

@@ -23,8 +23,8 @@ from fog_learning.validation.job_reader import job_from
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import Group, NodeSpec, load_shape, nodes_of_groups, shape_for
-from fog_sim.standins.shares_ops import SLOTS, expected_fedavg_parameter, expected_shares
 from fog_sim.world import Simulation
+from fog_testkit.standins.shares_ops import SLOTS, expected_fedavg_parameter, expected_shares
 from fogctl.show import draw, watch
 from support.few import tiered_cases
 from support.shares import shares_backend

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from fog_lab.campaigns import chaos
-from fog_sim.costs import standin_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 
 
 def wait(status: dict[str, Any], words: str) -> dict[str, Any]:

@@ -9,13 +9,13 @@ import sys
 import time
 
 import pytest
-from bench.cluster import engines
 
 from fog_common.errors import ConfigError
 from fog_coordinator.shell import journal as journal_module
 from fog_coordinator.shell.journal import Journal, copy_journal, count_rows
 from fog_coordinator.shell.lease import Lease, LeaseLost
 from fog_coordinator.state.effects import JournalRow
+from fog_testkit.fleets import engines
 from support.broker import require_program
 from support.postgresql import ReplicatedDatabase, execute
 from support.releases import release

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from fog_lab.campaigns import chaos
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from support.few import tiered_cases
 
 

@@ -16,7 +16,6 @@ from fog_common.runtime.machine import Blob, Delivered, Finish, Handle, Joined, 
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.requests import FetchResult
 from fog_common.wire.control.slots import Slots
-from fog_lab.campaigns import chaos
 from fog_learning.job.sections import job_spec
 from fog_learning.protocols.star.messages import NoUpdate, Update
 from fog_learning.protocols.star.server import Server
@@ -26,6 +25,7 @@ from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
 from fogctl.show.slots import adaptation_rows, slot_lines
 from foglearn.result import write_result
 from support.fedavg_steps import ADA, BOB, CYD, SERVER, update

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import numpy as np
 import psutil
 import pytest
-from bench.cluster.engines import wait_until
 
 from fog_agent.shared.policy import Policy
 from fog_common.privacy.budget import PrivacyBudget
@@ -22,6 +21,7 @@ from fog_learning.training.captured import CAPTURED_DATASET_NAME, write_captured
 from fog_learning.training.process.parent import LearnerProcess
 from fog_learning.training.throttling import TrainingThrottle
 from fog_learning.validation.job_reader import job_from
+from fog_testkit.fleets.engines import wait_until
 
 RETRAIN = {"name": "m", "method": {"name": "fedavg"}, "retrain": {"model": "m:1"}}
 

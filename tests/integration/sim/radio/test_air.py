@@ -14,8 +14,6 @@ from msgspec.structs import replace
 from fog_common.energy.hardware import LTE
 from fog_common.errors import ConfigError, OpError
 from fog_common.wire.api.requests import ReadJob
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.vectors import VectorOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.torch_weights import as_arrays
 from fog_learning.training.backends.torch import TorchBackend
@@ -29,6 +27,8 @@ from fog_sim.radio.grants import GrantCandidate
 from fog_sim.radio.modes import with_link_grants
 from fog_sim.radio.superposition import AirChannel
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.vectors import VectorOracle
 from fogctl.app import run as fogctl
 
 CELL = CellModel(air=AirModel())

@@ -9,18 +9,19 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.granted_uplink import budget_violations
 from fog_lab.papers.base import ExperimentSettings
 from fog_lab.papers.wireless import scheduling
 from fog_learning.job.sections import job_spec
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
-from fog_sim.costs import OpenBackend, standin_backend, torch_backend
+from fog_sim.costs import OpenBackend, torch_backend
 from fog_sim.faults import Schedule
 from fog_sim.links import CellModel, Fleet, NodeModel, SchedulerModel, TierModel
 from fog_sim.radio.station import BaseStation
 from fog_sim.world import Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.granted_uplink import budget_violations
+from fog_testkit.standins.opening import standin_backend
 
 DIGITS: dict[str, Any] = {
     "name": "j",

@@ -19,7 +19,7 @@ from fog_common.files.folder import FolderFileStore
 from fog_common.wire.serving.deployment import Deployment, Export, Release
 from fog_common.wire.serving.devices import DeviceTable
 from fog_learning.serving.inference.session import ModelSession
-from fog_sim.standins.sessions import StandinSessions
+from fog_testkit.standins.sessions import StandinSessions
 from support.entry import SIGNATURE, ManualWorker, desired_job, request
 
 LIMIT_S = 60.0

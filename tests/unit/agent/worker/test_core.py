@@ -26,11 +26,11 @@ from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, Placement, WorkerState
 from fog_common.wire.control.preflight_findings import ClassSet
 from fog_common.wire.data.inputs import ExampleSummary
-from fog_lab.campaigns import chaos
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
 from fog_sim.disk import JobDisk
-from fog_sim.standins.integers import StandinBackend
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.integers import StandinBackend
 
 JOB = job_from({**chaos.JOB, "evaluation": {"where": "none"}}, "job")
 TRAINER = topics.BROADCAST.format(fleet="main", scope="all", group="j~trainer", sender="node-1", kind="bulk~j")

@@ -20,13 +20,13 @@ from fog_common.runtime.machine import Blob, Command, Finish, Peer, RoundRecord
 from fog_common.transfer.messages import PublishFrame
 from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob, Placement
-from fog_lab.campaigns import chaos
 from fog_learning.core.registry import METHODS
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.star.server import Server
 from fog_learning.validation.job_reader import job_from, resolve_method
 from fog_sim.disk import JobDisk
-from fog_sim.standins.integers import StandinBackend
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.integers import StandinBackend
 
 JOB: JobFile = job_from({**chaos.JOB, "evaluation": {"where": "none"}}, "job")
 SITES = {"cloud-1": "cloud", "cloud-2": "cloud", "node-1": "home", "node-2": "home"}

@@ -10,15 +10,15 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common import config
-from fog_lab.campaigns import chaos
 from fog_learning.core.registry import METHODS
 from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import job_spec
 from fog_learning.validation.job_reader import job_from_document
 from fog_learning.validation.job_warnings import collect_warnings, flat_tree_warnings
-from fog_sim.costs import standin_backend
 from fog_sim.shape import flat_fleet
 from fog_sim.world import START_S, Simulation
+from fog_testkit.campaigns import chaos
+from fog_testkit.standins.opening import standin_backend
 from fogctl.app import run
 from foglearn import submission
 from foglearn.jobfile import checked_spec

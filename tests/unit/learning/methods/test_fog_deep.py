@@ -1,6 +1,6 @@
 """Tests of fog with layer-wise periods.
 
-The model has two blocks, each as in fog_sim.standins.shares_ops. The deep block is averaged less often than the shallow
+The model has two blocks, each as in fog_testkit.standins.shares_ops. The deep block is averaged less often than the shallow
 one; a full round averages both.
 """
 
@@ -15,8 +15,8 @@ from fog_common.runtime.machine import Command, Event, Finish, Peer, RunOp, Save
 from fog_learning.job.sections import JobFile, Stragglers, Topology, Train
 from fog_learning.protocols.tree.messages import Call, MemberUpdate
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins import shares_ops
-from fog_sim.standins.shares_ops import SLOTS, examples, expected_shares, training_increment
+from fog_testkit.standins import shares_ops
+from fog_testkit.standins.shares_ops import SLOTS, examples, expected_shares, training_increment
 from support.few import tiered_cases
 from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star, tree

@@ -35,7 +35,7 @@ from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.protocols.tree.consensus_member import ConsensusShare
 from fog_learning.protocols.tree.graphs import components, edges_of, remove_edges, ring_graph
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import OPS, SLOTS, examples, expected_fedavg_parameter, expected_shares
+from fog_testkit.standins.shares_ops import OPS, SLOTS, examples, expected_fedavg_parameter, expected_shares
 from support.few import tiered_cases
 from support.schedules import FaultRates, RandomSchedule, TaskHost
 

@@ -9,8 +9,6 @@ import numpy as np
 import pytest
 
 from fog_common.errors import ConfigError
-from fog_lab.campaigns.oracles.compressed_gossip import CodedGossipOracle
-from fog_lab.campaigns.oracles.vectors import BUFFER_NAME, VectorOracle
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.core.backend import OpResult
@@ -18,7 +16,9 @@ from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.tree.graphs import metropolis_weights, ring_graph
 from fog_learning.validation.job_reader import job_from, resolve_method
-from fog_sim.standins.shares_ops import examples
+from fog_testkit.campaigns.oracles.compressed_gossip import CodedGossipOracle
+from fog_testkit.campaigns.oracles.vectors import BUFFER_NAME, VectorOracle
+from fog_testkit.standins.shares_ops import examples
 from support.few import tiered_cases
 from support.inline import InlineRun
 

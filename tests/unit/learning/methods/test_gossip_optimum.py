@@ -20,7 +20,7 @@ from fog_learning.protocols.tree.graphs import metropolis_weights, ring_graph
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.losses import Loss, accuracy_metrics
 from fog_learning.validation.job_reader import job_from, resolve_method
-from fog_sim.standins.shares_ops import OPS, examples
+from fog_testkit.standins.shares_ops import OPS, examples
 from support.few import tiered_cases
 from support.inline import InlineRun
 from support.schedules import FaultRates, RandomSchedule, TaskHost

@@ -31,8 +31,6 @@ from fog_common.runtime.machine import (
 )
 from fog_common.runtime.personalised_models import RESTART_GRACE_S
 from fog_common.wire.control.slots import Slots
-from fog_lab.campaigns.oracles.gossip_result import fingerprint_metrics, flatten
-from fog_lab.campaigns.oracles.vectors import VectorOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.methods.gossip.final_model import MAX_MODELS_IN_FLIGHT
 from fog_learning.methods.gossip.messages import ModelReply, ModelRequest, RoundReport, SyncAnnouncement
@@ -40,6 +38,8 @@ from fog_learning.methods.gossip.observer import Observer
 from fog_learning.protocols.evaluator.remote import EvaluationResult
 from fog_learning.protocols.rounds.result_origin import decode_peer_parts, encode_peer_parts
 from fog_learning.validation.job_reader import job_from, resolve_method
+from fog_testkit.campaigns.oracles.gossip_result import fingerprint_metrics, flatten
+from fog_testkit.campaigns.oracles.vectors import VectorOracle
 
 ROUNDS = 2
 

@@ -18,7 +18,7 @@ from fog_learning.methods.serve.backlog import Caller
 from fog_learning.methods.serve.entry import AnswerCache, CachedAnswer
 from fog_learning.methods.serve.plan import Plan
 from fog_learning.serving.inference.messages import InferAnswer, InferRefusal, InferRequest, InferTensor
-from fog_sim.standins.sessions import standin_outputs
+from fog_testkit.standins.sessions import standin_outputs
 from support.entry import SIGNATURE, ManualWorker, desired_job, request
 
 

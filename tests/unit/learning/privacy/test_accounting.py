@@ -11,12 +11,12 @@ from fog_common.privacy.accountant import Charge, compute_epsilon, noise_multipl
 from fog_common.privacy.budget import PrivacyBudget
 from fog_common.privacy.ledger import FolderLedgerStore, LedgerEntry, epsilon_spent
 from fog_common.runtime.checkpoints.task_log import MemoryLog
-from fog_lab.campaigns.oracles.privacy import PrivacyOracle
 from fog_learning.core.arrays import Arrays
 from fog_learning.privacy.guard import PrivacyGuard
 from fog_learning.privacy.noise import SecretStream
 from fog_learning.privacy.secrets import NodeSecrets
 from fog_learning.validation.job_reader import job_from
+from fog_testkit.campaigns.oracles.privacy import PrivacyOracle
 
 ENTRY = LedgerEntry("job@1", 1, "row", 1.0, 0.1, 50)
 

@@ -16,7 +16,7 @@ from fog_learning.core.method import METRICS_BY_LOSS
 from fog_learning.job.sections import Data, JobFile
 from fog_learning.training.losses import LOSSES
 from fog_learning.validation.job_reader import job_from
-from fog_sim.standins.integers import StandinBackend
+from fog_testkit.standins.integers import StandinBackend
 from support.backends import JOB, backend_for
 
 SPEC = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}}

@@ -10,14 +10,14 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, JobFailed
-from fog_lab.campaigns import chaos
-from fog_lab.campaigns.oracles.teams import MarlTeamOracle
 from fog_learning.core.backend import OpResult
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.local import run_local
+from fog_testkit.campaigns import chaos
+from fog_testkit.campaigns.oracles.teams import MarlTeamOracle
 from support.few import tiered_cases
 
 TEAM = chaos.MARL_TEAMS[0].job

@@ -15,7 +15,7 @@ from fog_agent.worker.devices.gateway import MAX_MESSAGE_BYTES, MAX_PENDING_PER_
 from fog_common.bus.base import Connected, Received
 from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_common.wire.serving.devices import DeviceTable
-from fog_sim.standins.sessions import standin_outputs
+from fog_testkit.standins.sessions import standin_outputs
 from support.entry import SIGNATURE, ManualWorker, request
 
 SITES = {"cam-1": "home", "cam-2": "home", "far": "hall"}

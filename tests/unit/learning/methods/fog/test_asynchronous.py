@@ -26,7 +26,7 @@ from fog_learning.job.sections import JobFile
 from fog_learning.methods.fog.asynchronous.messages import ClusterEmpty, ClusterUpdate
 from fog_learning.protocols.buffered.messages import LocalRoundUpdate
 from fog_learning.validation.job_reader import job_from, resolve_method
-from fog_sim.standins.shares_ops import OPS, examples, training_increment
+from fog_testkit.standins.shares_ops import OPS, examples, training_increment
 from support.few import tiered_cases
 from support.schedules import FaultRates, RandomSchedule
 from support.trees import tree

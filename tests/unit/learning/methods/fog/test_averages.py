@@ -20,7 +20,7 @@ from fog_common.runtime.machine import (
 )
 from fog_learning.protocols.tree.messages import Call, RelayRequest, StartConsensus
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import OPS, expected_fedavg_parameter, expected_shares
+from fog_testkit.standins.shares_ops import OPS, expected_fedavg_parameter, expected_shares
 from support.few import tiered_cases
 from support.fog_runs import job, run, weights_of
 from support.schedules import FaultRates, RandomSchedule

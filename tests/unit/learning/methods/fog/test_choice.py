@@ -13,7 +13,7 @@ from fog_learning.protocols.tree.graphs import full_graph, ring_graph
 from fog_learning.protocols.tree.messages import Call
 from fog_learning.protocols.tree.mode_choice import LinkCosts, apply_known_links, compare_modes
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import OPS, expected_fedavg_parameter
+from fog_testkit.standins.shares_ops import OPS, expected_fedavg_parameter
 from support.fog_runs import cluster_with_slow_link, job, run, weights_of
 from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star, tree

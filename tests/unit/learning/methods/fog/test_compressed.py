@@ -13,15 +13,15 @@ from msgspec.structs import replace
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Blob, Command, Delivered, Event, Peer
 from fog_common.wire.facts import NodeLink
-from fog_lab.campaigns.oracles.compressed_tree import CodedTreeOracle
-from fog_lab.campaigns.oracles.vectors import BUFFER_NAME, TOLERANCE, VectorOracle
 from fog_learning.compression.codecs.coding import decode, encode
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.sections import JobFile
 from fog_learning.protocols.tree.messages import Call, CodedClusterCall, MemberUpdate, ModelCatchUpReply
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import examples
+from fog_testkit.campaigns.oracles.compressed_tree import CodedTreeOracle
+from fog_testkit.campaigns.oracles.vectors import BUFFER_NAME, TOLERANCE, VectorOracle
+from fog_testkit.standins.shares_ops import examples
 from support import coded_schedules
 from support.coded_schedules import CodedSchedule, arrays_of, value_of
 from support.few import tiered_cases

@@ -17,7 +17,7 @@ from fog_learning.core.evaluation.job_metrics import JobMetrics
 from fog_learning.core.evaluation.source_contributions import metrics_by_slot
 from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.protocols.tree.evaluation import EvaluationSums
-from fog_sim.standins.shares_ops import OPS, expected_accuracy, expected_fedavg_parameter, training_increment
+from fog_testkit.standins.shares_ops import OPS, expected_accuracy, expected_fedavg_parameter, training_increment
 from support.few import tiered_cases
 from support.fog_runs import job, run, weights_of
 from support.schedules import FaultRates, RandomSchedule

@@ -9,7 +9,7 @@ from fog_common.runtime.machine import Blob, Command, Delivered, Event, Joined, 
 from fog_learning.protocols.tree.member import MAX_RELAYED_MODELS
 from fog_learning.protocols.tree.messages import Call, MemberUpdate, RelayedWeights, RelayMissed, RelayRequest
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import OPS, expected_fedavg_parameter, expected_shares
+from fog_testkit.standins.shares_ops import OPS, expected_fedavg_parameter, expected_shares
 from support.fog_runs import RoundChecker, job, weights_of
 from support.schedules import FaultRates, RandomSchedule, TaskHost
 from support.trees import star

@@ -24,7 +24,7 @@ from fog_common.runtime.machine import (
 from fog_learning.job.sections import JobFile, Layer, Stragglers, Topology
 from fog_learning.protocols.tree.messages import Call, MemberUpdate, MissingBlocksRequest, Ready
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import OPS, examples, training_increment
+from fog_testkit.standins.shares_ops import OPS, examples, training_increment
 from support.few import tiered_cases
 from support.fog_runs import RoundChecker, job, run, weights_of
 from support.schedules import FaultRates, RandomSchedule, TaskHost

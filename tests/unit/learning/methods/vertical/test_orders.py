@@ -11,8 +11,8 @@ import pytest
 from fog_common.runtime.machine import Finish, OpCompleted, OpFailed, RunOp, Send
 from fog_common.wire.control.slots import Slots
 from fog_learning.job.sections import Data, Evaluation, JobFile, Train
-from fog_sim.standins.integers import StandinBackend
-from fog_sim.standins.vertical import train_reference
+from fog_testkit.standins.integers import StandinBackend
+from fog_testkit.standins.vertical import train_reference
 from support.churn import ChurningRun
 from support.few import tiered_cases
 

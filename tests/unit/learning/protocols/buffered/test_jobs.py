@@ -17,7 +17,6 @@ from fog_common.runtime.machine import RoundRecord
 from fog_common.runtime.replicas.deltas import replica_of
 from fog_common.transfer.blobs import MemoryBlobs
 from fog_coordinator.planning.training_cost import buffer_period, sampled_period
-from fog_lab.campaigns.oracles.buffered import MODEL_SIZE, BufferedOracle, CodedBufferedOracle, counting_violations
 from fog_learning.compression.error_feedback import Residual
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.registry import plan_of
@@ -27,6 +26,7 @@ from fog_learning.protocols.buffered.ops import advance, difference
 from fog_learning.validation.job_reader import job_from
 from fog_learning.validation.job_warnings import collect_warnings
 from fog_sim.replay import replay
+from fog_testkit.campaigns.oracles.buffered import MODEL_SIZE, BufferedOracle, CodedBufferedOracle, counting_violations
 from support.backends import backend_for, initial_weights_of
 from support.few import tiered_cases
 from support.inline import InlineRun

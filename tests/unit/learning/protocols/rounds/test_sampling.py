@@ -33,7 +33,7 @@ from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.star.messages import RoundCall
 from fog_learning.protocols.tree.messages import Call
 from fog_learning.validation.job_reader import job_from, resolve_method
-from fog_sim.standins.shares_ops import OPS
+from fog_testkit.standins.shares_ops import OPS
 from support import fedavg_steps, fog_runs
 from support.fedavg_steps import SERVER, command_names, peer, update
 from support.few import tiered_cases

@@ -25,7 +25,7 @@ from fog_learning.protocols.rounds.strikes import StrikeCounter
 from fog_learning.protocols.tree.messages import Ready
 from fog_learning.protocols.tree.subtrees import SubtreeIndex
 from fog_learning.protocols.tree.update_intake import UpdateIntake
-from fog_sim.standins.shares_ops import OPS, examples, training_increment
+from fog_testkit.standins.shares_ops import OPS, examples, training_increment
 from support import fedavg_steps, fog_runs
 from support.few import tiered_cases
 from support.schedules import FaultRates, RandomSchedule

@@ -8,8 +8,7 @@ import pytest
 
 from fog_common.runtime.machine import Delivered
 from fog_common.wire.data.inputs import ExampleSummary
-from fog_lab.campaigns.oracles.privacy import PrivacyOracle
-from fog_lab.testbed.secure_sum import HEAD, SecureSum
+from fog_lab.papers.attacks.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
 from fog_learning.protocols.secure.channel import AttemptAbandoned, SecureServerChannel, SumUnmasked
 from fog_learning.protocols.secure.messages import (
@@ -21,6 +20,7 @@ from fog_learning.protocols.secure.messages import (
     UnmaskRequest,
 )
 from fog_learning.validation.job_reader import job_from
+from fog_testkit.campaigns.oracles.privacy import PrivacyOracle
 
 JOB = job_from(
     {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "privacy": {"secure_aggregation": True}}

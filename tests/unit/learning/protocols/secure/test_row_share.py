@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_agent.shared.policy import Policy
-from fog_lab.testbed.secure_sum import SecureSum
+from fog_lab.papers.attacks.secure_sum import SecureSum
 from fog_learning.core.arrays import Arrays
 from fog_learning.protocols.secure.messages import MaskedUpdate, MaskRequest
 

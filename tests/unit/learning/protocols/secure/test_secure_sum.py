@@ -10,8 +10,7 @@ from msgspec.structs import replace
 from fog_agent.worker.task_log_folder import LogFolder
 from fog_common.runtime.checkpoints.task_log import MemoryLog
 from fog_common.runtime.machine import Delivered
-from fog_lab.campaigns.oracles.privacy import PrivacyOracle
-from fog_lab.testbed.secure_sum import HEAD, SecureSum
+from fog_lab.papers.attacks.secure_sum import HEAD, SecureSum
 from fog_learning.core.arrays import Arrays
 from fog_learning.core.evaluation.evaluation_sums import pool_partial_results, regression_partial_result
 from fog_learning.protocols.secure.channel import CLIPPED_COUNT_METRIC, RETRY_S, AggregationFailed, AttemptAbandoned
@@ -29,6 +28,7 @@ from fog_learning.protocols.secure.messages import (
 from fog_learning.protocols.secure.ops import member, shamir
 from fog_learning.validation.job_reader import job_from
 from fog_sim.identities import SimKeys
+from fog_testkit.campaigns.oracles.privacy import PrivacyOracle
 
 
 def summing(nodes, size=50, **options):

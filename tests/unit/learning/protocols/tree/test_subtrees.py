@@ -12,7 +12,7 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.messages import MemberUpdate, NoUpdate
 from fog_learning.validation.job_reader import resolve_method
-from fog_sim.standins.shares_ops import OPS
+from fog_testkit.standins.shares_ops import OPS
 from support.fog_runs import RoundChecker, job, weights_of
 from support.schedules import FaultRates, RandomSchedule
 from support.trees import tree

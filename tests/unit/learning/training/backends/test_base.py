@@ -11,7 +11,7 @@ JOB = JobFile("j", {"name": "fedavg"}, {"name": "mlp"})
 OTHERS = (
     "onnx",
     "onnx_front",
-    "standin_sessions",
+    "standin",
     "exports",
     "learner",
     "sums",

@@ -9,7 +9,7 @@ import pytest
 
 from fog_common.errors import OpError, WireError
 from fog_learning.job.sections import JobFile
-from fog_sim.standins.integers import StandinBackend, Value, examples, training_increment
+from fog_testkit.standins.integers import StandinBackend, Value, examples, training_increment
 
 JOB = JobFile(name="chaos", method={"name": "fedavg"}, model={"name": "mlp"})
 

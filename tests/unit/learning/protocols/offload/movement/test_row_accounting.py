@@ -11,10 +11,10 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Delivered, Event, Joined, Left
-from fog_lab.campaigns.oracles.moving_rows import ROWS_PER_INTERVAL, CodedMovingRowsOracle, MovingRowsOracle
 from fog_learning.job.compression import Compression
 from fog_learning.job.participation import Participation
 from fog_learning.job.sections import Arrivals, Data, Evaluation, JobFile, Privacy, Stragglers, Train
+from fog_testkit.campaigns.oracles.moving_rows import ROWS_PER_INTERVAL, CodedMovingRowsOracle, MovingRowsOracle
 from support.few import tiered_cases
 from support.inline import InlineRun
 
