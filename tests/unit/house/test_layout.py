@@ -9,7 +9,7 @@ import pytest
 
 from support.source import PACKAGES, ROOT
 
-OTHER_AREAS: Final = {"bench", "deploy", "house", "emulation"}
+OTHER_AREAS: Final = {"bench", "deploy", "house", "emulation", "testkit"}
 """Folders that test something other than a package of the product."""
 
 

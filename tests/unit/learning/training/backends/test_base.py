@@ -11,7 +11,6 @@ JOB = JobFile("j", {"name": "fedavg"}, {"name": "mlp"})
 OTHERS = (
     "onnx",
     "onnx_front",
-    "standin",
     "exports",
     "learner",
     "sums",
