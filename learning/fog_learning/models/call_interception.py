@@ -5,6 +5,7 @@ A call is that of a block, or that of a torch function between blocks. What happ
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -75,18 +76,45 @@ def as_if_compiling() -> Iterator[None]:
     padding, and the nodes on the two sides of a cut would disagree on what crosses it. A checkpoint would repeat its
     blocks in the backward pass, when they no longer have that step's weights.
 
-    Both settings are private to torch. If a version lacks them, `CutTrial` refuses the modules that need them.
+    The two functions get another body. Replacing their names would miss the code that has imported them, and the
+    private names behind them change between releases. If a release defeats this, `CutTrial` refuses the modules that
+    need it.
     """
-    settings: list[tuple[object, str, object]] = [(torch.compiler, "_is_compiling_flag", True)]
-    if checkpoints := sys.modules.get("torch.utils.checkpoint"):
-        settings.append(
-            (checkpoints, "_checkpoint_without_reentrant_generator", lambda *_, **__: (None for _ in range(1)))
-        )
     with ExitStack() as restore:
-        for owner, name, value in settings:
-            restore.callback(setattr, owner, name, getattr(owner, name, None))
+
+        def replace(owner: object, name: str, value: object) -> None:
+            restore.callback(setattr, owner, name, getattr(owner, name))
             setattr(owner, name, value)
+
+        def replace_body(function: Callable[..., Any], other: Callable[..., Any]) -> None:
+            function = inspect.unwrap(function)
+            if inspect.isfunction(function) and not function.__closure__:
+                replace(function, "__code__", other.__code__)
+
+        replace_body(torch.compiler.is_compiling, lambda: True)
+        if checkpoints := sys.modules.get("torch.utils.checkpoint"):
+            replace_body(checkpoints.checkpoint, _plain_call)
+            # From torch 2.14 on `checkpoint` is also a decorator, and what it has decorated does not call it again.
+            if hasattr(checkpoints, "_checkpoint_impl"):
+                replace(checkpoints, "_checkpoint_impl", lambda function, args, kwargs, **_: function(*args, **kwargs))
         yield
+
+
+def _plain_call(function: Callable[..., Any] | None = None, *args: Any, **kwargs: Any) -> Any:
+    """The body for `checkpoint`. It runs with the globals of torch's module, so it can use no name of this one."""
+    if function is None:
+        return lambda decorated: decorated
+    for option in (
+        "context_fn",
+        "debug",
+        "determinism_check",
+        "early_stop",
+        "preserve_rng_state",
+        "respect_saved_tensors_hooks",
+        "use_reentrant",
+    ):
+        kwargs.pop(option, None)
+    return function(*args, **kwargs)
 
 
 def tensors_in(value: Any) -> list[Tensor]:
