@@ -6,7 +6,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 from torch.nn.utils.rnn import pack_padded_sequence
-from torch.utils.checkpoint import checkpoint
+from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 
 VOCABULARY = 17
 
@@ -127,7 +127,7 @@ class Gru(nn.Module):
 class Bert(nn.Module):
     """transformers leaves the mask out when a batch has no padding."""
 
-    def __init__(self, input_shape, classes):
+    def __init__(self, input_shape, classes, checkpointing=None):
         from transformers import BertConfig, BertForSequenceClassification
 
         super().__init__()
@@ -135,6 +135,8 @@ class Bert(nn.Module):
         dropouts = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
         config = BertConfig(vocab_size=VOCABULARY, num_labels=classes, initializer_range=0.5, **sizes, **dropouts)
         self.model = BertForSequenceClassification(config)
+        if checkpointing is not None:
+            self.model.activation_checkpointing_enable(checkpointing)
 
     def forward(self, ids):
         return self.model(input_ids=ids, attention_mask=ids != 0).logits
@@ -156,11 +158,26 @@ class Wide(nn.Module):
 
 
 class Checkpointed(Listed):
+    """Has a checkpoint around one block, one around two blocks, and one inside a block."""
+
+    def __init__(self, input_shape, classes, reentrant=False):
+        super().__init__(input_shape, classes)
+        self.last = _CheckpointedLayer(reentrant)
+        self.reentrant = reentrant
+
     def forward(self, x):
-        x = self.embed(x.flatten(1, -2))
-        for block in self.blocks:
-            x = checkpoint(block, x, use_reentrant=False)
+        x = checkpoint(self.blocks[0], self.embed(x.flatten(1, -2)), use_reentrant=self.reentrant)
+        x = checkpoint_sequential([*self.blocks[1:], torch.tanh, self.last], 2, x, use_reentrant=self.reentrant)
         return self.head(x.mean(1))
+
+
+class _CheckpointedLayer(nn.Linear):
+    def __init__(self, reentrant):
+        super().__init__(8, 8)
+        self.reentrant = reentrant
+
+    def forward(self, x):
+        return checkpoint(super().forward, x, use_reentrant=self.reentrant)
 
 
 class LateInput(Listed):

@@ -30,6 +30,7 @@ from fog_learning.core.registry import method_of
 from fog_learning.core.torch_weights import DTYPE_NAMES
 from fog_learning.data import Dataset, NoData
 from fog_learning.data.lazy import iter_row_blocks
+from fog_learning.models.call_interception import as_if_compiling
 from fog_learning.models.custom_checks import takes_integer_inputs
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_costs import measure_as_one_block
@@ -283,8 +284,9 @@ def _check_cut_module(backend: TensorBackend, findings: PreflightFindings, holds
     """Check a custom module that the job cuts. Only a node that holds it whole runs it with its weights."""
     models, job = backend.models, backend.job
     module = models.build_module() if holds_whole_model else None
-    if module is not None and (problems := _module_problems(backend, module)):
-        return problems
+    with as_if_compiling():  # as its segments will run
+        if module is not None and (problems := _module_problems(backend, module)):
+            return problems
     cut_module = models.cut_module
     if problems := _scale_problems(backend, cut_module.takes_integers) or _check_method(
         backend, list(cut_module.tensor_types)

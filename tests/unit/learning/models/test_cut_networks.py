@@ -82,7 +82,6 @@ def largest_difference(weights, expected):
         ("UNet", {"cut": "down"}, 2, 5),
         ("UNet", {"cut": "down", "u_shaped": True, "tail": 2}, 2, 5),
         ("Listed", {"cut": 3}, 2, 5),
-        ("Checkpointed", {"cut": 2}, 2, 5),
         ("VisionTransformer", {"cut": "layers.0"}, 2, 5),
         ("Gru", {"cut": "first"}, 2, 5),
         ("Normed", {"cut": "features.1"}, 1, 5),
@@ -95,6 +94,16 @@ def largest_difference(weights, expected):
 )
 def test_a_cut_network_gets_the_weights_of_the_uncut_one(network, method, slots, batch_size, paths):
     backend = backend_for(network, method, slots, paths, batch_size, evaluation="federated")
+    assert largest_difference(trained(backend), trained_uncut(backend)) < 1e-10
+    assert not backend.warnings
+
+
+@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # torch says so in any evaluation
+@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize(("network", "cut"), [("Checkpointed", "blocks.0"), ("Checkpointed", "blocks.1"), ("Bert", 2)])
+def test_a_network_with_checkpoints_gets_the_weights_of_the_uncut_one(network, cut, reentrant, paths):
+    arguments = {"checkpointing": {"use_reentrant": reentrant}} if network == "Bert" else {"reentrant": reentrant}
+    backend = backend_for(network, {"cut": cut}, 2, paths, evaluation="federated", model={"arguments": arguments})
     assert largest_difference(trained(backend), trained_uncut(backend)) < 1e-10
     assert not backend.warnings
 
