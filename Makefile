@@ -76,7 +76,7 @@ help:
 	@echo "make test-openvino  install ONNX Runtime's OpenVINO build into build/openvino, and serve through it"
 	@echo "make test-models  the tests that download pretrained models (DINOv2, ResNet-50 and DistilBERT, 460 MB)"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
-	@echo "make test-newest  install each role's extras alone, in their newest versions and on Python 3.13, into build/newest; do each role's job with them"
+	@echo "make test-newest  install each role's extras alone, in their newest versions and on Python 3.13, into build/newest; do each role's job with them, and test the cutter on the newest torch"
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make screenshot  make the README's picture anew from the sensor demo (apt install chromium)"

@@ -1,10 +1,9 @@
 """`make test-newest`: install each role's extras alone and unpinned into build/newest/ROLE, and let each role do its
 job.
 
-Only torch stays at its tested version. To save time and disk, a role inherits the libraries of a smaller role whose
-extras it includes, as `serve` includes `onnx`. So no role sees a library that its own extras would not install. pytest
-runs in one more environment, so that none of its libraries can stand in for one that an extra forgets. Needs only the
-standard library.
+To save time and disk, a role inherits the libraries of a smaller role whose extras it includes, as `serve` includes
+`onnx`. So no role sees a library that its own extras would not install. pytest has environments of its own, so that
+none of its libraries can stand in for one that an extra forgets. Needs only the standard library.
 """
 
 from __future__ import annotations
@@ -55,6 +54,8 @@ ROLES: Final[dict[str, tuple[str, ...]]] = {
 """The extras of each role. A role follows those that it can inherit from."""
 FURTHER_LIBRARIES: Final = {"numpy": ("numpy",)}
 """What a role installs beside foglearn. A node that only averages needs no extra."""
+TORCH_TESTS: Final = "torch-tests"
+"""The environment with both pytest and torch, in which tests/newest/test_torch.py runs other tests."""
 
 
 def with_included(extras: Iterable[str], requirements: Mapping[str, list[str]]) -> set[str]:
@@ -83,8 +84,6 @@ def main() -> None:
     pip = Environment(FOLDER / "pip", options.pip_args)
     pip.run("-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", FOLDER, *options.pip_args, ".")
     (wheel,) = FOLDER.glob("foglearn-*.whl")
-    torch_pin = FOLDER / "constraints.txt"
-    torch_pin.write_text(tested["torch"], encoding="utf-8")
 
     def install(
         name: str, parent: Future[Environment] | None, extras: Sequence[str], libraries: Sequence[str]
@@ -92,7 +91,7 @@ def main() -> None:
         environment = Environment(FOLDER / name, options.pip_args, installer=pip)
         if parent is not None:
             inherit(environment, parent.result())
-        environment.install("--constraint", torch_pin, f"{wheel}[{','.join(extras)}]" if extras else wheel, *libraries)
+        environment.install(f"{wheel}[{','.join(extras)}]" if extras else wheel, *libraries)
         return environment
 
     with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -102,10 +101,10 @@ def main() -> None:
             installed[role] = pool.submit(
                 install, role, installed[parent] if parent else None, extras, FURTHER_LIBRARIES.get(role, ())
             )
-        tests = pool.submit(
-            install, "tests", installed["serve-text"], ["cluster"], [tested["pytest"], tested["hypothesis"]]
-        )
-    for each in installed.values():
+        test_tools = [tested["pytest"], tested["hypothesis"]]
+        tests = pool.submit(install, "tests", installed["serve-text"], ["cluster"], test_tools)
+        torch_tests = pool.submit(install, TORCH_TESTS, installed["models"], ["coordinator", "serve"], test_tools)
+    for each in (*installed.values(), torch_tests):
         each.result()
     tests.result().run("-m", "pytest", *TESTS, *options.pytest_args)
 
