@@ -31,7 +31,6 @@ from fog_common.wire.control.messages import DesiredJob, Profile
 from fog_coordinator.api.job_status import displayed_state
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.timeouts import Rules
-from fog_learning.job.sections import with_legacy_rules
 from fog_learning.validation.job_reader import job_from
 from fog_sim.cell import Cell
 from fog_sim.coordinator import SimCoordinator
@@ -226,8 +225,6 @@ class Simulation:
         # Reopen the backend if the job has changed, as when the coordinator splits the model at another layer.
         if self._specs.get(desired.job) != (desired.spec, desired.submitted_at):
             job = job_from(desired.spec, f"job {desired.job}")
-            if not desired.new_data_rules:
-                job = with_legacy_rules(job)
             self._shared_backends[desired.job] = SharedBackend(job, *self._backend(job, *all_slots(job, desired)))
             self._specs[desired.job] = (desired.spec, desired.submitted_at)
         return self._shared_backends[desired.job]

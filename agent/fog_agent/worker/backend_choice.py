@@ -38,7 +38,7 @@ from fog_learning.core.registry import method_of
 from fog_learning.features.retraining import captured_rows_conflict
 from fog_learning.job.base_weights import local_name, pinned_base_files
 from fog_learning.job.pretrained import front_of, is_pretrained
-from fog_learning.job.sections import JobFile, with_legacy_rules
+from fog_learning.job.sections import JobFile
 from fog_learning.models import is_factory_allowed
 from fog_learning.models.user_code import trust_module
 
@@ -64,8 +64,6 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
             trust_module(module, FolderFileStore.in_state_dir(Path(setup.state_dir)).path(module.file.digest))
         elif group in model_groups_on(desired.placement.tasks, setup.node):
             raise Refused(reason)
-    if not desired.new_data_rules:
-        job = with_legacy_rules(job)
     gc.disable()  # imports create many objects and no garbage, so collecting would only waste time
     try:
         return _with_strategy(_choose_backend(setup, job, desired), setup, job, desired)

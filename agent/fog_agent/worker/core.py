@@ -381,8 +381,7 @@ class WorkerCore:
         self._take_warnings()
         op = self._ops_by_name.get(compute.op)
         self.metrics.record_op(compute, op, seconds, metrics)
-        poolable_metrics = hosting.poolable_metrics(metrics, op, self.desired)
-        disclosable_metrics = hosting.disclosable_metrics(poolable_metrics, op, self.setup)
+        disclosable_metrics = hosting.disclosable_metrics(metrics, op, self.setup)
         self._opened_host.on_op_completed(now, compute, outputs, disclosable_metrics, seconds)
 
     def on_op_failed(self, now: float, compute: Compute, reason: str) -> None:

@@ -43,7 +43,7 @@ from fog_common.wire.security.privacy import NoiseSetting
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.backend import Backend, OpResult, OpRunner
-from fog_learning.core.evaluation.baselines import CLASS_SHARE_PREFIX, without_baselines
+from fog_learning.core.evaluation.baselines import CLASS_SHARE_PREFIX
 from fog_learning.core.evaluation.box_histograms import packed_histograms_of
 from fog_learning.core.evaluation.class_counts import COUNT_PREFIX, is_class_count
 from fog_learning.core.evaluation.report_counts import without_report_counts
@@ -338,16 +338,6 @@ def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> 
     if op.tells == "rating" and "class_counts" in setup.withhold:
         return {name: value for name, value in metrics.items() if not is_class_count(name.removeprefix(COUNT_PREFIX))}
     return metrics
-
-
-def poolable_metrics(metrics: Metrics, op: Op | None, desired: DesiredJob | None) -> Metrics:
-    """Return a node's evaluation without its optional values if the job began with an agent from before 0.3.0.
-
-    Such an agent may be the one that pools the evaluations, and it would leave out those with other names than most.
-    """
-    has_only_new_agents = desired is not None and desired.new_data_rules
-    is_pooled = op is not None and op.tells == "rating"
-    return without_report_counts(without_baselines(metrics)) if is_pooled and not has_only_new_agents else metrics
 
 
 def op_params(host: Host, compute: Compute) -> dict[str, Any]:

@@ -107,7 +107,6 @@ class PausedTables:
                 deployment=deployment_of(job, node),
                 # A partial excerpt may omit tasks. Only the whole table comes with the full record.
                 pause=self._basic_pause if excerpt.placement.partial else self._full_pause,
-                new_data_rules=job.new_data_rules,
             )
             if job.serves or not excerpt.mac:
                 excerpt.mac = self._table_mac.compute(table)
@@ -641,7 +640,6 @@ class DesiredStateTracker:
             files=job.files,
             deployment=current_deployment(job, node, now, known_node.profile.version if known_node else ""),
             memory_bytes=job.memory_on(node),
-            new_data_rules=job.new_data_rules,
             shared_memory=job.shared_memory(node) or UNSET,
         )
         if job.sealed:
@@ -653,8 +651,6 @@ class DesiredStateTracker:
         if job.serves:
             return replace(desired_job, mac=self.table_mac.compute(desired_job))
         excerpt.mac = excerpt.mac or self.table_mac.compute(desired_job)
-        if node in (job.legacy_rule_nodes or ()):  # the MAC still holds the job's rules, see `TableMac.with_data_rules`
-            desired_job = replace(desired_job, new_data_rules=UNSET)
         if len(excerpt.placement.tasks) > self._rules.inline_rows:
             table_header = delta_header(excerpt.placement, excerpts.tasks_on(node))
             desired_job = replace(

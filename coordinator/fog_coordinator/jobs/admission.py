@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import PREPARING, QUEUED, WAITING
 from fog_common.wire.text import format_list
-from fog_common.wire.versions import MIN_VERSION_FOR_NEW_DATA_RULES, is_before
 from fog_coordinator.placement import by_cost, node_selection, tree
 from fog_coordinator.placement.auto_tree import assign_first_tree
 from fog_coordinator.placement.eligible import (
@@ -104,8 +103,6 @@ def admit_waiting_jobs(
         elif job.roster or choose_slots(job, file, method, node_table, busy_nodes):
             job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
             job.reason = reason or ""
-            if job.started_at is None:
-                job.new_data_rules = _all_know_new_data_rules(job, node_table) or UNSET
         for node in [*job.roster, *(assignment.node for assignment in job.assignments)]:
             busy_nodes.setdefault(node, job.id)
         if (job.state, job.reason) != (old_state, old_reason):
@@ -115,12 +112,6 @@ def admit_waiting_jobs(
                 yield job, describe_placement(job)
             else:
                 yield job, f"{job.state.replace('_', ' ')}: {job.reason}"
-
-
-def _all_know_new_data_rules(job: Job, node_table: NodeTable) -> bool:
-    """Whether no node of the job has an older agent, whose rows would otherwise change when it is upgraded."""
-    nodes = (node_table.get(assignment.node) for assignment in job.assignments)
-    return not any(is_before(node.profile.version, MIN_VERSION_FOR_NEW_DATA_RULES) for node in nodes if node)
 
 
 def unadmitted_nodes(node_table: NodeTable, names: Iterable[str]) -> list[str]:

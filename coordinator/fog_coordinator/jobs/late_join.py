@@ -13,7 +13,6 @@ from collections.abc import Iterable, Mapping
 from msgspec import UNSET
 
 from fog_common.wire.api.states import OFFLINE
-from fog_common.wire.versions import MIN_VERSION_FOR_NEW_DATA_RULES, is_before
 from fog_coordinator.moves.moves import take_over
 from fog_coordinator.placement import node_selection, tree
 from fog_coordinator.placement.eligible import eligible_nodes, memory_refusal, slot_task_needs
@@ -120,8 +119,6 @@ def assign_slot(entry: JobEntry, newcomer: Node, open_slots: list[int], node_tab
     else:
         return ""
     job.standby_nodes = [name for name in job.standby_nodes if name != newcomer.node]
-    if job.new_data_rules and is_before(newcomer.profile.version, MIN_VERSION_FOR_NEW_DATA_RULES):
-        job.legacy_rule_nodes = sorted({*(job.legacy_rule_nodes or ()), newcomer.node})
     # Attach the slot to the aggregation tree: below a cluster head, or directly below the root task.
     parent_node = file.specified_topology.parents.get(newcomer.node, "")
     assignments_on_parent = job.assignment_index.in_order(job.assignment_index.on_node(parent_node))

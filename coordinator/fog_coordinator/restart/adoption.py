@@ -197,7 +197,7 @@ class Adoption:
         `in_grace_period` says that the coordinator has only just started, so that more nodes may still report.
         """
         fleet_state = self._fleet_state
-        for table in map(fleet_state.desired_state.table_mac.with_data_rules, tables):
+        for table in tables:
             entry = fleet_state.job_table.get(table.job)
             is_authentic = fleet_state.desired_state.table_mac.verify(table)
             if is_authentic and entry is not None and table.placement.view > entry.job.view:
@@ -579,7 +579,6 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
     # A free task is one that may run on any node. Its index is its number among the tasks of its role.
     task_indices = {task.task: task.index for task in free_tasks(file, method)}
     job.spec = table.spec
-    job.new_data_rules = table.new_data_rules
     job.planned_settings = {}
     job.memory_needs = dict(memory_needs_by_role(file, method))
     job.adopted = True

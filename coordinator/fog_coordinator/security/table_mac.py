@@ -12,7 +12,6 @@ from typing import Final
 
 import msgspec
 from blake3 import blake3
-from msgspec.structs import replace
 
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.control.retained_jobs import JobEnd
@@ -39,14 +38,8 @@ class TableMac:
         model = (table.files, _authenticated_fields(table.deployment)) if table.files or table.deployment else ()
         sealed = () if table.grant is None else ("sealed",)
         paused = () if table.pause is msgspec.UNSET else (table.pause,)
-        rules = ("new data rules",) if table.new_data_rules else ()
-        optional_parts = (*model, *sealed, *paused, *rules)
+        optional_parts = (*model, *sealed, *paused, "new data rules")
         return self._mac((spec_bytes, table.submitted_at, table.placement, table.inputs, table.user, *optional_parts))
-
-    def with_data_rules(self, table: DesiredJob) -> DesiredJob:
-        """Restore `new_data_rules` if the MAC shows that it was set. An older agent returns its table without it."""
-        restored = replace(table, new_data_rules=True)
-        return restored if not table.new_data_rules and self.verify(restored) else table
 
     def verify(self, table: DesiredJob) -> bool:
         """Whether a coordinator with this secret made the table."""

@@ -460,14 +460,9 @@ class DesiredJob(Struct, frozen=True):
     """The job's encryption key for this node, or None if the job is not sealed."""
     pause: PauseRecord | UnsetType = UNSET
     """Set if the job is paused, so that no worker starts."""
-    new_data_rules: bool | UnsetType = UNSET
-    """Set if the job reads and divides its data by the rules of release 0.3.0. Otherwise it keeps the older ones.
-
-    A grant's signature does not cover it, because an older agent drops the field and would then refuse the table.
-    """
     shared_memory: SharedParts | UnsetType = UNSET
     """Set if the job serves only models that foglearn built, so that it runs in the node's shared process. These parts
-    of `memory_bytes` then count once for all such jobs. Like `new_data_rules`, it is outside a grant's signature.
+    of `memory_bytes` then count once for all such jobs. It is outside a grant's signature.
     """
 
     @property
