@@ -38,9 +38,9 @@ from fog_common.wire.api.requests import API_REQUESTS, ApiRequest, Ping, ReplyBo
 from fog_common.wire.control import messages
 from fog_common.wire.control.fragments import ControlCodec
 from fog_common.wire.control.messages import Reply, Request
+from fog_common.wire.protocol import OtherProtocol, protocol_mismatch
 from fog_common.wire.security.signatures import CoordinatorTimestamp
 from fog_common.wire.text import printable
-from fog_common.wire.versions import MIN_VERSION_FOR_SEALING
 from foglearn.settings import Settings
 
 ECHO_INTERVAL_S: Final = 0.75
@@ -111,7 +111,7 @@ class Signer:
                 return replace(reply, error=f"{reply.error} (this answer is not signed)")
             raise Refused(
                 "the answer is not signed: the coordinator has no `identity:`, "
-                f"is older than {MIN_VERSION_FOR_SEALING}, or something else answers in its name; "
+                "or something else answers in its name; "
                 "until it has an identity, set `insecure: true` under `broker:` in fogctl.yaml"
             )
         try:
@@ -453,6 +453,8 @@ class Client:
                     message = self._codec.decode(route.sender, route.kind, payload)
                 except WireError:
                     return None
+                if isinstance(message, OtherProtocol):
+                    raise Refused(protocol_mismatch("the coordinator", message.protocol, "this client"))
                 return message if isinstance(message, Reply) else None
         return None
 

@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from math import isfinite
 
+from msgspec.structs import asdict, replace
+
 from fog_common.files.store import FileStore, MemoryFileStore
 from fog_common.identity.revoked_operators import is_signed_by
 from fog_common.runtime.effects import Result
@@ -29,8 +31,10 @@ from fog_common.wire.control.messages import (
     Identify,
     Placement,
     Presence,
+    Profile,
     Reply,
 )
+from fog_common.wire.protocol import PROTOCOL, OtherProtocol
 from fog_common.wire.security.revoked_operators import RevokedOperators
 from fog_common.wire.tensors import Buffer
 from fog_coordinator.alarms import lost_disks
@@ -39,7 +43,7 @@ from fog_coordinator.files.stored_files import StoredFiles
 from fog_coordinator.fleet.ca_change import CaChange
 from fog_coordinator.fleet.enrolment import Enrolments
 from fog_coordinator.fleet.fleet_state import FleetState
-from fog_coordinator.jobs import admission, node_revocation, pausing
+from fog_coordinator.jobs import admission, node_revocation, pausing, upgrade_pause
 from fog_coordinator.jobs.reconcile import Reconciler
 from fog_coordinator.jobs.result_checks import agreed_layout, record_baseline_report, result_problem, sender_refusal
 from fog_coordinator.jobs.watchdog import CANCELLED_BY_USER, Watchdog
@@ -291,6 +295,7 @@ class Core:
         known_node = self.node_table.get(announce.node)
         old_profile = known_node.profile if known_node is not None else None
         old_payload_limit = old_profile.payload_bytes if old_profile is not None else 0
+        was_outdated = known_node is not None and known_node.protocol != PROTOCOL
         self.ca_change.pin_key(known_node)
         node, profile_changed = self.node_table.on_announce(now, announce)
         has_new_disk = self.lost_disks.on_announce(now, node.node, old_profile, node.profile)
@@ -315,6 +320,23 @@ class Core:
         )
         self._watchdog.on_node_announced(now, node)
         self.ca_change.on_announce(now, node)
+        if node.needs_upgrade or was_outdated:
+            upgrade_pause.pause_or_resume(now, self._fleet_state)
+
+    def on_other_protocol(self, now: float, announce: OtherProtocol) -> None:
+        """Handle the announcement of a node with another protocol. The rest of its profile stays as it was known."""
+        known_node, facts = self.node_table.get(announce.node), asdict(announce.profile)
+        profile = Profile(**facts) if known_node is None else replace(known_node.profile, **facts)
+        self.on_announce(now, Announce(announce.node, announce.nonce, profile, protocol=announce.protocol))
+
+    def on_unread_message(self, now: float, node: Node) -> None:
+        """Take a message from a node with another protocol as a sign of life, and as nothing more."""
+        self.ensure_started(now)
+        if node.needs_upgrade:
+            self.node_table.on_unread_message(now, node)
+            self.enrolments.renew_certificate(now, node)
+        else:  # it may have been upgraded since it last announced itself
+            self._request_announcement(now, node.node)
 
     def on_goodbye(self, now: float, goodbye: Goodbye) -> None:
         """Handle an agent's notice that it is shutting down. Its node is drained."""
@@ -473,6 +495,7 @@ class Core:
         self.ensure_started(now)
         # A sweep is the periodic check for timeouts, such as those of silent nodes.
         if self._watchdog.next_sweep_at is not None and now >= self._watchdog.next_sweep_at:
+            upgrade_pause.pause_or_resume(now, self._fleet_state)
             self._watchdog.sweep(now)
             self._ask_queued_nodes(now)
             self.registrar.on_timer(now)
@@ -576,7 +599,7 @@ class Core:
 
     def pause(self, now: float, job: Job, user: str) -> None:
         self._trace.add(now, "pause", job=job.id)
-        pausing.pause(now, job, self._fleet_state, user)
+        pausing.pause(now, job, self._fleet_state, f"paused by {user}")
 
     def resume(self, now: float, job: Job, text: str) -> None:
         """Put a paused job back into the queue. `text` is the line for the job's log."""

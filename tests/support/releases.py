@@ -1,4 +1,4 @@
-"""Unpacks past releases from the git history, for tests of upgrades and of fleets with mixed versions.
+"""Unpacks past releases from the git history, for tests of upgrades.
 
 The headings of CHANGELOG.md name the commit of each release.
 """
@@ -18,22 +18,6 @@ import pytest
 ROOT: Final = Path(__file__).parents[2]
 _HEADING: Final = re.compile(r"## (\d+\.\d+\.\d+) \(\d{4}-\d\d-\d\d, commit ([0-9a-f]{12})\)")
 
-COMMANDS: Final = (
-    "node list",
-    "node show agent-1",
-    "job list",
-    "job status long",
-    "job logs long",
-    "job result first --out {out}",
-    "model list",
-    "model show m",
-    "model pull m --out {out}",
-    "rollout m",
-    "device list",
-    "topology",
-    "audit",
-)
-"""The fogctl commands that each version runs against the other version's coordinator in the upgrade tests."""
 RUN_ALL: Final = "import sys; from fogctl import app; sys.exit(max(app.run(line.split()) for line in sys.argv[1:]))"
 """A program that runs each of its arguments as a command of fogctl."""
 
@@ -71,6 +55,8 @@ class PastRelease(NamedTuple):
 
 AFTER_0_3_0: Final = PastRelease("0.4.0.dev0", "11be9a0f7")
 """It counts as released too. It is 0.3.0 with one fix of the web page, and with the next version's number."""
+AFTER_0_4_0: Final = PastRelease("0.5.0.dev0", "3eb31fd6b")
+"""It counts as released too, and is the last commit without a protocol number."""
 
 
 def last_release() -> PastRelease:

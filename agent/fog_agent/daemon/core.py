@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_agent.daemon.assignments import AssignmentTracker, StoredAssignments, is_serving_entry
@@ -65,6 +65,7 @@ from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
 from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.data.recordings import RecordingAnswer, RecordingQuery
+from fog_common.wire.protocol import OtherProtocol, protocol_mismatch
 from fog_common.wire.security.enrolment import Renewal, TrustUpdate
 from fog_common.wire.security.privacy import PrivacyLedgerState
 from fog_common.wire.serving.alarms import AlarmReceipt
@@ -135,6 +136,7 @@ TRANSFER_STALL_S: Final = 30.0
 MIN_RATE_ANNOUNCE_INTERVAL_S: Final = 600.0
 """The shortest time between two announcements of a bandwidth that was measured from transfers."""
 MAX_SUPERSEDED_NONCES: Final = 8
+REVOKED_REASON: Final = "it is revoked; enrol it under another name"
 
 
 class NodeSample(Struct, frozen=True):
@@ -241,10 +243,7 @@ class AgentCore:
         """The jobs whose tables the coordinator has asked for. The next announcement carries them."""
         self._warnings: dict[str, str] = {}
         self.link = LinkMonitor(limits.policy)
-        self._coordinator_link_kind: LinkKind | UnsetType | None = None
-        """Whether the last `Desired` called the link "normal" or "metered". It is None before the first, and UNSET if
-        the coordinator is too old to send it.
-        """
+        self._coordinator_link_kind: LinkKind = "normal"
         self._connected_at = self._rate_announced_at = now
 
     # -- out ---------------------------------------------------------------------------------
@@ -310,11 +309,6 @@ class AgentCore:
     def slow_heartbeats(self) -> bool:
         """Whether the last heartbeat told the coordinator to expect the long interval of a metered link."""
         return self._heartbeats.slow_heartbeats
-
-    @property
-    def sends_deltas(self) -> bool:
-        """Whether the coordinator is known to understand a `HeartbeatDelta`, which carries only what has changed."""
-        return isinstance(self._coordinator_link_kind, str)
 
     @property
     def link_limits(self) -> LinkLimits:
@@ -416,7 +410,7 @@ class AgentCore:
         self.link.on_stats(now, job, stats, transfers)
         self._on_link_changed(now)
 
-    def on_message(self, message: ControlMessage, sender: str, now: float) -> None:
+    def on_message(self, message: ControlMessage | OtherProtocol, sender: str, now: float) -> None:
         """Handle a control message. `sender` is the user in the topic, which the broker's access list enforces."""
         if isinstance(message, Presence):
             if sender == self.node and message.node == self.node:
@@ -427,7 +421,12 @@ class AgentCore:
             self._update_payload_limit(now)
         elif sender != COORDINATOR:
             self.rejected_messages += 1
+        elif isinstance(message, OtherProtocol):
+            self.on_warning("protocol", protocol_mismatch("the coordinator", message.protocol, "this agent"), now)
+            if message.revoked:
+                self.on_revoked(REVOKED_REASON, now)
         elif isinstance(message, Desired):
+            self.on_warning("protocol", None, now)
             self._apply_desired(message, now)
         elif isinstance(message, Identify):
             self._requested_tables |= set(message.jobs)
@@ -657,7 +656,7 @@ class AgentCore:
             max_bytes_per_s /= self._supervisor.training_worker_count + 1
         file_cache.max_bytes_per_s = max_bytes_per_s
 
-    def _set_link_kind(self, link: LinkKind | UnsetType, now: float) -> None:
+    def _set_link_kind(self, link: LinkKind, now: float) -> None:
         """Apply the coordinator's setting of whether this node's link is metered."""
         was_metered = self.metered
         self._coordinator_link_kind = link
@@ -665,19 +664,10 @@ class AgentCore:
             self._link_prober.cancel()
         if self.metered != was_metered or self._can_slow_heartbeats != self._heartbeats.slow_heartbeats:
             self._heartbeats.on_state_changed(now)
-        old_coordinator_warning = (
-            "`link: metered` saves little, because the coordinator is too old for it; upgrade the coordinator"
-        )
-        self.on_warning("link", old_coordinator_warning if self.metered and link is UNSET else None, now)
 
     @property
     def _can_slow_heartbeats(self) -> bool:
-        return (
-            self.metered
-            and self._coordinator_link_kind is not UNSET
-            and not self._has_bulk_traffic
-            and not self.draining
-        )
+        return self.metered and not self._has_bulk_traffic and not self.draining
 
     @property
     def _heartbeats_per_report(self) -> int:
@@ -716,7 +706,7 @@ class AgentCore:
             if self.revoked_operators.knows_more_than(desired.revoked_operators or None):
                 self._heartbeats.on_announce_requested(now)  # the coordinator's journal may come from a backup
         if desired.revoked:
-            self.on_revoked("it is revoked; enrol it under another name", now)
+            self.on_revoked(REVOKED_REASON, now)
         else:
             self._set_link_kind(desired.link, now)
         previous_jobs = self._desired_jobs
@@ -892,8 +882,7 @@ class AgentCore:
     def _send_heartbeat(self, now: float) -> None:
         """Send a full heartbeat, or an empty one if the coordinator needs no report now."""
         if (
-            self.sends_deltas
-            and self._heartbeats.can_send_empty_heartbeat(self._heartbeats_per_report)
+            self._heartbeats.can_send_empty_heartbeat(self._heartbeats_per_report)
             and self._heartbeats.slow_heartbeats == self._can_slow_heartbeats
         ):
             self._heartbeats.on_heartbeat_sent(now, repeat_soon=False)

@@ -48,7 +48,7 @@ class AgentMessaging:
         node, site = core.node, core.profile.site  # a site is a local network
         self._core = core
         self._codec = ControlCodec(core.nonce)  # the nonce tells this run of the agent from others
-        self._delta_writer = DeltaWriter(len(core.profile.sources or ()))
+        self._delta_writer = DeltaWriter()
         """Shortens a heartbeat to a `HeartbeatDelta`, which carries only what has changed."""
         self._max_payload_bytes = 0
         """The broker's announced payload limit, or 0 if it is unknown."""
@@ -134,8 +134,6 @@ class AgentMessaging:
     def _delta_encode(self, heartbeat: Heartbeat | HeartbeatDelta) -> Heartbeat | HeartbeatDelta:
         if isinstance(heartbeat, HeartbeatDelta):
             return heartbeat
-        if not self._core.sends_deltas:  # the coordinator may not understand them, so send a full heartbeat
-            self._delta_writer.reset()
         return self._delta_writer.compress(
             heartbeat, min_known_limit(self._max_payload_bytes, self._core.profile.payload_bytes)
         )

@@ -31,7 +31,6 @@ from fog_common.telemetry.node_speed import NodeSpeed, speed_facts
 from fog_common.wire.control.messages import Profile
 from fog_common.wire.serving.sources import can_announce
 from fog_common.wire.serving.takeover import NamedSource
-from fog_common.wire.versions import MIN_PEER_VERSION
 
 if TYPE_CHECKING:  # a worker starts sooner without it
     from fog_agent.shared.config import AgentConfig
@@ -73,7 +72,6 @@ def measure_profile(
         arch=platform.machine(),
         python=platform.python_version(),
         version=version(),
-        oldest_peer=MIN_PEER_VERSION,  # the oldest coordinator version that this agent works with
         libraries={name: library_version for name in LIBRARIES if (library_version := version(name))},
         torch=can_train(config),
         onnx=can_serve(config),

@@ -17,7 +17,6 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import WorkerSetup
-from fog_common.compat.version import VERSION
 from fog_common.errors import ConfigError, FogError, WireError
 from fog_common.identity.interfaces import IdentityKeys
 from fog_common.sealing.sealer import Sealer, job_key
@@ -27,7 +26,6 @@ from fog_common.wire import topics
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_common.wire.security.job_key import KeyGrant
-from fog_common.wire.versions import MIN_VERSION_FOR_SEALING
 
 OLD_KEY_GRACE_S: Final = 60.0
 """How long frames under the job's previous key are still accepted. Nodes do not all get a new key at once."""
@@ -35,7 +33,7 @@ CHALLENGE_BYTES: Final = 12
 UNSEALED_JOB_ERROR: Final = (
     "the job is not sealed, and this node accepts only sealed jobs: "
     "submit it to a coordinator that has `identity` and no `insecure: true`, or set `broker.insecure: true` in the "
-    f"agent's configuration (it has foglearn {VERSION}; a coordinator before {MIN_VERSION_FOR_SEALING} seals nothing)"
+    "agent's configuration"
 )
 ReadKeys = Callable[[], IdentityKeys]
 """A function that reads the node's keys, or raises ConfigError."""

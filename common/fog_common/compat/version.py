@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 _DECLARED_VERSION: Final = "0.5.0.dev0"
-"""The version of a release, or that of the next one with `.devN`. Raise N to tell newer agents from older ones."""
+"""The version of a release, or that of the next one with `.devN`."""
 
 
 def version(package: str = "foglearn") -> str:

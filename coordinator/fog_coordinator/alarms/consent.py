@@ -5,7 +5,6 @@ from __future__ import annotations
 from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.serving.alarms import CONSENT_LINE
 from fog_common.wire.text import group_nodes_by_text
-from fog_common.wire.versions import alarm_refusal
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
@@ -24,9 +23,7 @@ def missing_consent(job: Job, node: Node) -> str | None:
     """Return why the job's alarms do not leave the node, worded to follow its name, or None."""
     if node.profile.reports_alarms or not raises_alarms(job):
         return None
-    return alarm_refusal(node.profile.version) or (
-        f"withholds its alarms; add `{CONSENT_LINE}` under `policy` in its agent.yaml, and restart its agent"
-    )
+    return f"withholds its alarms; add `{CONSENT_LINE}` under `policy` in its agent.yaml, and restart its agent"
 
 
 def consent_warnings(job: Job, node_table: NodeTable) -> list[str]:

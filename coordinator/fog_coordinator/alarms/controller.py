@@ -10,6 +10,7 @@ from math import inf
 from typing import Final
 
 from fog_common.wire.api.states import OFFLINE
+from fog_common.wire.protocol import PROTOCOL
 from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport, Episode, WatchReport
 from fog_common.wire.text import duration_words, format_list
 from fog_coordinator.alarms import machine_table, notifier, records, watch_table
@@ -34,6 +35,8 @@ ASK_EVERY_S: Final = 10.0
 PRUNE_EVERY_S: Final = 3600.0
 """This is also how long a clock that is wrong at the start has to be set right before records expire by it."""
 BROKER: Final = "the fleet's broker"
+OUTDATED_NODES: Final = "the nodes that wait for an upgrade"
+"""They share one alarm, so that an upgrade of the coordinator sends one message."""
 
 
 class AlarmController:
@@ -169,7 +172,7 @@ class AlarmController:
 
     def _suspicions(self, time: float, conditions: Mapping[Watch, Condition]) -> Iterator[tuple[AlarmRecord, float]]:
         """Yield the alarms that the present state calls for, each with the time that it must last first."""
-        unknown: dict[tuple[str, str], list[str]] = {}
+        unknown: dict[tuple[str, str, str], list[str]] = {}
         for watch, condition in conditions.items():
             node = self._nodes.get(watch.node)
             if condition.grace_s < inf:
@@ -179,12 +182,16 @@ class AlarmController:
                 alarm.model, alarm.reason = watch.model, condition.reason
                 yield alarm, condition.grace_s
             elif not self.states.is_connected:
-                unknown.setdefault(("", ""), []).append(watch.machine)
+                unknown.setdefault((BROKER, "", ""), []).append(watch.machine)
+            elif node is not None and node.needs_upgrade:
+                unknown.setdefault((OUTDATED_NODES, "", ""), []).append(watch.machine)
             elif node is not None and node.state == OFFLINE:
-                unknown.setdefault((watch.node, watch.site), []).append(watch.machine)
-        for (name, site), machines in unknown.items():
-            alarm = AlarmRecord(kind="unreachable", machine=name or BROKER, node=name, site=site, started_at=time)
+                unknown.setdefault((watch.node, watch.node, watch.site), []).append(watch.machine)
+        for (subject, name, site), machines in unknown.items():
+            alarm = AlarmRecord(kind="unreachable", machine=subject, node=name, site=site, started_at=time)
             alarm.reason = f"nothing is known of {format_list(sorted(set(machines)), 3)}"
+            if subject == OUTDATED_NODES:
+                alarm.reason += "; the nodes go on watching, and their alarms arrive after their upgrade"
             yield alarm, UNREACHABLE_GRACE_S
 
     def _raise_alarms(
@@ -208,7 +215,10 @@ class AlarmController:
         earlier, self._orphaned_since = self._orphaned_since, {}
         for record in [record for record in self.records.recent.values() if record.ended_at is None]:
             its_states = states.get((record.machine, record.model), set())
-            if record.kind == "unreachable":
+            if (record.kind, record.machine) == ("unreachable", OUTDATED_NODES):
+                nodes = filter(None, map(self._nodes.get, unknown_nodes))
+                is_over = all(node.protocol == PROTOCOL or node.state == OFFLINE for node in nodes)
+            elif record.kind == "unreachable":
                 is_over = record.node not in unknown_nodes if record.node else self.states.is_connected
             elif record.kind == "unwatched":
                 is_over = not its_states or not WATCHED_STATES.isdisjoint(its_states)

@@ -235,6 +235,8 @@ class MachineStates:
             )
         if node.drain and not (job.serving and node.node in job.serving.machines.handing_over):
             return Condition("unwatched", f"{node.node} is drained", 0.0)
+        if node.needs_upgrade:
+            return Condition("unknown", f"{node.node} {node.upgrade_advice}")
         if not (node.online and self.is_connected) or node.awaits_heartbeat:
             return Condition("unknown", f"{node.node} cannot be reached")
         if node.profile.site != watch.site:

@@ -60,6 +60,8 @@ def described(core: Core, record: AlarmRecord) -> Alarm:
     node, progress = core.node_table.get(record.node), core.alarms.watches.progress(record.model)
     if core.job_table.serving_entry(record.model) is None:
         text = f"it takes effect when {record.model} is served again"
+    elif node is not None and node.needs_upgrade:
+        text = f"it takes effect when {record.node} is upgraded"
     elif node is None or not node.online:
         text = f"it takes effect when {record.node} is back"
     elif state.stage == "stored" and (failure := progress.failures.get(record.node)):

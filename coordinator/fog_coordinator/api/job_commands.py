@@ -22,6 +22,7 @@ from fog_common.wire.security.privacy import ZERO_RDP
 from fog_coordinator.api import job_status
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.core import Core
+from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE
 from fog_coordinator.jobs.version_pinning import inherited_base, inherited_inputs, pin_versions, unpinned_spec
 from fog_coordinator.planning import planner
 from fog_coordinator.registry.lineage import inherited_account
@@ -174,7 +175,7 @@ def pause(core: Core, now: float, user: str, job: Job) -> JobStateReply:
         raise Refused(f"{job.id} is {job.state} already; nothing to pause")
     if job.stop_reason:
         raise Refused(f"{job.id} is about to end ({job.stop_reason}); nothing to pause")
-    if job.state != PAUSED:
+    if job.state != PAUSED or job.reason == PAUSED_FOR_UPGRADE:  # or it would resume by itself
         core.pause(now, job, user)
     return JobStateReply(job=job.id, state=job.state)
 

@@ -2,7 +2,7 @@
 
 The coordinator keeps the event log itself. The others stay on their node, and are relayed to the reader in chunks.
 An agent's log is sealed for the operator who asks. A worker's log is sealed for the coordinator, which opens it and
-seals its reply, so that clients of every release can read it.
+seals its reply.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from fog_common.wire.api.requests import ReadAgentLog, ReadLog, ReadWorkerLog
 from fog_common.wire.api.states import ENDED_STATES, OFFLINE
 from fog_common.wire.control.logs import LogCursor, LogReader
 from fog_common.wire.text import format_list, printable
-from fog_common.wire.versions import agent_log_refusal
 from fog_coordinator.core import Core
 from fog_coordinator.state.jobs.history import MAX_LOG_LINES
 from fog_coordinator.state.jobs.job import Job
@@ -57,8 +56,8 @@ def worker_log(core: Core, now: float, user: str, job: Job, node: Node, request:
         return replace(empty_log, end=LogCursor())
     if node.node not in nodes:
         raise ConfigError(f"{job.id} has had no worker on {node.node}, only on {format_list(sorted(nodes))}")
-    if node.state == OFFLINE:
-        return replace(empty_log, absent=f"{node.node} is offline: {node.reason}")
+    if node.absence:
+        return replace(empty_log, absent=f"{node.node} {node.absence}")
     keys = core.credentials.keys if node.certificate_holder is not None else None
     reader = LogReader(COORDINATOR, keys.certificate) if keys is not None else None
     chunk, waited_s = core.log_relay.fetch(now, user, request, node.profile.site, reader or UNSET)
@@ -68,7 +67,7 @@ def worker_log(core: Core, now: float, user: str, job: Job, node: Node, request:
         return replace(empty_log, ended=False)
     if chunk.refusal:
         raise Refused(f"{node.node} does not show its log: {printable(chunk.refusal)}")
-    text = chunk.text
+    text = chunk.text if reader is None else b""
     if keys is not None and reader is not None and chunk.sealed_text is not UNSET:
         try:
             text = open_sealed_text(keys, reader, job.id, chunk, node.node)
@@ -98,8 +97,8 @@ def agent_log(
     """
     try:
         _check_agent_log_request(core, user, signer, node, request)
-        if node.state == OFFLINE:
-            return RelayedLog(absent=f"{node.node} is offline: {node.reason}", offline=True)
+        if node.absence:
+            return RelayedLog(absent=f"{node.node} {node.absence}", offline=True)
         reader = LogReader(user, request.certificate, request.one_time_key)
         chunk, waited_s = core.log_relay.fetch(now, user, request, node.profile.site, reader)
         if chunk is None:
@@ -130,8 +129,6 @@ def _check_agent_log_request(
         raise Refused("the log of an agent is sealed only for the key that has signed the request")
     if node.revoked:
         raise Refused(f"{node.node} is revoked, so its log can be read only on the node")
-    if reason := agent_log_refusal(node.profile.version):
-        raise Refused(f"{node.node} {reason}")
     if obstacle := core.ca_change.query_obstacle(node, signer):
         raise Refused(f"{node.node} {obstacle}, and `journalctl -u fog-agent` there shows its log")
     if credentials.seals_jobs and node.certificate_holder is None and node.state != OFFLINE:

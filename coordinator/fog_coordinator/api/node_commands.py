@@ -35,7 +35,7 @@ def drain(core: Core, now: float, request: DrainNode) -> NodeDrained:
         if changed_node.drain != should_drain:
             core.drain(now, changed_node, request.undo)
     return NodeDrained(
-        node=node.node, state=node.state, moving=() if request.undo else tuple(movable_tasks_on(core, node.node))
+        node=node.node, state=node.shown_state, moving=() if request.undo else tuple(movable_tasks_on(core, node.node))
     )
 
 

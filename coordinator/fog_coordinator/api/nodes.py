@@ -17,7 +17,6 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.fleet import NodeDetails, NodeList, NodeSummary, WorkerInfo
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.clocks import MAX_CLOCK_SKEW_S, format_clock_skew
-from fog_common.wire.versions import sealing_refusal
 from fog_coordinator.api.serving_status import provider_info
 from fog_coordinator.core import Core
 from fog_coordinator.placement.disk_space import free_disk_bytes
@@ -50,7 +49,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
     ]
     return NodeSummary(
         node=node.node,
-        state=node.state,
+        state=node.shown_state,
         since=node.since,
         tier=profile.tier,
         site=profile.site,
@@ -74,15 +73,8 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
 
 
 def node_problems(core: Core, now: float, node: Node) -> list[str]:
-    """Return the node's problems.
-
-    They include those of its certificate (`enrolments`), and an agent too old for sealed (end-to-end encrypted) jobs.
-    """
-    # A node with an `exclusion_reason` is given no jobs, so its version does not matter.
-    must_seal = core.credentials.seals_jobs and not node.exclusion_reason
-    version_problem = sealing_refusal(node.profile.version) if must_seal else None
-    version_problems = [version_problem] if version_problem else []
-    return [*version_problems, *node.problems(now), *core.enrolments.problems(now, node)]
+    """Return the node's problems, including those of its certificate."""
+    return [*node.problems(now), *core.enrolments.problems(now, node)]
 
 
 def clock_skew_s(core: Core, node: Node) -> float | None:

@@ -9,7 +9,6 @@ from fog_common.errors import ConfigError
 from fog_common.ids import COORDINATOR
 from fog_common.wire.api.operators import OperatorInfo, OperatorList, OperatorsRevoked, RevokedOperator
 from fog_common.wire.api.requests import RevokeOperators
-from fog_common.wire.versions import MIN_VERSION_FOR_REVOKED_OPERATORS, is_before
 from fog_coordinator.core import Core
 from fog_coordinator.security import audit
 
@@ -60,18 +59,13 @@ def revoke_operators(core: Core, now: float, user: str, request: RevokeOperators
     operators = tuple(_revoke(core, now, user, name) for name in names)
     is_barred = all(map(core.broker_users.is_confirmed, names))
     unconfirmed, unreached = core.ingress.nodes_with_old_ingress()
+    outdated = tuple(core.node_table.needing_upgrade)
     return OperatorsRevoked(
         operators=operators,
         barred=is_barred if core.broker_users.managed else None,
         unconfirmed=unconfirmed,
-        unreached=unreached,
-        old_agents=tuple(
-            node.node
-            for node in core.node_table
-            if node.certificate_holder is not None
-            and not node.revoked
-            and is_before(node.profile.version, MIN_VERSION_FOR_REVOKED_OPERATORS)
-        ),
+        unreached=tuple(name for name in unreached if name not in outdated),
+        old_agents=outdated,
     )
 
 
@@ -110,7 +104,7 @@ def _check_name(core: Core, user: str, name: str) -> None:
 
 def _check_known(core: Core, names: list[str], force: bool) -> None:
     listed_names = {*core.operators, *core.revocations.operators()}
-    # Earlier releases recorded no requests, but they did record jobs and changes.
+    # The journal may know an operator only by a job or a change.
     known_names = {
         *listed_names,
         *(job.user for job in core.job_table.jobs),

@@ -66,7 +66,7 @@ def ping(core: Core, now: float, user: str) -> Pong:
         version=core.version,
         started_at=core.started_at,
         nodes=len(core.node_table),
-        nodes_online=sum(node.online for node in core.node_table),
+        nodes_online=sum(node.online or node.needs_upgrade for node in core.node_table),
         jobs_active=len(core.job_table.live),
         denied=core.denied_subscriptions,
         unknown=tuple(
@@ -94,7 +94,7 @@ def _overview_node(live_jobs: set[str], node: Node) -> OverviewNode:
     measurements = node.measurements if node.online else {}
     return OverviewNode(
         node=node.node,
-        state=node.state,
+        state=node.shown_state,
         tier=node.profile.tier,
         site=node.profile.site,
         since=node.since,

@@ -20,7 +20,6 @@ from fog_common.errors import Refused
 from fog_common.identity.interfaces import CertificateHolder
 from fog_common.wire.api.authority import CaMember, CaStatus
 from fog_common.wire.security.enrolment import TrustUpdate
-from fog_common.wire.versions import MIN_VERSION_FOR_CA_CHANGE
 from fog_coordinator.fleet.enrolment import Enrolments
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.security.operators import Operators
@@ -234,8 +233,8 @@ class CaChange:
             return f"has a certificate of another fleet or key; {remedy}"
         if holder.expires_at <= self._wall_clock.unix_time(now):
             return f"has a certificate that has expired; {remedy}"
-        if not node.profile.cas:
-            return f"has an agent that cannot change its CA; upgrade it to {MIN_VERSION_FOR_CA_CHANGE} or later"
+        if node.needs_upgrade:
+            return node.upgrade_advice
         if self._enrolments.renewal_refusal(node.node):
             return f"is not admitted to the fleet; `fogctl node show {node.node}` says why"
         return ""

@@ -33,7 +33,6 @@ from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.security.revoked_operators import RevokedOperators
 from fog_common.wire.serving.devices import DeviceTable
 from fog_common.wire.types import MAX_ITEMS, MAX_SAFE_INTEGER
-from fog_common.wire.versions import MIN_VERSION_FOR_REVOKED_OPERATORS, is_before
 from fog_coordinator.files.stored_files import FileGrant
 from fog_coordinator.fleet.serving_deployment import current_deployment, deployment_of
 from fog_coordinator.fleet.table_excerpts import TableExcerpt, TableExcerpts
@@ -544,15 +543,13 @@ class DesiredStateTracker:
             (
                 job.id,
                 excerpts[job.id].placement.view,
-                current_deployment(job, node.node, now, node.profile.version),
+                current_deployment(job, node.node, now),
                 self._key_state(job, node.node),
                 (job.memory_on(node.node), job.shared_memory(node.node)) if job.serves else None,
             )
             for job in jobs
         )
         revoked = self._revoked_operators() if node.profile.certificate else None
-        if revoked is not None and is_before(node.profile.version, MIN_VERSION_FOR_REVOKED_OPERATORS):
-            revoked = None
         content = (
             len(revoked.revoked_by) if revoked else 0,
             job_versions,
@@ -623,7 +620,6 @@ class DesiredStateTracker:
         history = self._job_table[job.id].history
         root = job.assignment_of(job.root)
         runs_root = root is not None and root.node == node
-        known_node = self._node_table.get(node)
         desired_job = DesiredJob(
             job=job.id,
             spec=job.worker_spec,
@@ -638,7 +634,7 @@ class DesiredStateTracker:
             max_payload_bytes=self._payload_limits[job.id],
             user=job.user,
             files=job.files,
-            deployment=current_deployment(job, node, now, known_node.profile.version if known_node else ""),
+            deployment=current_deployment(job, node, now),
             memory_bytes=job.memory_on(node),
             shared_memory=job.shared_memory(node) or UNSET,
         )

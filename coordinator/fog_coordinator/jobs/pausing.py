@@ -29,9 +29,9 @@ that it finds missing. The gap keeps that view below the paused one until it has
 """
 
 
-def pause(now: float, job: Job, fleet_state: FleetState, user: str) -> None:
+def pause(now: float, job: Job, fleet_state: FleetState, reason: str) -> None:
     """Pause a job that has not ended: end its workers, free its nodes and stop its clock."""
-    mark_paused(now, job, f"paused by {user}")
+    mark_paused(now, job, reason)
     if job.assignments:
         job.view += PAUSE_VIEW_INCREMENT
     fleet_state.log(now, job, job.reason)

@@ -18,7 +18,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, Received, SubscriptionDenied
-from fog_common.errors import TooLarge, WireError
+from fog_common.errors import Refused, TooLarge, WireError
 from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.sealing.sealer import Sealer
 from fog_common.transfer.blobs import LargeBlobSpace
@@ -40,6 +40,7 @@ from fog_common.wire.control.messages import (
 from fog_common.wire.data.data_stats import StatsAnswer
 from fog_common.wire.data.examples import ExampleAnswer
 from fog_common.wire.data.recordings import RecordingAnswer
+from fog_common.wire.protocol import PROTOCOL, OtherProtocol, protocol_mismatch
 from fog_common.wire.security.enrolment import EnrolRequest
 from fog_common.wire.serving.alarms import AlarmReport
 from fog_coordinator.core import Core
@@ -57,6 +58,7 @@ from fog_coordinator.security.job_keys import key_recipient
 from fog_coordinator.security.rate_limit import RateLimit
 from fog_coordinator.state.effects import Effect as CoreEffect
 from fog_coordinator.state.effects import EraseResult, SendReply, SendToNode
+from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.unknown_nodes import UnknownNodes
 from fog_coordinator.watching.controller import step_watches
 
@@ -399,7 +401,8 @@ class Exchange:
         # presence. Its `kind` is the last level, followed after a '~' by a job, or by the session that identifies one
         # of an operator's clients.
         if route.kind.startswith(f"{topics.BULK}~"):
-            self._on_result_frame(now, route, payload)
+            if self._outdated_sender(route) is None:  # or else the node keeps its result until it is upgraded
+                self._on_result_frame(now, route, payload)
             return
         kind, _, session = route.kind.partition("~")
         if kind == topics.FILES and core.files.uploads.on_frame(now, FilePeer(route.sender, session), payload):
@@ -436,8 +439,20 @@ class Exchange:
 
     def _on_control_frame(self, now: float, route: topics.Route, payload: bytes) -> None:
         core = self._core
-        message = self._codec.decode(route.sender, f"{route.plane} {route.kind}", payload)
+        outdated = self._outdated_sender(route)
+        try:
+            message = self._codec.decode(route.sender, f"{route.plane} {route.kind}", payload)
+        except WireError:
+            if outdated is None:
+                raise
+            message = None
+        if outdated is not None and not isinstance(message, Presence | Announce | OtherProtocol):
+            core.on_unread_message(now, outdated)
+            return
         if message is None:
+            return
+        if isinstance(message, OtherProtocol):
+            self._on_other_protocol(now, route, message)
             return
         if isinstance(message, Request):
             if route.plane != "ctl" or not route.kind.startswith("request~"):
@@ -484,6 +499,21 @@ class Exchange:
             if message.term < core.term.term_for(message.node):
                 message = replace(message, desired_number=0)
         self._dispatch_node_message(now, route, message)
+
+    def _outdated_sender(self, route: topics.Route) -> Node | None:
+        """Return the sender if it is a node with another protocol, unless it asks for a certificate."""
+        node = self._core.node_table.get(route.sender)
+        return node if node is not None and node.protocol != PROTOCOL and route.kind != topics.ENROL else None
+
+    def _on_other_protocol(self, now: float, route: topics.Route, message: OtherProtocol) -> None:
+        kind, _, session = route.kind.partition("~")
+        if (message.type, route.plane, kind) == ("Request", "ctl", "request"):
+            error = protocol_mismatch("this client", message.protocol, "the coordinator")
+            self._effects.append(SendReply(route.sender, session, Reply(message.id, None, Refused.exit_code, error)))
+        elif (message.type, route.kind) == ("Announce", topics.CONTROL) and message.node == route.sender != COORDINATOR:
+            self._core.on_other_protocol(now, message)
+        else:
+            raise WireError(f"{route.sender!r} speaks protocol {message.protocol}", "unknown_version")
 
     def _dispatch_node_message(self, now: float, route: topics.Route, message: ControlMessage) -> None:
         core = self._core

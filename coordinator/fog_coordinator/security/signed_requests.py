@@ -24,7 +24,6 @@ from fog_common.wire.api.requests import API_REQUESTS, OpenFile
 from fog_common.wire.clocks import format_utc
 from fog_common.wire.control.messages import Reply, Request
 from fog_common.wire.security.signatures import CoordinatorTimestamp
-from fog_common.wire.versions import MIN_VERSION_FOR_SEALING
 from fog_coordinator.security.error_details import ErrorDetailsTable
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.wall_clock import WallClock
@@ -92,8 +91,8 @@ class RequestAuthenticator:
                     request, f"fogctl's certificate does not belong to operator {user} in this fleet", user
                 )
             if self._credentials.seals_jobs and (is_write or request_type is OpenFile):
-                requirement = f"the operator's certificate and fogctl {MIN_VERSION_FOR_SEALING} or later"
-                return _refusal_reply(request, f"this fleet is sealed, and {request.command} needs {requirement}", user)
+                reason = f"this fleet is sealed, and {request.command} needs the operator's certificate"
+                return _refusal_reply(request, reason, user)
             return None
         if not is_signed_by(keys, operator, session, request):
             raise WireError("the request does not match its signature", "wrong_seal")

@@ -13,7 +13,6 @@ from msgspec import Struct
 
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.data.examples import ExampleAction, ExampleAnswer, ExampleOrder, ExampleQuery, RelayedExamples
-from fog_common.wire.versions import labelling_refusal
 from fog_coordinator.security.audit import AuditTrail
 from fog_coordinator.security.rate_limit import RateLimit
 from fog_coordinator.state.effects import EffectQueue, SendToNode
@@ -114,10 +113,10 @@ class ExampleRelay:
 def _absence(node: Node, order: ExampleOrder, waited_s: float) -> str | None:
     if node.state == OFFLINE:
         return f"it is offline; `fogctl node show {node.node}` says why"
-    if refusal := labelling_refusal(node.profile.version):
-        return f"it {refusal}"
+    if node.needs_upgrade:
+        return f"it {node.upgrade_advice}"
     if order.action == "open" and waited_s >= OPEN_TIMEOUT_S:
-        return "it does not answer; check its link, or upgrade its agent if that is older than the coordinator"
+        return "it does not answer; check its link"
     if waited_s >= ANSWER_TIMEOUT_S:
         return f"it has not answered within {ANSWER_TIMEOUT_S:g} s; its link may be too slow"
     return None

@@ -125,8 +125,10 @@ class RecordingRelay:
             return NodeRecordings(node=node.node, datasets=answer.datasets, refusal=answer.refusal)
         if node.state == OFFLINE:
             return NodeRecordings(node=node.node, absent=f"offline ({node.reason})" if node.reason else "offline")
+        if node.needs_upgrade:
+            return NodeRecordings(node=node.node, absent=node.upgrade_advice)
         if is_late:
-            return NodeRecordings(node=node.node, absent="no answer; the agent is cut off, or too old to record")
+            return NodeRecordings(node=node.node, absent="no answer; the agent is cut off")
         if now >= open_order.resend_at[node.node] and self._rate_limit.try_acquire(now, node.node):
             open_order.resend_at[node.node] = now + RESEND_AFTER_S
             query = open_order.query
@@ -163,7 +165,7 @@ def _choose_nodes(order: RecordingOrder, selected: Sequence[Node]) -> tuple[list
         asked = [node.node for node in selected if order.source in (node.profile.sources or ())]
         if not asked:
             known = sorted({source for node in selected for source in node.profile.sources or ()})
-            hint = "name it under `sources` in the agents' configuration, and upgrade agents that are too old for that"
+            hint = "name it under `sources` in the agents' configuration"
             if known:
                 hint = config.unknown_name_message(order.source, known, "source")
             raise ConfigError(f"no selected node has a source {order.source}: {hint}")

@@ -54,8 +54,10 @@ class StatsRelay:
             return RelayedStats(answer=open_query.answer)
         if node.state == OFFLINE:
             return RelayedStats(absent=f"offline ({node.reason})" if node.reason else "offline")
+        if node.needs_upgrade:
+            return RelayedStats(absent=node.upgrade_advice)
         if now >= open_query.last_seen_at + ANSWER_TIMEOUT_S:
-            return RelayedStats(absent="no answer; the agent is cut off, or too old to give statistics")
+            return RelayedStats(absent="no answer; the agent is cut off")
         self._open_queries[key] = open_query
         if len(self._open_queries) > MAX_OPEN_QUERIES:
             del self._open_queries[next(iter(self._open_queries))]

@@ -13,7 +13,6 @@ from fog_common.ids import validate_id
 from fog_common.wire.api.operators import OperatorsRevoked, RevokedOperator
 from fog_common.wire.api.requests import ListOperators, RevokeOperators
 from fog_common.wire.text import format_list, printable
-from fog_common.wire.versions import MIN_VERSION_FOR_REVOKED_OPERATORS
 from fogctl.session import Session, command
 
 CONFIRMATION_TIMEOUT_S: Final = 5.0
@@ -88,10 +87,7 @@ def _node_lines(reply: OperatorsRevoked) -> Iterator[str]:
     if reply.unreached:
         yield f"serving nodes that are offline, and learn of it when they return: {format_list(reply.unreached)}"
     if reply.old_agents:
-        yield (
-            f"agents before {MIN_VERSION_FOR_REVOKED_OPERATORS} refuse their inference requests too, but would send "
-            f"them data statistics if a hostile broker asked; upgrade {format_list(reply.old_agents)}"
-        )
+        yield f"nodes that learn of it only after their upgrade: {format_list(reply.old_agents)}"
 
 
 def _format_time(unix_time: float | None, pattern: str) -> str:

@@ -101,7 +101,7 @@ def _copy_configured_certificate(identity: IdentityConfig, path: Path) -> None:
 
 
 def _take_back_certificate(identity: IdentityConfig, path: Path) -> None:
-    """Use a certificate that was set aside only because the CA file was wrong, or by an agent that was too old for it.
+    """Use a certificate that was set aside only because the CA file was wrong.
 
     The configured one may have expired, or be of a CA that has been replaced.
     """

@@ -21,8 +21,8 @@ from fog_common.wire.data.recordings import RecordingQuery
 CHALLENGE_LIFETIME_S: Final = 60.0
 MAX_CHALLENGES: Final = 64
 UNSIGNED: Final = (
-    "the node has a certificate, and so takes only signed orders; upgrade the coordinator, "
-    "which also needs `identity:` in its configuration"
+    "the node has a certificate, and so takes only signed orders; the coordinator "
+    "needs `identity:` in its configuration"
 )
 """Only a coordinator that cannot answer the challenge passes this on."""
 

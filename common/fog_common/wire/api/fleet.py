@@ -73,7 +73,7 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     certificate_ends_at: float | None = None
     """When the node's certificate expires, or null if it has announced no valid one."""
     admitted: bool | None = None
-    """False if the node gets no work until an operator admits it. It is null if the coordinator is too old to say."""
+    """False if the node gets no work until an operator admits it."""
 
 
 class NodeList(Struct, frozen=True, kw_only=True):
@@ -124,9 +124,7 @@ class NodeDetails(NodeSummary, frozen=True, kw_only=True):
     ledgers: PrivacyLedgerStates = ()
     """The differential-privacy budget that each of its data sets has spent, as of its last heartbeat."""
     link: LinkReport | None = None
-    """The node's link to its broker, as of the last heartbeat. It is null if none has arrived, or the agent is too old
-    to report it.
-    """
+    """The node's link to its broker, as of the last heartbeat. It is null if none has arrived."""
     memory_reserved_bytes: int = 0
     """What its serving jobs reserve together."""
 

@@ -82,7 +82,7 @@ class LinkBytes(Struct, frozen=True, kw_only=True):
     downloaded: int
     """Bytes of the files that agents have fetched for it, such as frozen pretrained weights or a served model."""
     nodes_unreported: int = 0
-    """Nodes that are missing from these sums, because their agents are too old or do not run on Linux."""
+    """Nodes that are missing from these sums, because they do not run on Linux."""
 
 
 class TransferInfo(Struct, frozen=True, kw_only=True):
@@ -113,7 +113,7 @@ class BytesByUse(Struct, frozen=True, kw_only=True):
     result: int = 0
     """The final model and history on their way to the coordinator."""
     unknown: int = 0
-    """The bytes of nodes that do not report the purpose, because they are too old or have metrics switched off."""
+    """The bytes of nodes that do not report the purpose, because they have metrics switched off."""
     saved: int = 0
     """The checkpoints and replicas that were written to disk. They are not part of the total."""
     dense: float | None = None

@@ -51,4 +51,4 @@ class OperatorsRevoked(Struct, frozen=True, kw_only=True):
     unreached: tuple[str, ...]
     """The serving nodes that are offline. They learn of the revocation when they return."""
     old_agents: tuple[str, ...]
-    """The nodes that keep no list of revoked operators, because their agent is too old."""
+    """The nodes that speak another protocol. They learn of the revocation after their upgrade."""

@@ -25,4 +25,4 @@ class RecordingReport(Struct, frozen=True, kw_only=True):
     pending: tuple[str, ...] = ()
     """The nodes that have yet to answer. Repeat the request with the same `token` until there are none."""
     skipped: tuple[str, ...] = ()
-    """The selected nodes that cannot record the source, because they do not have it or their agent is too old."""
+    """The selected nodes that cannot record the source, because they do not have it."""

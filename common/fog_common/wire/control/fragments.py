@@ -18,6 +18,7 @@ from fog_common.errors import TooLarge, WireError
 from fog_common.ids import COORDINATOR
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import ControlMessage, MessagePart
+from fog_common.wire.protocol import OtherProtocol
 from fog_common.wire.types import decode_checked
 
 PART_BYTES: Final = 100_000
@@ -119,7 +120,7 @@ class ControlCodec:
 
     # -- receiving ---------------------------------------------------------------------------
 
-    def decode(self, sender: str, kind: str, payload: bytes) -> ControlMessage | None:
+    def decode(self, sender: str, kind: str, payload: bytes) -> ControlMessage | OtherProtocol | None:
         """Decode a payload, which is a full message or one part of a message.
 
         Args:

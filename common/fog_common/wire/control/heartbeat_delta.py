@@ -16,11 +16,6 @@ from fog_common.wire.control.messages import Heartbeat, HeartbeatDelta
 
 MAX_KEYFRAME_BYTES: Final = 256 * 1024
 """Longer heartbeats are always sent in full."""
-_OLD_MAX_KEYFRAME_BYTES: Final = 32 * 1024
-_OLD_MAX_SOURCES: Final = 64
-"""A coordinator before 0.4 expands at most 32 KiB, and accepts no node with more than 64 sources. So only a node with
-more sources can be sure that its coordinator expands longer heartbeats.
-"""
 _MEMORY_LEVEL: Final = 4
 """zlib's default takes longer to clear its tables than to compress a heartbeat."""
 
@@ -32,8 +27,7 @@ class DeltaWriter:
     measured against the shortest delta, has cost as much as a keyframe.
     """
 
-    def __init__(self, source_count: int = 0) -> None:
-        self._max_bytes = MAX_KEYFRAME_BYTES if source_count > _OLD_MAX_SOURCES else _OLD_MAX_KEYFRAME_BYTES
+    def __init__(self) -> None:
         self._keyframe = b""
         self._shortest_bytes = self._growth_bytes = 0
 
@@ -47,7 +41,7 @@ class DeltaWriter:
         `max_bytes` is the longest payload that the broker passes on, or 0 if there is no limit.
         """
         encoded = messages.encode(heartbeat)
-        if len(encoded) > min(self._max_bytes, max_bytes or self._max_bytes):
+        if len(encoded) > min(MAX_KEYFRAME_BYTES, max_bytes or MAX_KEYFRAME_BYTES):
             self.reset()
             return heartbeat
         if self._keyframe:

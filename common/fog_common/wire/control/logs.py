@@ -48,7 +48,7 @@ class LogQuery(Struct, frozen=True, tag="LogQuery"):
     after: LogCursor | None = None
     """Where to continue reading. None asks for the last `lines` lines."""
     reader: LogReader | UnsetType = UNSET
-    """Asks for `sealed_text` in place of `text`. An agent before 0.3.0 ignores it."""
+    """Asks for `sealed_text` in place of `text`. It is unset for a worker's log in a fleet without certificates."""
 
 
 class LogChunk(Struct, frozen=True, tag="LogPiece"):

@@ -45,6 +45,7 @@ from fog_common.wire.data.examples import ExampleAnswer, ExampleQuery
 from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_common.wire.data.recordings import RecordingAnswer, RecordingQuery
 from fog_common.wire.facts import NodeFacts
+from fog_common.wire.protocol import PROTOCOL, OtherProtocol
 from fog_common.wire.security.enrolment import EnrolmentMessage
 from fog_common.wire.security.job_key import KeyGrant
 from fog_common.wire.security.privacy import NoiseSetting, PrivacyLedgerStates
@@ -102,8 +103,6 @@ class Profile(NodeFacts, frozen=True):
     libraries: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = field(default_factory=dict)
     """The installed version of each library that a worker computes with, by name."""
     version: ShortStr = ""
-    oldest_peer: ShortStr = ""
-    """The oldest version of a coordinator that the agent works with."""
     energy_source: ShortStr = ""
     """Where the node's energy figures come from."""
     contents: Annotated[tuple[DatasetContents, ...], Meta(max_length=MAX_ITEMS)] = ()
@@ -124,9 +123,7 @@ class Profile(NodeFacts, frozen=True):
     sd_card: bool = False
     """The agent's state is on flash memory that wears out."""
     privacy: Literal["real", "simulated"] | UnsetType = UNSET
-    """Whether the secret randomness for secure aggregation and differential privacy is real, or simulated from a seed.
-    It is unset if the agent is too old for both.
-    """
+    """Whether the secret randomness for secure aggregation and differential privacy is real, or simulated from a seed."""
     max_row_share: Ratio | UnsetType = UNSET
     """The largest fraction of the training rows in a securely aggregated sum that may come from this node. The node
     enforces this itself.
@@ -138,9 +135,9 @@ class Profile(NodeFacts, frozen=True):
     recordings: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
     """The names of the data sets that the node has recorded or is recording. It is unset if there are none."""
     cas: Annotated[tuple[ShortStr, ...], Meta(max_length=2)] | UnsetType = UNSET
-    """The ids of the CAs that the node trusts, the newest first. It is unset if the agent cannot change them."""
+    """The ids of the CAs that the node trusts, the newest first. It is unset without a certificate."""
     disk_id: ShortStr | UnsetType = UNSET
-    """A random id of the agent's state folder. It is unset if the agent is too old, or cannot tell."""
+    """A random id of the agent's state folder. It is unset if the agent cannot tell."""
     blind_recordings: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
     """Those of `recordings` whose source gave nothing usable for most of the time. It is unset if there are none."""
     evidence_viewers: Annotated[tuple[Id, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
@@ -183,6 +180,7 @@ class Announce(Struct, frozen=True, tag="Announce"):
     """The most recent notices of ended jobs that the agent has received."""
     revoked_operators: RevokedOperators | UnsetType = UNSET
     """The list that the agent has stored."""
+    protocol: int = PROTOCOL
 
 
 class TaskState(Struct, frozen=True):
@@ -502,14 +500,13 @@ class Desired(Struct, frozen=True, tag="Desired"):
     """The node is banned from working for this coordinator, and stops serving."""
     term: NonNegativeInt | UnsetType = UNSET
     """A counter that rises with each start or takeover of a coordinator. An agent ignores a lower term than it has
-    obeyed. Older coordinators send none, and then only the nonce counts.
+    obeyed.
     """
-    link: LinkKind | UnsetType = UNSET
-    """The kind of link, normal or metered, that an operator has set. Older coordinators send none, and need full
-    heartbeats at the normal interval.
-    """
+    link: LinkKind = "normal"
+    """The kind of link, normal or metered, that an operator has set."""
     revoked_operators: RevokedOperators | UnsetType = UNSET
     """It is unset if no operator is revoked, and once the node has confirmed a Desired with this list."""
+    protocol: int = PROTOCOL
 
 
 class Probe(Struct, frozen=True, tag="Probe"):
@@ -536,6 +533,7 @@ class Request(Struct, frozen=True, tag="Request"):
     arguments: Builtins = {}
     proof: RequestProof | None = None
     """The operator's signature."""
+    protocol: int = PROTOCOL
 
 
 class Reply(Struct, frozen=True, tag="Reply"):
@@ -552,6 +550,7 @@ class Reply(Struct, frozen=True, tag="Reply"):
     exit_code: NonNegativeInt = 0
     error: Text = ""
     envelope: SealedEnvelope | None = field(default=None, name="parcel")
+    protocol: int = PROTOCOL
 
 
 # -- messages in parts ---------------------------------------------------------------------
@@ -594,7 +593,16 @@ ControlMessage = (
     | EnrolmentMessage
 )
 
+_NUMBERED_TAGS: Final = frozenset({"Announce", "Desired", "Request", "Reply"})
+
+
+class _Header(Struct):
+    type: str = ""
+    protocol: int = 0
+
+
 _encoder = msgspec.msgpack.Encoder()
+_decode_header = msgspec.msgpack.Decoder(_Header).decode
 
 
 @cache
@@ -609,7 +617,7 @@ def encode(message: ControlMessage) -> bytes:
 
 def decode(
     payload: bytes | bytearray | memoryview, limit_bytes: int = MAX_CONTROL_BYTES, replies_only: bool = False
-) -> ControlMessage:
+) -> ControlMessage | OtherProtocol:
     """Decode a control message. With `replies_only`, only a `Reply` and its parts are known.
 
     Raises:
@@ -618,6 +626,9 @@ def decode(
     if len(payload) > limit_bytes:
         raise TooLarge(len(payload), limit_bytes, "control message")
     try:
+        header = _decode_header(payload)
+        if header.protocol != PROTOCOL and header.type in _NUMBERED_TAGS:
+            return msgspec.msgpack.decode(payload, type=OtherProtocol)
         return _decoder(replies_only).decode(payload)
     except msgspec.ValidationError as error:
         raise WireError(f"control message: {error}", _classify_validation_error(str(error))) from None

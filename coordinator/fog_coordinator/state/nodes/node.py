@@ -23,16 +23,16 @@ from fog_common.identity.interfaces import CertificateHolder
 from fog_common.ids import Id
 from fog_common.telemetry.node_speed import speed_facts
 from fog_common.wire.api.access_control import NodeRecord, Right
-from fog_common.wire.api.states import ONLINE, UNKNOWN
+from fog_common.wire.api.states import OFFLINE, ONLINE, UNKNOWN
 from fog_common.wire.control.fragments import payload_limit_warning
 from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.control.messages import Profile, WorkerState
 from fog_common.wire.facts import NodeFacts
+from fog_common.wire.protocol import PROTOCOL
 from fog_common.wire.security.privacy import PrivacyLedgerStates
 from fog_common.wire.serving.shared_memory import MemoryNeed, joint_bytes
 from fog_common.wire.text import printable
 from fog_common.wire.types import MAX_ITEMS, Finite, NonNegativeFloat
-from fog_common.wire.versions import version_mismatch
 from fog_coordinator.state.counters import CounterTotals, EnergyReading
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.nodes.outages import OutageTracker
@@ -65,6 +65,7 @@ class NodeRow(Struct, frozen=True):
     last_message_at: Finite = field(default=0.0, name="spoke_at")
     removed_jobs: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_ITEMS)] = field(default={}, name="removed")
     metered: bool = False
+    protocol: int = 0
 
 
 class Node(Struct):
@@ -73,6 +74,10 @@ class Node(Struct):
     node: str
     profile: Profile
     """What the agent has announced, with the tier and site of the record, and with implausible values corrected."""
+    protocol: int = PROTOCOL
+    """The last one announced. A node with another protocol is never ONLINE: while it is connected, its state stays
+    UNKNOWN, so that it keeps its tasks and machines and gets no new ones.
+    """
     record: NodeRecord | None = None
     """The tier, site and rights (such as to aggregate updates) that an operator has given the node, if any."""
     operator_labels: dict[str, str] = field(default={}, name="given_labels")
@@ -171,6 +176,28 @@ class Node(Struct):
         return self.state == ONLINE
 
     @property
+    def needs_upgrade(self) -> bool:
+        """Whether the node is connected, and has announced another protocol to this process."""
+        return self.protocol != PROTOCOL and self.state == UNKNOWN and any(self.announced_location)
+
+    @property
+    def shown_state(self) -> str:
+        return ONLINE if self.needs_upgrade else self.state
+
+    @property
+    def upgrade_advice(self) -> str:
+        """What is wrong with a node of another protocol, worded to follow its name."""
+        older = "its agent" if self.protocol < PROTOCOL else "the coordinator"
+        return f"speaks another protocol than the coordinator; upgrade {older}"
+
+    @property
+    def absence(self) -> str:
+        """Why the node cannot be asked anything, worded to follow its name, or ''."""
+        if self.state == OFFLINE:
+            return f"is offline: {self.reason}"
+        return self.upgrade_advice if self.needs_upgrade else ""
+
+    @property
     def labels(self) -> dict[str, str]:
         return self.profile.labels | self.operator_labels
 
@@ -254,20 +281,15 @@ class Node(Struct):
         """Return a sentence for an operator about each problem of the node, its configuration or its broker."""
         if self.revoked:
             return []
-        problems = []
+        problems = [self.upgrade_advice] if self.needs_upgrade else []
         profile = self.profile
         record = self.record
         tier, _ = self.announced_location
         if self.exclusion_reason:
-            # A record is no remedy if the reason is an incompatible version. `oldest_peer` is the oldest version of the
-            # coordinator that the agent works with.
-            lacks_record = record is None and self.exclusion_reason != version_mismatch(
-                profile.version, profile.oldest_peer
-            )
             problem = f"gets nothing to run: {self.exclusion_reason}"
-            if lacks_record and self.certificate_holder is not None:
+            if record is None and self.certificate_holder is not None:
                 problem = AWAITS_ADMISSION
-            elif lacks_record:
+            elif record is None:
                 command = f"fogctl node set {self.node} --tier {tier or profile.tier} --site {profile.site}"
                 problem += f"; if it is yours: {command}"
             problems.append(problem)
@@ -327,7 +349,14 @@ class Node(Struct):
         self.persisted_message_at = self.last_message_at
         self.persisted_totals = dict(self.totals.sums())
         row = NodeRow(
-            self.node, self.profile, self.drain, self.totals, self.last_message_at, self.removed_jobs, self.metered
+            self.node,
+            self.profile,
+            self.drain,
+            self.totals,
+            self.last_message_at,
+            self.removed_jobs,
+            self.metered,
+            self.protocol,
         )
         return JournalRow("nodes", (self.node,), msgspec.msgpack.encode(row))
 

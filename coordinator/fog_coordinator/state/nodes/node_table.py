@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.states import OFFLINE, ONLINE, UNKNOWN
 from fog_common.wire.control.messages import Announce, Heartbeat, Presence, Profile
-from fog_common.wire.versions import version_mismatch
+from fog_common.wire.protocol import PROTOCOL
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.nodes.node import REVOKED, STOPPED, Node, decode_node
@@ -67,6 +67,7 @@ class NodeTable:
             node = Node(
                 row.node,
                 row.profile,
+                protocol=row.protocol,
                 drain=row.drain,
                 totals=row.totals,
                 last_message_at=row.last_message_at,
@@ -80,6 +81,7 @@ class NodeTable:
         self._by_last_seen: dict[bool, OrderedDict[str, Node]] = {False: OrderedDict(self._nodes), True: OrderedDict()}
         """The nodes that are not offline, in one queue per value of `slow_heartbeats`, the longest silent first."""
         self._by_name: list[Node] | None = None
+        self._outdated: set[str] = set()
         self._dirty_nodes: OrderedDict[str, Node] = OrderedDict()
         for node in self._nodes.values():
             if node.node in self.records.revoked:
@@ -100,6 +102,11 @@ class NodeTable:
 
     def get(self, name: str) -> Node | None:
         return self._nodes.get(name)
+
+    @property
+    def needing_upgrade(self) -> list[str]:
+        """The names of the connected nodes with another protocol, in order."""
+        return sorted(name for name in self._outdated if (node := self._nodes.get(name)) and node.needs_upgrade)
 
     @property
     def changed_count(self) -> int:
@@ -127,9 +134,9 @@ class NodeTable:
             if presence.nonce != node.nonce:
                 self._on_new_connection(now, node, presence.nonce)
                 return node
-            was_online = node.online
+            old_state = node.state
             self._set_online(now, node)
-            return None if was_online else node
+            return None if node.state == old_state else node
         if (node.nonce and presence.nonce != node.nonce) or node.state == OFFLINE:
             return None
         self._set_offline(now, node, STOPPED if presence.stopped else "its connection ended", now)
@@ -147,6 +154,10 @@ class NodeTable:
             old_profile = node.profile
         if node.nonce != announce.nonce:
             self._on_new_connection(now, node, announce.nonce)
+        node.protocol = announce.protocol
+        if node.protocol != PROTOCOL:
+            node.workers, node.awaits_heartbeat = {}, True
+            self._outdated.add(node.node)
         node.announced_location = (announce.profile.tier, announce.profile.site)
         self._apply_profile(node, announce.profile)
         self._set_online(now, node)
@@ -186,13 +197,11 @@ class NodeTable:
         return [JournalRow("nodes", (name,), None), *self.records.remove(name)]
 
     def _apply_profile(self, node: Node, profile: Profile) -> None:
-        """Set the node's profile, overridden by its record, and check its version, site and certificate."""
+        """Set the node's profile, overridden by its record, and check its site and certificate."""
         record = node.record = self.records.get(node.node)
         node.operator_labels = self.records.labels(node.node)
         _, site = node.announced_location
-        node.exclusion_reason = self.records.exclusion_reason(node.node) or version_mismatch(
-            profile.version, profile.oldest_peer
-        )
+        node.exclusion_reason = self.records.exclusion_reason(node.node)
         if record is not None:
             profile = replace(profile, tier=record.tier, site=record.site)
             if site not in ("", record.site) and not node.exclusion_reason:
@@ -220,10 +229,7 @@ class NodeTable:
         node = self._nodes[heartbeat.node]
         if heartbeat.uptime_s < node.uptime_s and not node.awaits_heartbeat:
             return None
-        if node.slow_heartbeats != (heartbeat.slow_interval is True):
-            self._by_last_seen[node.slow_heartbeats].pop(node.node, None)
-            node.slow_heartbeats = not node.slow_heartbeats
-        self._set_online(now, node)
+        self._set_online(now, node, slow_heartbeats=heartbeat.slow_interval is True)
         node.awaits_heartbeat = False
         node.link = heartbeat.link or None
         if node.link is not None:
@@ -251,6 +257,11 @@ class NodeTable:
         self._set_online(now, node)
         node.last_message_at = now
         return True
+
+    def on_unread_message(self, now: float, node: Node) -> None:
+        """Record that a node with another protocol is alive."""
+        self._set_online(now, node)
+        node.last_message_at = now
 
     def postpone_expiry(self, now: float, name: str) -> None:
         """Count a node's silence from now on, because it has sent a message and only waits to be asked for more."""
@@ -284,7 +295,7 @@ class NodeTable:
             for node in takewhile(lambda node: now > self.offline_deadline(node), nodes.values())
         ]
         for node in expired:
-            if node.state == ONLINE:
+            if node.shown_state == ONLINE:
                 reason = f"no heartbeat for {self._timeout_s(node):.0f} s"
             else:
                 reason = "not seen since the coordinator started"
@@ -302,12 +313,17 @@ class NodeTable:
         node.uptime_s = 0.0
         node.last_desired_content = None
 
-    def _set_online(self, now: float, node: Node) -> None:
-        node.silent_since = now
+    def _set_online(self, now: float, node: Node, slow_heartbeats: bool | None = None) -> None:
+        state = ONLINE
+        if node.protocol != PROTOCOL:
+            state, slow_heartbeats = UNKNOWN, True  # its heartbeats are not read, and they may be rare
+        self._by_last_seen[node.slow_heartbeats].pop(node.node, None)
+        if slow_heartbeats is not None:
+            node.slow_heartbeats = slow_heartbeats
         self._by_last_seen[node.slow_heartbeats][node.node] = node
-        self._by_last_seen[node.slow_heartbeats].move_to_end(node.node)
-        if node.state != ONLINE:
-            node.state = ONLINE
+        node.silent_since = now
+        if node.state != state:
+            node.state = state
             node.since = now
             node.reason = ""
             if node.awaits_heartbeat:
