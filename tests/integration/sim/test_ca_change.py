@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_agent.daemon.certificate import checker, renewer
@@ -29,12 +28,11 @@ DATA_NODES = {"node-1": 1, "node-2": 1, "node-3": 1}
 
 
 class ChangingFleet(ServingWorld):
-    """The agents in `old_agents` cannot change their CA. `refusals` has what the others have refused to store."""
+    """`refusals` has what the agents have refused to store."""
 
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch, old_agents: tuple[str, ...] = ()) -> None:
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.ca = ChangingCa()
         self.folder = folder
-        self.old_agents = set(old_agents)
         self.refusals: list[str] = []
         boot = SimNode.boot
         monkeypatch.setattr(SimNode, "boot", lambda node: node.alive or self._boot(node, boot))
@@ -81,8 +79,7 @@ class ChangingFleet(ServingWorld):
         node._perform_effects()
 
     def _with_identity(self, node: SimNode, profile: Any) -> Any:
-        cas = UNSET if node.name in self.old_agents else node.keys.ca_ids
-        return replace(profile, certificate=node.keys.certificate, cas=cas)
+        return replace(profile, certificate=node.keys.certificate, cas=node.keys.ca_ids)
 
     def restart_coordinator(self) -> None:
         self.coordinator.kill()
@@ -122,19 +119,19 @@ def _without_lists(on_message: Any, message: Any, *arguments: Any) -> None:
 
 
 def test_a_secure_job_loses_no_update_during_a_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    world = ChangingFleet(tmp_path, monkeypatch, old_agents=("node-3",))
+    world = ChangingFleet(tmp_path, monkeypatch)
     world.start_job(spec(rounds=200, privacy={"secure_aggregation": True}))
 
     def run_two_rounds() -> None:
         rounds = len(world.status("a")["history"])
         world.wait_until(lambda: len(world.status("a")["history"]) >= rounds + 2)
 
+    late = world.nodes["node-3"]
+    late.core.on_message = partial(_without_lists, late.core.on_message)
     world.begin()
     world.wait_until(lambda: list(world.waiting()) == ["node-3"])
-    assert "upgrade it to 0.3.0" in world.waiting()["node-3"]
     run_two_rounds()
-    world.old_agents.clear()
-    world.announce(world.nodes["node-3"])
+    del late.core.on_message
     world.wait_until(lambda: not world.waiting())
     trusts_both = world.nodes["node-1"]
     trusts_both.core.on_message = partial(_without_lists, trusts_both.core.on_message)

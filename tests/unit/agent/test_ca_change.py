@@ -164,7 +164,7 @@ def test_the_new_ca_file_mends_a_damaged_copy_after_the_finish(node: Node):
     assert node.has_only_the_new_ca
 
 
-def test_an_upgrade_takes_back_the_certificate_that_an_older_agent_has_set_aside(node: Node):
+def test_a_start_takes_back_a_valid_certificate_that_was_set_aside(node: Node):
     node.move()
     node.finish()
     stored = Path(node.identity.certificate)

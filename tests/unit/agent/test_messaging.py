@@ -11,16 +11,9 @@ from fog_common.bus.base import Connected, Disconnected, Received
 from fog_common.errors import WireError
 from fog_common.wire import topics
 from fog_common.wire.control import messages
-from fog_common.wire.control.messages import (
-    ControlMessage,
-    Goodbye,
-    Heartbeat,
-    HeartbeatDelta,
-    Identify,
-    Presence,
-    Probe,
-)
-from support.agent_core import COORDINATOR, desired_state, effect_names, new_core
+from fog_common.wire.control.messages import ControlMessage, Goodbye, Heartbeat, Identify, Presence, Probe
+from fog_common.wire.protocol import PROTOCOL
+from support.agent_core import desired_job, desired_state, effect_names, new_core
 
 PRESENCE = topics.PRESENCE.format(fleet="main", node="pi-1")
 
@@ -54,15 +47,18 @@ def test_a_message_is_cut_into_parts_that_the_broker_takes():
     assert len(messaging.messages_for(ProbeLink(Probe(1, bytes(15_000))))) == 1
 
 
-@pytest.mark.parametrize(("source_count", "kind"), [(64, Heartbeat), (65, HeartbeatDelta)])
-def test_a_long_heartbeat_is_compressed_only_if_no_old_coordinator_would_accept_the_node(source_count, kind):
+def test_the_orders_of_a_coordinator_with_another_protocol_change_nothing_but_a_warning():
     core = new_core()
-    core.profile = replace(core.profile, sources={f"pump-{number}": "mqtt" for number in range(source_count)})
-    core.on_message(replace(desired_state(1), link="normal"), COORDINATOR, 2.0)
-    messaging = AgentMessaging("main", core)
-    long = SendControl(Heartbeat("pi-1", "n1", gauges={f"gauge {number:030}": 1.0 for number in range(900)}))
-    (first,), (second,) = messaging.messages_for(long), messaging.messages_for(long)
-    assert len(first.payload) > 32 * 1024 and isinstance(messages.decode(second.payload), kind)
+    messaging, topic = AgentMessaging("main", core), topics.from_coordinator("main", core.profile.site, "pi-1")
+
+    def receive(desired):
+        messaging.on_bus_event(2.0, Received(topic, messages.encode(desired)))
+
+    receive(desired_state(1, desired_job("a")))
+    receive(replace(desired_state(2), protocol=PROTOCOL - 1))
+    assert core.jobs["a"].desired and core.profile.warnings[0].endswith("upgrade the coordinator")
+    receive(desired_state(3, desired_job("a")))
+    assert not core.profile.warnings
 
 
 def test_the_last_will_is_an_offline_presence_with_the_current_nonce():

@@ -72,7 +72,7 @@ def test_a_data_set_is_reported_once_jobs_can_name_it():
     ("request_", "error"),
     [
         (replace(START, source="pmp"), "did you mean 'pump'"),
-        (replace(START, nodes=("old",)), "too old"),
+        (replace(START, nodes=("old",)), "under `sources`"),
         (replace(START, nodes=("pi-9",)), "no node pi-9"),
         (replace(START, sites=("roof",)), "no node fits"),
         (replace(START, labels={"line": "3"}), "no node fits"),

@@ -63,7 +63,7 @@ def silent_hall(source_count: int, job_count: int, seconds: float) -> Heartbeat:
 
 
 def test_the_long_heartbeat_of_a_node_with_many_sources_is_compressed():
-    writer, later = DeltaWriter(MAX_SOURCES), silent_hall(MAX_SOURCES, 2, 70.0)
+    writer, later = DeltaWriter(), silent_hall(MAX_SOURCES, 2, 70.0)
     keyframe = encode(writer.compress(silent_hall(MAX_SOURCES, 2, 60.0)))
     delta = delta_of(writer, later)
     assert len(keyframe) > 64 * 1024 and len(encode(delta)) < len(keyframe) / 10

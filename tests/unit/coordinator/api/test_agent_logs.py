@@ -73,15 +73,12 @@ def test_a_nodes_refusal_is_printable_and_audited():
     assert audited(world) == [("operator", "pi-1", "pi-1 does not show its log: no�[2J", 1)]
 
 
-def test_an_offline_node_and_an_old_agent_are_named_and_not_asked():
+def test_an_offline_node_is_named_and_not_asked():
     world = running_world()
     world.kill("pi-1")
     world.run(1.0)
     reply, queries = ask(world)
     assert (reply.body.absent, reply.body.offline, queries) == ("pi-1 is offline: its connection ended", True, [])
-    node = world.core.node_table.get("pi-1")
-    node.profile = replace(node.profile, version="0.2.0")
-    assert "sending its log needs 0.3.0 or later" in ask(world)[0].error
 
 
 def test_a_slow_answer_is_asked_for_less_and_less_often():
@@ -110,8 +107,8 @@ def test_a_sealed_fleet_seals_only_for_the_key_that_has_signed():
     assert agent_log(world.core, world.now, "ada", ada.verify_certificate(renewed), node, request).absent == ""
 
 
-@pytest.mark.parametrize("is_old_agent", [False, True])
-def test_a_workers_log_is_sealed_for_the_coordinator_unless_the_agent_is_old(is_old_agent: bool):
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_a_workers_log_counts_only_if_it_is_sealed_for_the_coordinator(is_sealed: bool):
     world = running_world()
     node_keys = give_certificates(world, CertificateAuthority.new("main"))
     job, node = world.core.job_table["digits"].job, world.core.node_table.get("pi-1")
@@ -119,7 +116,7 @@ def test_a_workers_log_is_sealed_for_the_coordinator_unless_the_agent_is_old(is_
     worker_log(*arguments)
     (query,) = queries_in(world.core.take_effects())
     chunk = LogChunk("pi-1", query.request_id, b"a line\n")
-    if not is_old_agent:
+    if is_sealed:
         chunk = replace(chunk, text=b"", sealed_text=seal_log_text(node_keys, query.reader, "digits", chunk))
     world.core.log_relay.on_chunk(chunk)
-    assert worker_log(*arguments).lines == ("a line",)
+    assert worker_log(*arguments).lines == ("a line",) * is_sealed

@@ -30,7 +30,6 @@ from fog_common.wire.control.messages import Announce, Heartbeat, Profile
 from fog_common.wire.data.data_stats import StatsRequest
 from fog_common.wire.data.examples import ExampleOrder
 from fog_common.wire.security.enrolment import Renewal, TrustUpdate
-from fog_common.wire.versions import VERSION
 from fog_coordinator.fleet.ca_change import FIRST_RETRY_S
 from fogctl.commands import enroll
 from foglearn.settings import Settings
@@ -82,7 +81,7 @@ def test_an_operator_who_has_moved_is_told_why_a_node_that_has_not_cannot_answer
     fleet.begin()
 
     def obstacles(cas: Any, has_operator_moved: bool) -> list[bool]:
-        profile = Profile(tier="edge", site="home", certificate=old, cas=cas, version=VERSION)
+        profile = Profile(tier="edge", site="home", certificate=old, cas=cas)
         fleet.core.on_announce(fleet.now, Announce("pi-1", "n1", profile))
         keys = fleet.ca.keyring("ada", "operator", new=has_operator_moved)
         texts = (
@@ -132,12 +131,12 @@ def test_a_step_is_repeated_ever_more_rarely_and_then_reported():
     assert "does not store" in fleet.waiting()["pi-1"]
 
 
-def test_an_old_agent_keeps_getting_certificates_of_the_old_ca():
+def test_a_node_that_does_not_move_keeps_getting_certificates_of_the_old_ca():
     fleet = Changing()
     old = fleet.ca.issue("pi-1", expires_at=START_TIME + 200 * DAY)
     fleet.begin()
     assert not fleet.hear("pi-1", old)
-    assert "upgrade it to 0.3.0" in fleet.waiting()["pi-1"]
+    assert "pi-1" in fleet.waiting()
     fleet.now += 100 * DAY
     (renewal,) = fleet.hear("pi-1", old)
     assert fleet.operator.verify_certificate(renewal.certificate).ca == fleet.ca.old.id

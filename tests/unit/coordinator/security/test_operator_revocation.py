@@ -23,6 +23,7 @@ from fog_common.wire.api.requests import (
     SubmitJob,
 )
 from fog_common.wire.control.messages import Announce, Desired, Heartbeat, Profile
+from fog_common.wire.protocol import PROTOCOL
 from fog_coordinator.api.operator_commands import MAX_FORCED_NAMES
 from fog_coordinator.state.effects import JournalRecord
 from support.enrolling import START_TIME, EnrolmentHarness
@@ -181,11 +182,11 @@ def test_a_node_gets_the_signed_list_until_it_confirms_it(harness):
     assert lists_in(harness.take_messages()) == [UNSET]
 
 
-def test_agents_that_keep_no_list_are_named_and_sent_none(harness):
-    for name, version in {"pi-1": "0.2.0", "pi-2": "0.3.0"}.items():
+def test_nodes_of_another_protocol_are_named_and_sent_none(harness):
+    for name, protocol in {"pi-1": PROTOCOL - 1, "pi-2": PROTOCOL}.items():
         certificate = keyring(harness.authority, name, "node").certificate
-        profile = Profile(tier="edge", site="home", certificate=certificate, version=version)
-        harness.core.on_announce(harness.now, Announce(name, "n1", profile))
+        profile = Profile(tier="edge", site="home", certificate=certificate)
+        harness.core.on_announce(harness.now, Announce(name, "n1", profile, protocol=protocol))
         harness.core.on_heartbeat(harness.now, Heartbeat(name, "n1", uptime_s=1.0))
     assert harness.ask(REVOKE_BEN).body.old_agents == ("pi-1",)
     sent = [effect for effect in harness.effects if isinstance(getattr(effect, "message", 0), Desired)]

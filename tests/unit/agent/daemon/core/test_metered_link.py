@@ -96,13 +96,6 @@ def test_a_metered_node_sends_heartbeats_at_the_normal_rate_while_training():
     assert len(sent) > 15 and all(isinstance(each, Heartbeat) and not each.slow_interval for each in sent)
 
 
-def test_an_old_coordinator_gets_full_heartbeats_at_its_pace_and_a_warning():
-    core = assign(new_core(metered=True), 2.0, link=UNSET)
-    sent = heartbeats(core, 100.0)
-    assert len(sent) > 15 and all(isinstance(each, Heartbeat) and not each.slow_interval for each in sent)
-    assert not core.sends_deltas and "upgrade the coordinator" in core.profile.warnings[0]
-
-
 def test_a_metered_node_does_not_probe_and_learns_its_rate_from_transfers():
     core = new_core(metered=True, probe_bytes=65_536, chunk_bytes=65_536)
     core.on_message(Presence("pi-1", "n1", online=True), "pi-1", 1.1)

@@ -9,7 +9,16 @@ import pytest
 from fog_agent.daemon.core import AgentCore, NodeSample
 from fog_agent.daemon.effects import Log, ProbeLink, SendControl
 from fog_agent.daemon.heartbeat_timing import COALESCE_S, PRESENCE_REFRESH_S
-from fog_common.wire.control.messages import Announce, Heartbeat, Identify, Presence, Probe, WorkerState, encode
+from fog_common.wire.control.messages import (
+    Announce,
+    Heartbeat,
+    HeartbeatDelta,
+    Identify,
+    Presence,
+    Probe,
+    WorkerState,
+    encode,
+)
 from support.agent_core import (
     COORDINATOR,
     PROFILE,
@@ -48,17 +57,17 @@ def test_reconnecting_nodes_spread_their_announcements_over_time():
 def test_heartbeats_go_on_with_jitter_and_carry_what_was_measured():
     core = new_core(heartbeat_s=5.0)
     core.on_sample(NodeSample({"cpu_ratio": 0.5}, {"sent_bytes": 10.0}, {"modelled": 3.0}))
-    beats, now = [], 1.0
+    beats, reports, now = [], [], 1.0
     for _ in range(20):
         now = core.next_timer()
         core.on_timer(now)
-        if any(
-            isinstance(effect, SendControl) and isinstance(effect.message, Heartbeat) for effect in core.take_effects()
-        ):
+        sent = [effect.message for effect in core.take_effects() if isinstance(effect, SendControl)]
+        if any(isinstance(message, Heartbeat | HeartbeatDelta) for message in sent):
             beats.append(now)
+        reports += [message for message in sent if isinstance(message, Heartbeat)]
     gaps = [after - before for before, after in pairwise(beats)]
     assert all(4.5 <= gap <= 5.5 for gap in gaps) and len(set(gaps)) > 1
-    message = next_heartbeat(core, now)
+    message = reports[-1]
     assert (
         message.gauges["cpu_ratio"] == 0.5
         and message.energy_j == {"modelled": 3.0}
