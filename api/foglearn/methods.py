@@ -112,48 +112,6 @@ __all__ = [
     "Workload",
 ]
 
-# Aliases for code that uses the names of release 0.2.0. They stay in `__all__`, so that `import *` gives them too.
-Carrying = InlineTensorMessage
-Cast = Broadcast
-Close = CloseRound
-Demands = Requirements
-Failed = OpFailed
-Headline = PrimaryMetric
-Idle = IneffectiveKeys
-Ledger = RoundLog
-Measure = ReportMetric
-Numbers = Metrics
-RATING = EVALUATION_METRICS
-Ran = OpCompleted
-Rewind = RollBack
-Rewound = Restored
-Run = RunOp
-Save = SaveCheckpoint
-WakeAt = SetTimer
-Woke = TimerFired
-Work = Workload
-__all__ += [
-    "RATING",
-    "Carrying",
-    "Cast",
-    "Close",
-    "Demands",
-    "Failed",
-    "Headline",
-    "Idle",
-    "Ledger",
-    "Measure",
-    "Numbers",
-    "Ran",
-    "Rewind",
-    "Rewound",
-    "Run",
-    "Save",
-    "WakeAt",
-    "Woke",
-    "Work",
-]
-
 _LAZY_IMPORTS: Final = {
     "Arrays": "fog_learning.core.arrays",
     "Weights": "fog_learning.core.torch_weights",

@@ -105,7 +105,7 @@ def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outco
         commands = []
         for name in names:
             Path(folder, f"{name}.json").write_text(json.dumps(spec_of(name)))  # JSON is YAML
-            subcommand = ["demo", "--job", f"{name}.json", "--agents"] if live else ["sim", f"{name}.json", "--nodes"]
+            subcommand = ["demo", "--job", f"{name}.json", "--nodes"] if live else ["sim", f"{name}.json", "--nodes"]
             links = ["--links", "links.json"] if name in TIMING_DEPENDENT_JOBS and not live else []
             commands.append([*subcommand, str(node_count_of(name)), *links, "--out", name])
         driver = [sys.executable, "-S", "-P", str(DRIVER), project["project"]["scripts"]["fogctl"]]

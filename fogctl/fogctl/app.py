@@ -67,7 +67,7 @@ SECTIONS: Final = {
     ),
 }
 """The commands under their headings in `fogctl --help`."""
-TABLE: Final = CommandTable(SECTIONS, aliases={"models": "architectures"})
+TABLE: Final = CommandTable(SECTIONS)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

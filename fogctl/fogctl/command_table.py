@@ -34,11 +34,10 @@ class Command(NamedTuple):
 
 
 class CommandTable:
-    """The commands under their headings. `aliases` are other spellings, which work but are not shown."""
+    """The commands under their headings."""
 
-    def __init__(self, sections: Mapping[str, Sequence[Command]], aliases: Mapping[str, str]) -> None:
+    def __init__(self, sections: Mapping[str, Sequence[Command]]) -> None:
         self._sections = sections
-        self.aliases = aliases
         self.commands = {command.name: command for section in sections.values() for command in section}
 
     def overview(self) -> str:

@@ -1,7 +1,4 @@
-"""Writes the `--help` of fogctl's commands and groups, as plain text of at most 80 columns.
-
-An option's first long name is its spelling. Further long names are aliases, which work but are not shown.
-"""
+"""Writes the `--help` of fogctl's commands and groups, as plain text of at most 80 columns."""
 
 from __future__ import annotations
 
@@ -36,16 +33,9 @@ RARE_OPTIONS: Final = {
 """For the commands with many options, those that follow the everyday ones under "More options"."""
 
 
-def shown_names(option: Any) -> list[str]:
-    """Return the names of an option without its aliases, such as `--follow` and `-f`."""
-    short_names = [name for name in option.opts if not name.startswith("--")]
-    long_names = [name for name in option.opts if name.startswith("--")]
-    return [*long_names[:1], *short_names, *option.secondary_opts]
-
-
 def command_help(command: Any, context: Any) -> str:
     """Return the help of a command: its arguments, its everyday options, and then the other options."""
-    parameters = [parameter for parameter in command.get_params(context) if not parameter.hidden]
+    parameters = command.get_params(context)
     arguments = [parameter for parameter in parameters if parameter.param_type_name == "argument"]
     rare_options = RARE_OPTIONS.get(context.command_path.partition(" ")[2], "").split()
     sections: dict[str, list[tuple[str, str]]] = {
@@ -65,7 +55,7 @@ def command_help(command: Any, context: Any) -> str:
 
 def group_help(group: Any, context: Any) -> str:
     """Return the help of a group such as `fogctl job`, with the first paragraph of each command's."""
-    rows = [(name, _paragraphs(command.help)[0]) for name, command in group.commands.items() if not command.hidden]
+    rows = [(name, _paragraphs(command.help)[0]) for name, command in group.commands.items()]
     page = _page(f"{context.command_path} COMMAND [ARGS]...", group, {"Commands": rows})
     return f"{page}\n\n`{context.command_path} COMMAND --help` shows a command's options."
 
@@ -76,7 +66,7 @@ def _argument_term(argument: Any) -> str:
 
 
 def _option_term(option: Any) -> str:
-    names = ", ".join(shown_names(option))
+    names = ", ".join([*option.opts, *option.secondary_opts])
     return names if option.is_flag else f"{names} {option.metavar or _placeholder(option)}"
 
 

@@ -1,4 +1,4 @@
-"""The class of fogctl's commands that have no subcommands: their help and their completion."""
+"""The class of fogctl's commands that have no subcommands, which writes their help."""
 
 from __future__ import annotations
 
@@ -13,7 +13,3 @@ class LeafCommand(LightCommand):
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         formatter.write(help_pages.command_help(self, ctx))
-
-    def shell_complete(self, ctx: Any, incomplete: str) -> list[Any]:
-        aliases = {name for option in self.params for name in {*option.opts} - {*help_pages.shown_names(option)}}
-        return [item for item in super().shell_complete(ctx, incomplete) if item.value not in aliases]

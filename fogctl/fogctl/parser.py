@@ -17,7 +17,7 @@ from fog_common.compat.version import version
 from fogctl import help_pages
 from fogctl.command_table import DESCRIPTION, EXIT_CODES, Command, CommandTable
 
-_CATALOGUES: Final = ("methods", "architectures", "models")
+_CATALOGUES: Final = ("methods", "architectures")
 """The groups that list their entries if no subcommand is given."""
 _MEANT_BY: Final = {
     "delete": "rm",
@@ -70,7 +70,7 @@ class _Group(TyperGroup):
         raise UsageError(f"{ctx.command_path} has no command {word!r}; {advice}")
 
     def _suggestions(self, word: str) -> list[str]:
-        names = [name for name, command in self.commands.items() if not command.hidden]
+        names = list(self.commands)
         return [_MEANT_BY[word]] if _MEANT_BY.get(word) in names else _similar(word, names)
 
 
@@ -104,8 +104,6 @@ class _Program(_Group):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         builders = {name: partial(_parser_of, entry) for name, entry in self.table.commands.items()}
-        for alias, name in self.table.aliases.items():
-            builders[alias] = partial(_parser_of, self.table.commands[name], hidden=True)
         self.commands = _LazyCommands(builders)  # type: ignore[assignment]
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
@@ -130,7 +128,7 @@ class _Program(_Group):
             for group, entry in self.table.commands.items()
             if entry.target.endswith(":app")
             for name in dict.fromkeys((word, meant))
-            if name in parsers[group].commands and not parsers[group].commands[name].hidden
+            if name in parsers[group].commands
         ]
         return subcommands[:MAX_SUGGESTIONS] or _similar(word, list(self.table.commands))
 
@@ -142,7 +140,7 @@ def _find(target: str) -> tuple[Any, Any]:
     return module, getattr(module, name)
 
 
-def _parser_of(entry: Command, hidden: bool = False) -> Any:
+def _parser_of(entry: Command) -> Any:
     from fogctl.session import command
 
     module, target = _find(entry.target)
@@ -157,7 +155,7 @@ def _parser_of(entry: Command, hidden: bool = False) -> Any:
     for subcommand in entry.more_subcommands:
         name = subcommand.partition(":")[2]
         builders[name] = partial(_parser_of, Command(name, subcommand, summary=""))
-    group = _Group(name=entry.name, help=target.info.help, no_args_is_help=True, hidden=hidden)
+    group = _Group(name=entry.name, help=target.info.help, no_args_is_help=True)
     group.commands = _LazyCommands(builders)  # type: ignore[assignment]
     group.default_command = entry.default
     return group

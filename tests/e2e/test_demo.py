@@ -77,7 +77,7 @@ def test_the_default_demo_prints_every_json_field_that_users_parse(commands: Com
 @pytest.mark.slow
 def test_the_demo_on_the_embedded_broker_shows_its_rounds_and_a_table(commands: CommandRunner):
     (commands.home / "short.yaml").write_text(SHORT)
-    completed = commands.run("fogctl demo --broker embedded --agents 2 --job short.yaml --details")
+    completed = commands.run("fogctl demo --broker embedded --nodes 2 --job short.yaml --details")
     assert completed.returncode == 0, completed.stderr
     assert completed.stderr.startswith("broker embedded on 127.0.0.1:")
     assert [f"round {number}/3" in completed.stdout for number in (1, 2, 3)] == [True, True, True]
@@ -104,7 +104,7 @@ def test_the_demo_runs_among_files_named_like_its_modules_and_in_a_deep_folder(c
     deep = commands.home / "tmp" / ("x" * 95)
     deep.mkdir()
     commands.environment["TMPDIR"] = str(deep)
-    assert commands.json("fogctl demo --agents 1 --job short.yaml")[1]["rounds"] == 3
+    assert commands.json("fogctl demo --nodes 1 --job short.yaml")[1]["rounds"] == 3
     assert commands.leftover_processes() == []
 
 
@@ -115,7 +115,7 @@ def test_the_demo_shows_the_text_of_an_error_that_its_agents_withhold(commands: 
     (tmp_path / "job.yaml").write_text(
         "name: mine\nmethod: {name: fedavg}\nlearner: {import: 'mine:learner'}\nevaluation: {where: none}\n"
     )
-    completed = commands.run(f"fogctl demo --agents 1 --job {tmp_path}/job.yaml")
+    completed = commands.run(f"fogctl demo --nodes 1 --job {tmp_path}/job.yaml")
     assert completed.returncode == 2
     assert "ValueError: too wide" in completed.stderr
     assert "fog-agent check" not in completed.stderr.splitlines()[-1]
@@ -139,7 +139,7 @@ def test_the_default_demo_reaches_its_accuracy_with_other_seeds(commands: Comman
 
 @pytest.mark.slow
 def test_sixteen_agents_start_and_finish(commands: CommandRunner):
-    code, data = commands.json("fogctl demo --agents 16")
+    code, data = commands.json("fogctl demo --nodes 16")
     assert code == 0
     assert (data["rounds"], data["nodes"]) == (30, 16)
     assert data["accuracy"] >= 0.9
@@ -149,7 +149,7 @@ def test_sixteen_agents_start_and_finish(commands: CommandRunner):
 def start_endless_demo(commands: CommandRunner) -> subprocess.Popen[str]:
     """A demo that never ends by itself, in its second round, with all of its processes."""
     (commands.home / "endless.yaml").write_text(ENDLESS)
-    demo = commands.start("fogctl demo --agents 2 --job endless.yaml", stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    demo = commands.start("fogctl demo --nodes 2 --job endless.yaml", stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert demo.stdout is not None and demo.stderr is not None
     guard = threading.Timer(TIMEOUT_S, demo.kill)
     guard.start()

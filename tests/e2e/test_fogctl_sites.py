@@ -29,7 +29,7 @@ def command(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, An
 
 @pytest.mark.slow
 def test_the_demo_with_sites_counts_bytes_by_plane_and_broker(capsys: pytest.CaptureFixture[str]) -> None:
-    data = command(capsys, "demo", "--agents", "4", "--sites", "2")
+    data = command(capsys, "demo", "--nodes", "4", "--sites", "2")
     assert data["accuracy"] > 0.8
     broker_bytes = data["broker_bytes"]
     assert set(broker_bytes) == {"cloud", "site-1", "site-2"}

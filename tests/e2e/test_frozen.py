@@ -31,7 +31,7 @@ def test_a_server_without_torch_adds_the_frozen_base_from_its_file_to_the_result
 ):
     first = tmp_path / "first.safetensors"
     (tmp_path / "job.yaml").write_text(json.dumps({**JOB, "model": {"import": MODULE}}))
-    assert run(["models", "init", str(tmp_path / "job.yaml"), str(first), "--allow-model", MODULE]) == 0
+    assert run(["architectures", "init", str(tmp_path / "job.yaml"), str(first), "--allow-model", MODULE]) == 0
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with (

@@ -64,7 +64,7 @@ def test_a_served_learner_answers_as_its_module(tmp_path: Path):
                 assert completed.returncode == 0, completed.stderr
                 return str(completed.stdout)
 
-            fogctl("model pull reviews --project")
+            fogctl("model pull reviews --with-project")
             fogctl("model export reviews --precision float32")
             url = re.findall(r"agent-1 +answering +reviews:1 +(\S+)", fogctl("serve reviews --on node=agent-1"))[0]
             inferred = json.loads(

@@ -60,7 +60,7 @@ def test_a_server_without_torch_and_a_warm_spawned_trainer_match_the_simulation(
 ):
     custom, first = {**JOB, "name": "own", "model": {"import": CUSTOM_MODEL}}, str(tmp_path / "first.safetensors")
     (tmp_path / "own.yaml").write_text(json.dumps(custom))
-    assert run(["models", "init", str(tmp_path / "own.yaml"), first, "--allow-model", CUSTOM_MODEL]) == 0
+    assert run(["architectures", "init", str(tmp_path / "own.yaml"), first, "--allow-model", CUSTOM_MODEL]) == 0
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with (

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 def test_a_node_that_never_trained_adapts_the_result_and_gets_a_model(tmp_path: Path):
     with CommandRunner(tmp_path) as commands:
         code, _ = commands.json(
-            f"fogctl demo --job {ROOT / 'examples/personal.yaml'} --agents 3 --set train.rounds=5 --out ."
+            f"fogctl demo --job {ROOT / 'examples/personal.yaml'} --nodes 3 --set train.rounds=5 --out ."
         )
     assert code == 0
     newcomer, *trained = json.loads((tmp_path / "personal.json").read_text())["status"]["slots"]

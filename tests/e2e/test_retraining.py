@@ -314,7 +314,7 @@ def test_training_pauses_for_slow_requests_and_goes_on(fleet):
 
 @slow
 def test_the_loop_demo_detects_drift_and_recovers_its_accuracy(capsys):
-    data = fogctl(capsys, "loop", "demo", "--agents", 2)
+    data = fogctl(capsys, "loop", "demo", "--nodes", 2)
     assert data["windows_to_alarm"] <= 5 and data["before"]["shifted"] < 0.8 and data["after"]["shifted"] >= 0.9
 
 

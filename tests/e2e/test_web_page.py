@@ -407,9 +407,7 @@ def test_the_page_shows_the_age_of_its_data_until_a_killed_coordinator_is_back(v
 
 
 @slow
-@pytest.mark.parametrize(
-    "words", [("sim", "--nodes", 20), ("demo", "--agents", 2, "--job")], ids=lambda words: words[0]
-)
+@pytest.mark.parametrize("words", [("sim", "--nodes", 20), ("demo", "--nodes", 2, "--job")], ids=lambda words: words[0])
 def test_a_simulation_and_the_demo_open_the_page(browser, tmp_path, words):
     (file := tmp_path / "job.yaml").write_text(JOB + "train: {rounds: 2}\n")
     with started(*words, file, "--ui") as run:

@@ -261,11 +261,11 @@ print(SiteCheck(config).sources(problems), problems)
 
 
 def test_the_demo_trains_over_the_embedded_broker(operator):
-    assert operator.fogctl("demo --broker embedded --agents 1 --set train.rounds=3", "demo")["accuracy"] > 0.5
+    assert operator.fogctl("demo --broker embedded --nodes 1 --set train.rounds=3", "demo")["accuracy"] > 0.5
 
 
 def test_the_demo_of_a_loop_retrains_a_served_model(operator):
-    found = operator.fogctl("loop demo --agents 2", "demo")
+    found = operator.fogctl("loop demo --nodes 2", "demo")
     assert found["after"]["shifted"] > found["before"]["shifted"]
 
 

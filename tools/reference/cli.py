@@ -17,7 +17,6 @@ import typer
 from fog_agent.app import _build_parser
 from fog_coordinator.shell.app import app as coordinator
 from fogctl.app import app as fogctl
-from fogctl.help_pages import shown_names
 from tools.reference import markdown
 
 INTRODUCTION: Final = """# Command line
@@ -107,7 +106,7 @@ def _describe_option(option: Any) -> Parameter:
     ]
     if option.default and not option.required and "default" not in help_text.lower():
         notes.append(f"Default: `{getattr(option.default, 'value', option.default)}`.")
-    return Parameter(", ".join(shown_names(option)) + value, " ".join(notes))
+    return Parameter(", ".join([*option.opts, *option.secondary_opts]) + value, " ".join(notes))
 
 
 def _argparse_commands(name: str, parser: argparse.ArgumentParser) -> Iterator[Command]:

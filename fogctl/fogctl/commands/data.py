@@ -60,7 +60,6 @@ def stats(
         float,
         typer.Option(
             "--at-most",
-            "--wait",
             metavar="SECONDS",
             help="Time that a node gets to read its files, in each of the two rounds.",
         ),
@@ -92,7 +91,6 @@ command(app, "record")(recordings.record)
 command(app, "recordings")(recordings.list_recordings)
 command(app, "stop")(recordings.stop)
 command(app, "rm")(recordings.delete)
-command(app, "delete", hidden=True)(recordings.delete)
 
 
 def _parse_format_option(text: str) -> tuple[str, Any]:

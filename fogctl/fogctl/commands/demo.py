@@ -81,7 +81,6 @@ def demo(
         int | None,
         typer.Option(
             "--nodes",
-            "--agents",
             min=1,
             max=64,
             help="Number of nodes with data (default: as many as the job names, otherwise 4).",

@@ -39,7 +39,6 @@ def drift(
         list[str] | None,
         typer.Option(
             "--node",
-            "--on",
             metavar="NODE",
             help="Only this node. Repeat it, or use commas, for several. Without it, --accept and --forget apply to "
             "the nodes that report changed inputs, but not to a black or frozen camera or a stuck sensor.",
@@ -76,10 +75,10 @@ def drift(
 
 
 def _parse_nodes(selectors: Sequence[str]) -> list[str]:
-    """Return the names in selectors such as 'pi-1,pi-2' or 'node=pi-1'."""
+    """Return the names in selectors such as 'pi-1,pi-2'."""
     nodes = []
     for text in selectors:
-        names = text.removeprefix("node=").split(",")
+        names = text.split(",")
         if any(not name or "=" in name for name in names):
             raise ConfigError(f"--node: expected names of nodes, such as pi-1,pi-2, got {text!r}")
         nodes += names

@@ -84,7 +84,7 @@ def stop(
 @command(app, "demo", connects=False)
 def demo(
     session: Session,
-    agents: Annotated[int, typer.Option("--nodes", "--agents", min=1, max=16, help="Number of nodes that serve.")] = 4,
+    agents: Annotated[int, typer.Option("--nodes", min=1, max=16, help="Number of nodes that serve.")] = 4,
     seed: Annotated[
         int, typer.Option("--seed", min=0, max=2**31 - 1, help="Seed of the training and of the requests.")
     ] = 0,

@@ -52,7 +52,6 @@ def show(
         {
             "name": role.name,
             "bound": role.bound,
-            "where": _LEGACY_WHERE_BY_BOUND[role.bound],
             "stateful": role.stateful,  # whether its checkpoints are replicated to another node
             "talks_to": list(role.talks_to),
         }
@@ -98,12 +97,6 @@ def show(
     session.out.result(data, lines)
 
 
-_LEGACY_WHERE_BY_BOUND = {"slot": "data", "free": "cloud", "tree": "layer"}
-"""Maps a role's `bound`, which says on which nodes it runs, to the older JSON field `where` that programs still read.
-
-A "slot" role runs on each node with data, a "free" one on nodes that the coordinator chooses, and a "tree" one on each
-inner node of the aggregation tree.
-"""
 _TRAINING_PLACEMENT_TEXTS = {
     "slot": "on every node with data",
     "free": "where placement puts it",

@@ -108,7 +108,6 @@ def predict(
         str | None,
         typer.Option(
             "--for",
-            "--duration",
             metavar="TIME",
             help="For a video or a camera: stop after so much of it, such as 90s or 10m, not at Ctrl-C.",
         ),

@@ -74,9 +74,7 @@ def pull(
     ] = "",
     project: Annotated[
         bool,
-        typer.Option(
-            "--with-project", "--project", help="Also download the project folder with which a Learner was trained."
-        ),
+        typer.Option("--with-project", help="Also download the project folder with which a Learner was trained."),
     ] = False,
 ) -> None:
     """Download a version: the .safetensors file for `fogctl predict`, its ONNX export, or a module's source."""

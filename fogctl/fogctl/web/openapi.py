@@ -19,51 +19,6 @@ from fogctl.web.operations import API_PREFIX, OPERATIONS, Operation
 
 Json = dict[str, Any]
 _BINARY_CONTENT: Final[Json] = {"application/octet-stream": {}}
-_SCHEMA_NAMES: Final = {
-    "AdaptedEvaluation": "AdaptedRating",
-    "BytesByUse": "ByteParts",
-    "ClassInfo": "ClassShown",
-    "ControlRollout": "SteerRollout",
-    "CutPoint": "Border",
-    "DatasetContents": "Contents",
-    "DeviceInfo": "DeviceShown",
-    "FleetOverview": "Top",
-    "JobStateReply": "JobNow",
-    "JobSubmitted": "Submitted",
-    "MeasuredStepCosts": "Measured",
-    "MetricInfo": "Figure",
-    "ModelPushed": "Pushed",
-    "ModelSplitInfo": "CutShown",
-    "NodeAllowList": "Circle",
-    "NodeDrained": "Drained",
-    "NodeEvaluations": "NodeRatings",
-    "NodeUpdated": "NodeSet",
-    "OverviewJob": "TopJob",
-    "OverviewNode": "TopNode",
-    "PairMatrixInfo": "PairsShown",
-    "PeerModelInfo": "PeerModelShown",
-    "PersonalisedModelInfo": "OwnModelShown",
-    "PlanInfo": "PlanShown",
-    "PrivacyLedgerState": "LedgerState",
-    "ReadRevocationList": "ReadRevoked",
-    "RoundInfo": "RoundShown",
-    "RowMoveRefusal": "RowsStay",
-    "RowMovementReport": "RowsMoved",
-    "RowNodeProfile": "RowPlace",
-    "SealedEnvelope": "SealedParcel",
-    "ServingInfo": "ServingShown",
-    "ServingNodeInfo": "ServerShown",
-    "SharingNode": "Sharer",
-    "SlotInfo": "SlotShown",
-    "SourceInfo": "SourceShown",
-    "StatsRequest": "StatsAsk",
-    "StepTimePart": "PlanPart",
-    "TaskInfo": "TaskShown",
-    "TransferInfo": "TransferShown",
-    "WaitInfo": "WaitShown",
-    "WorkerInfo": "WorkerShown",
-}
-"""Maps a class to its name in the document, where the two differ. Generated clients depend on these names."""
 
 
 class ApiError(msgspec.Struct):
@@ -83,14 +38,11 @@ def openapi_document() -> Json:
     )
     struct_types = list(dict.fromkeys((ApiError, *used_types)))
     generated = msgspec.json.schema_components(struct_types, ref_template="#/components/schemas/{name}")
-    # The round trip through JSON applies the two rewrites to every nested object.
-    references, by_class_name = json.loads(
-        json.dumps(generated), object_hook=lambda schema: _with_schema_names(_with_ecma_pattern(schema))
-    )
+    # The round trip through JSON applies the rewrite to every nested object.
+    references, components = json.loads(json.dumps(generated), object_hook=_with_ecma_pattern)
     schemas = dict(zip(struct_types, references, strict=True))
-    components = {_SCHEMA_NAMES.get(name, name): schema for name, schema in by_class_name.items()}
     # These two fields are dictionaries of metrics. In JSON, their entries are moved up into the enclosing object.
-    for name, field in (("RoundShown", "numbers"), ("TopJob", "recent")):
+    for name, field in (("RoundInfo", "numbers"), ("OverviewJob", "recent")):
         schema = components[name]
         schema["additionalProperties"] = schema["properties"].pop(field)["additionalProperties"]
         schema["required"] = [key for key in schema["required"] if key != field]
@@ -181,13 +133,4 @@ def _with_ecma_pattern(schema: Json) -> Json:
     """Rewrite a Python regular expression for JSON Schema, which uses the ECMAScript dialect."""
     if isinstance(schema.get("pattern"), str):
         return schema | {"pattern": schema["pattern"].replace(r"\Z", "$")}
-    return schema
-
-
-def _with_schema_names(schema: Json) -> Json:
-    """Replace a class's name in the title of a schema, or in a reference to it, with its name in the document."""
-    for key in ("title", "$ref"):
-        if isinstance(schema.get(key), str):
-            prefix, slash, name = schema[key].rpartition("/")
-            schema[key] = prefix + slash + _SCHEMA_NAMES.get(name, name)
     return schema

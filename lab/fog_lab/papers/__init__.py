@@ -244,7 +244,6 @@ EXPERIMENTS: Final[dict[str, Experiment]] = {
             "requests that UAVs serve, by how they learn together",
             "Chen et al. 2021",
             "marl.uav",
-            alias="uav",
             has_animations=True,
         ),
         Experiment("marl-agents", "2 to 6 UAVs: one agent for all, or one each", "Chen et al. 2021", "marl.agents"),
@@ -279,11 +278,9 @@ def data_paths(env: Mapping[str, str]) -> list[Path]:
 
 
 def find_experiment(name: str) -> Experiment:
-    """Return the experiment with this name or alias. Raise ConfigError (exit code 2) if there is none."""
+    """Return the experiment with this name. Raise ConfigError (exit code 2) if there is none."""
     from fog_common.config import unknown_name_message
 
-    by_alias = {experiment.alias: experiment for experiment in EXPERIMENTS.values() if experiment.alias}
-    by_name = by_alias | EXPERIMENTS
-    if name not in by_name:
+    if name not in EXPERIMENTS:
         raise ConfigError(f"{name!r}: {unknown_name_message(name, list(EXPERIMENTS), 'experiment')}")
-    return by_name[name]
+    return EXPERIMENTS[name]

@@ -37,10 +37,10 @@ class ExperimentSettings(Struct, frozen=True, kw_only=True):
     """
     seeds: int | None = None
     """The number of repetitions, or None for the experiment's default."""
-    log: Callable[[str], None] = field(default=lambda text: None, name="say")
+    log: Callable[[str], None] = lambda text: None
     """Receives a line that tells the user about the current step."""
     env: Mapping[str, str] = field(default_factory=lambda: os.environ)
-    run_live: Callable[[dict[str, Any], int, int], dict[str, Any]] | None = field(default=None, name="live")
+    run_live: Callable[[dict[str, Any], int, int], dict[str, Any]] | None = None
     """Runs a job on real processes of this machine and returns its final status. None means that nothing runs live. Its
     arguments are the job, the number of agents, and the number of sites (local networks) with their own MQTT broker.
     """
@@ -98,7 +98,7 @@ class TableRow(Struct, frozen=True, kw_only=True):
     std: float | None = None
     unit: str = ""
     note: str = ""
-    extra_json: dict[str, Any] = field(default={}, name="more")
+    extra_json: dict[str, Any] = {}
     """Additional keys for this row in the JSON report."""
 
     def as_json(self) -> dict[str, Any]:
@@ -192,12 +192,10 @@ class Experiment(Struct, frozen=True):
     module: str
     data: tuple[tuple[str, ...], ...] = ()
     """Groups of data sets; the experiment needs the files of one set of each group."""
-    has_live_run: bool = field(default=False, name="live")
+    has_live_run: bool = False
     """Whether a part of the experiment can also run on real processes. See `ExperimentSettings.run_live`."""
-    alias: str = field(default="", name="short")
-    """Another name by which the experiment can be run."""
-    has_animations: bool = field(default=False, name="animated")
-    always_writes_plots: bool = field(default=False, name="pictures")
+    has_animations: bool = False
+    always_writes_plots: bool = False
     """Whether the pictures are the main result, and so are written even if the user names no folder."""
 
     def check_settings(self, settings: ExperimentSettings) -> None:

@@ -516,8 +516,6 @@ def test_screens_match_their_recordings(
 
 def commands(group: Any) -> Iterator[str]:
     for name, command in group.commands.items():
-        if command.hidden:
-            continue
         yield from (f"{name} {inner}" for inner in commands(command)) if hasattr(command, "commands") else (name,)
 
 

@@ -65,10 +65,10 @@ def test_a_bad_job_is_refused_before_connecting(
         (["job", "list", "--fleet", "My Fleet"], "--fleet 'My Fleet' is not allowed"),
         (["job", "list", "--config", "/nowhere/fogctl.yaml"], "/nowhere/fogctl.yaml: cannot read: No such file"),
         (["job", "list", "--password-file", "/nowhere/secret"], "password file /nowhere/secret: cannot read"),
-        (["models", "show", "mpl"], "model.name"),
-        (["models", "show", "mlp", "--input", "28by28"], "--input '28by28' is not a shape"),
-        (["models", "show", "lenet5", "--input", "1x2x2"], "model lenet5, block c"),
-        (["models", "show", "mlp", "--set", "hidden=[0]"], "model.hidden"),
+        (["architectures", "show", "mpl"], "model.name"),
+        (["architectures", "show", "mlp", "--input", "28by28"], "--input '28by28' is not a shape"),
+        (["architectures", "show", "lenet5", "--input", "1x2x2"], "model lenet5, block c"),
+        (["architectures", "show", "mlp", "--set", "hidden=[0]"], "model.hidden"),
         (["methods", "show", "fedavgg"], "'fedavgg': unknown method, did you mean 'fedavg'?"),
         (["broker", "init", "--listen", "1.2.3", "--out", "/nowhere/x"], "'1.2.3' is not an address to listen on"),
     ],
@@ -95,7 +95,7 @@ def test_no_broker_is_exit_3(capsys: pytest.CaptureFixture[str], closed_port: in
 
 
 def test_methods_and_models_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
-    for noun, one in (("methods", "fedavg"), ("models", "lenet5")):
+    for noun, one in (("methods", "fedavg"), ("architectures", "lenet5")):
         code, out, _ = run(capsys, noun)
         assert code == 0
         assert one in out
@@ -113,12 +113,12 @@ def test_a_method_shows_its_keys_with_ranges(capsys: pytest.CaptureFixture[str])
 
 def test_a_model_shows_what_its_blocks_cost(capsys: pytest.CaptureFixture[str]) -> None:
     _, out, _ = run(
-        capsys, "models", "show", "mlp", "--input", "64", "--classes", "10", "--set", "hidden=[32]", "--json"
+        capsys, "architectures", "show", "mlp", "--input", "64", "--classes", "10", "--set", "hidden=[32]", "--json"
     )
     data = data_of(out)
     assert data["parameters"] == 64 * 32 + 32 + 32 * 10 + 10
     assert [block["activation_bytes"] for block in data["blocks"]] == [32 * 4, 10 * 4]
-    code, out, _ = run(capsys, "models", "show", "mlp", "--input", "1x28x28")
+    code, out, _ = run(capsys, "architectures", "show", "mlp", "--input", "1x28x28")
     assert code == 0
     assert "fc1" in out
     assert "total" in out
@@ -141,14 +141,14 @@ def test_a_demo_that_cannot_provide_the_selected_nodes_is_refused_at_once(
 ) -> None:
     path = tmp_path / "job.yaml"
     path.write_text(f"name: a\nmethod: {{name: fedavg}}\nmodel: {{name: mlp}}\nnodes: {nodes}\n")
-    code, out, err = run(capsys, "demo", "--job", str(path), "--agents", "2")
+    code, out, err = run(capsys, "demo", "--job", str(path), "--nodes", "2")
     assert (code, out, err.count("\n")) == (2, "", 1)
     assert message in err
 
 
 @pytest.mark.parametrize("name", sorted(MODELS))
 def test_every_model_can_be_shown_by_its_name_alone(capsys: pytest.CaptureFixture[str], name: str) -> None:
-    code, out, _ = run(capsys, "models", "show", name, "--json")
+    code, out, _ = run(capsys, "architectures", "show", name, "--json")
     data = data_of(out)
     assert code == 0
     assert data["parameters"] == sum(block["parameters"] for block in data["blocks"]) > 0
@@ -157,9 +157,9 @@ def test_every_model_can_be_shown_by_its_name_alone(capsys: pytest.CaptureFixtur
 
 
 def test_vgg16_is_shown_for_the_images_it_was_made_for(capsys: pytest.CaptureFixture[str]) -> None:
-    _, out, _ = run(capsys, "models", "show", "vgg16", "--json")
+    _, out, _ = run(capsys, "architectures", "show", "vgg16", "--json")
     assert data_of(out)["input_shape"] == [3, 32, 32]
-    code, _, err = run(capsys, "models", "show", "vgg16", "--input", "1x28x28")
+    code, _, err = run(capsys, "architectures", "show", "vgg16", "--input", "1x28x28")
     assert code == 2
     assert "vgg16" in err
 
@@ -174,7 +174,7 @@ def test_help_knows_the_exit_codes_and_every_command_has_json() -> None:
         ["submit"],
         ["job", "list"],
         ["node", "drain"],
-        ["models", "show"],
+        ["architectures", "show"],
         ["methods", "list"],
         ["doctor"],
         ["broker", "init"],

@@ -19,12 +19,6 @@ def test_every_listed_page_is_found_by_its_name(capsys: pytest.CaptureFixture[st
     assert [manual.find_page(name) for name in listed] == list(listed)
 
 
-def test_the_name_of_a_merged_page_leads_to_the_page_that_has_its_text() -> None:
-    assert manual.find_page("sweep") == manual.find_page("docs/how-to/sweep.md") == "how-to/simulate"
-    assert manual.find_page("cluster") == "how-to/cluster"
-    assert set(manual.MERGED_PAGES.values()) <= manual.pages().keys() - manual.MERGED_PAGES.keys()
-
-
 @pytest.mark.parametrize("name", ["tls", "TLS", "how-to/tls", "../how-to/tls.md#revoke-a-node", "docs/how-to/tls.md"])
 def test_a_pipe_gets_the_markdown(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["docs", name]) == 0

@@ -104,8 +104,8 @@ def test_the_duration_ends_the_wait_for_a_camera_that_has_fallen_silent(capsys, 
         reader._stopped.wait()
 
     monkeypatch.setattr("fog_agent.sources.frame_reader.FrameReader.run", send_one_frame)
-    assert predict(capsys, result, "/dev/video0", "--parts", "--duration", "0.01")["answers"] == []
-    found = predict(capsys, result, "/dev/video0", "--duration", "0.2")
+    assert predict(capsys, result, "/dev/video0", "--parts", "--for", "0.01")["answers"] == []
+    found = predict(capsys, result, "/dev/video0", "--for", "0.2")
     assert (found["frames"], found["interrupted"]) == (1, False)
 
 
@@ -171,7 +171,7 @@ def test_a_file_that_opens_but_lacks_its_end_is_not_taken_for_a_whole_one(capsys
         assert predict(capsys, result, file, "--rate", "0.2")["notes"] == []
         file.write_bytes(file.read_bytes()[: file.stat().st_size * 2 // 3])
     assert "a.mp4 is truncated" in predict_error(capsys, result, indexed)
-    assert predict(capsys, result, indexed, "--duration", "1")["frames"] == 10
+    assert predict(capsys, result, indexed, "--for", "1")["frames"] == 10
     assert "may be truncated" in predict(capsys, result, unindexed)["notes"][-1]
 
 

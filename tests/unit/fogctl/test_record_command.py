@@ -80,7 +80,7 @@ def test_a_bad_option_is_named_before_anything_is_sent(coordinator, capsys, opti
 
 def test_without_a_terminal_deleting_needs_yes(coordinator):
     coordinator.replies.append(report(dataset()))
-    assert app.run(["data", "delete", "day"]) == 4
+    assert app.run(["data", "rm", "day"]) == 4
     assert [request.command for request in coordinator.requests] == ["data.recordings"]
 
 

@@ -1,4 +1,4 @@
-"""fogctl's help, its suggestions, and that each idea has one spelling while the others keep working."""
+"""fogctl's help, its suggestions, and that each idea has one spelling."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import typer
 
 from fogctl import app
-from fogctl.help_pages import RARE_OPTIONS, shown_names
+from fogctl.help_pages import RARE_OPTIONS
 from fogctl.session import Session, command
 from support.cli import run
 
@@ -34,7 +34,7 @@ def test_the_help_begins_with_the_first_steps(capsys: Capture) -> None:
     _, printed, _ = run(capsys, "--help")
     first_steps = re.findall(r"^  (\w+)", printed.split("\n\n")[2], re.MULTILINE)
     assert {"demo", "watch", "train", "serve", "status", "alarms", "ui", "label", "docs"} == set(first_steps)
-    assert first_steps[:3] == ["demo", "watch", "train"] and "  models " not in printed
+    assert first_steps[:3] == ["demo", "watch", "train"]
     assert run(capsys, "help")[1] == run(capsys)[1] == printed
 
 
@@ -53,38 +53,10 @@ def test_everyday_options_come_first_and_the_connection_last(capsys: Capture, co
 
 
 def test_an_option_is_a_switch_everywhere_or_nowhere(commands: dict[str, Any]) -> None:
-    options = [
-        option
-        for each in commands.values()
-        for option in each.params
-        if option.param_type_name == "option" and not option.hidden
-    ]
-    switches = {name for option in options if option.is_flag for name in shown_names(option)}
-    others = {name for option in options if not option.is_flag for name in shown_names(option)}
-    assert switches & others == set() and "--agents" not in others
-
-
-@pytest.mark.parametrize(
-    ("name", "spelling", "alias"),
-    [
-        ("loop demo", "--nodes", "--agents"),
-        ("data stats", "--at-most", "--wait"),
-        ("drift", "--node", "--on"),
-        ("predict", "--for", "--duration"),
-        ("model pull", "--with-project", "--project"),
-    ],
-)
-def test_an_alias_is_the_same_option_and_is_not_shown(
-    capsys: Capture, commands: dict[str, Any], name: str, spelling: str, alias: str
-) -> None:
-    assert [spelling, alias] in [option.opts for option in commands[name].params]
-    words = run(capsys, *name.split(), "--help")[1].split()
-    assert spelling in words and alias not in words
-
-
-def test_the_architectures_keep_their_other_name_without_a_warning(capsys: Capture) -> None:
-    code, printed, errors = run(capsys, "models")
-    assert (code, errors) == (0, "") and "lenet5" in printed and printed == run(capsys, "architectures")[1]
+    options = [option for each in commands.values() for option in each.params if option.param_type_name == "option"]
+    switches = {name for option in options if option.is_flag for name in (*option.opts, *option.secondary_opts)}
+    others = {name for option in options if not option.is_flag for name in (*option.opts, *option.secondary_opts)}
+    assert switches & others == set()
 
 
 def test_a_command_that_selects_nodes_takes_their_names(capsys: Capture) -> None:
@@ -110,6 +82,7 @@ def test_a_command_that_selects_nodes_takes_their_names(capsys: Capture) -> None
         ("arch", "did you mean `fogctl architectures`?"),
         ("logs", "did you mean `fogctl node logs` or `fogctl job logs`?"),
         ("job delete", "did you mean `fogctl job rm`?"),
+        ("data delete", "did you mean `fogctl data rm`?"),
         ("node status", "did you mean `fogctl node show`?"),
         ("node lsit", "did you mean `fogctl node list`?"),
         ("xyzzy", "see `fogctl --help`"),

@@ -44,7 +44,7 @@ def test_a_number_is_not_split_from_its_unit_nor_a_command_across_lines():
     assert wrap_line("for more see `fogctl node list`", 25) == ["for more see", "  `fogctl node list`"]
 
 
-@pytest.mark.parametrize("noun", ["methods", "models", "paper"])
+@pytest.mark.parametrize("noun", ["methods", "architectures", "paper"])
 def test_a_terminal_gets_one_line_per_row_and_a_pipe_everything(
     noun: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):

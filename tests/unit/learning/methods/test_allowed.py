@@ -67,7 +67,7 @@ def test_a_configuration_without_the_key_refuses_the_job_and_names_the_key(progr
     assert refused.value.exit_code == 2 and "dice_method" not in sys.modules
 
 
-@pytest.mark.parametrize("command", ["topology job.yaml", "models init job.yaml start.safetensors"])
+@pytest.mark.parametrize("command", ["topology job.yaml", "architectures init job.yaml start.safetensors"])
 def test_a_command_that_reads_a_job_file_allows_the_configured_methods(
     command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -137,7 +137,7 @@ def test_a_result_without_a_module_is_listed_pulled_and_pushed_but_not_exported(
     assert [foglearn.load(file)["w"].tolist() for file in ("m.v1.safetensors", "m.safetensors")] == [[2, 2]] * 2
     assert "foglearn.load('m.safetensors', project=FOLDER)" in fleet.run_command("predict m.safetensors rows.csv", 2)
     assert "has no method module(weights)" in fleet.run_command("serve m", 1)
-    assert "has no project" in fleet.run_command("model pull m --project", 2)
+    assert "has no project" in fleet.run_command("model pull m --with-project", 2)
     assert "use float16" in fleet.run_command("model export m --precision int8", 2)
     assert "has no method module(weights)" in fleet.run_command("model export m", 1)
     assert "copy:1" in fleet.run_command("model push m.safetensors --name copy")

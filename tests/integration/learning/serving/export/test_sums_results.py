@@ -159,7 +159,7 @@ def test_only_ridge_without_a_base_has_a_cut_to_choose():
 
 def test_the_catalogue_shows_their_sizes_and_has_no_initial_weights(tmp_path, capsys):
     def output_of(*arguments):
-        return run(capsys, "models", *arguments, "--json")[1]
+        return run(capsys, "architectures", *arguments, "--json")[1]
 
     assert data_of(output_of("show", "ridge", "--input", "20", "--classes", "3"))["parameters"] == 63
     assert data_of(output_of("show", "kmeans"))["input_shape"] == [9, 128]
