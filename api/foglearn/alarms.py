@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError, Refused, Unreachable
+from fog_common.errors import Refused, Unreachable
 from fog_common.wire.api.alarms import Alarm, AlarmList, Delivery, Machine, Silence, Verdict
 from fog_common.wire.api.requests import (
     AcknowledgeAlarms,
-    ApiRequest,
     CloseAlarms,
     ForgetMachine,
     ListAlarms,
@@ -21,7 +20,6 @@ from fog_common.wire.api.requests import (
     ReadAlarm,
     RelearnMachine,
     ReopenAlarms,
-    ReplyBody,
     SilenceAlarms,
     TryNotifications,
     TuneMachine,
@@ -40,22 +38,13 @@ DELIVERY_WAIT_S: Final = 90.0
 _Request = TypeVar("_Request", CloseAlarms, ReopenAlarms)
 
 
-def ask(client: Client, request: ApiRequest[ReplyBody]) -> ReplyBody:
-    try:
-        return client.ask(request)
-    except ConfigError as error:
-        if f"unknown request {request.command!r}" in str(error):
-            raise Refused("the coordinator is too old to keep alarms; upgrade it") from None
-        raise
-
-
 def with_signatures(client: Client, request: _Request) -> _Request:
     """Sign each verdict for its node, if the operator has an identity."""
     if client.signer is None:
         return replace(request, signed=())
     keys = client.signer.keys
-    alarms = [ask(client, ReadAlarm(number)) for number in dict.fromkeys(request.alarms)]
-    now = ask(client, ListAlarms(limit=0)).now
+    alarms = [client.ask(ReadAlarm(number)) for number in dict.fromkeys(request.alarms)]
+    now = client.ask(ListAlarms(limit=0)).now
     signed = []
     for alarm in alarms:
         if not alarm.episodes:
@@ -101,11 +90,11 @@ class Alarms:
         self, state: Literal["open", "past", "all"] = "open", *, machine: str = "", limit: int = 100, offset: int = 0
     ) -> tuple[Alarm, ...]:
         """Return at most `limit` alarms (up to 1000), the newest first, after skipping `offset` of them."""
-        return ask(self._client, ListAlarms(state, machine, limit, offset)).alarms
+        return self._client.ask(ListAlarms(state, machine, limit, offset)).alarms
 
     def show(self, alarm: int) -> Alarm:
         """Return the alarm with this number."""
-        return ask(self._client, ReadAlarm(alarm))
+        return self._client.ask(ReadAlarm(alarm))
 
     def evidence(self, alarm: int) -> Evidence:
         """Fetch an alarm's curves or photos from its node. If there are none for you, its `problem` says why."""
@@ -118,7 +107,7 @@ class Alarms:
 
     def acknowledge(self, alarm: int) -> Alarm:
         """Record that you have seen an alarm. It stays open."""
-        return ask(self._client, AcknowledgeAlarms((alarm,))).alarms[0]
+        return self._client.ask(AcknowledgeAlarms((alarm,))).alarms[0]
 
     def close(
         self, alarm: int, verdict: Verdict, *, fault: str = "", note: str = "", force: bool = False, wait: float = 0.0
@@ -134,24 +123,24 @@ class Alarms:
             wait: The most seconds to wait while its `effect` is `pending`.
         """
         request = with_signatures(self._client, CloseAlarms((alarm,), verdict, fault, note, force))
-        return with_effects(self._client, ask(self._client, request), wait).alarms[0]
+        return with_effects(self._client, self._client.ask(request), wait).alarms[0]
 
     def reopen(self, alarm: int, *, wait: float = 0.0) -> Alarm:
         """Take a verdict back, with what the model has learned from it. `wait` is as in `close`."""
         request = with_signatures(self._client, ReopenAlarms((alarm,)))
-        return with_effects(self._client, ask(self._client, request), wait).alarms[0]
+        return with_effects(self._client, self._client.ask(request), wait).alarms[0]
 
     def relearn(self, machine: str, *, seconds: float | None = None) -> tuple[Machine, ...]:
         """Begin a watched machine's learning period anew, as after a repair. By default it is as long as the watch's."""
-        return ask(self._client, RelearnMachine(machine, seconds)).machines
+        return self._client.ask(RelearnMachine(machine, seconds)).machines
 
     def machines(self) -> tuple[Machine, ...]:
         """Return the machines that served models watch or should watch, the worst state first."""
-        return ask(self._client, ListMachines()).machines
+        return self._client.ask(ListMachines()).machines
 
     def silence(self, machine: str = "", *, site: str = "", seconds: float, note: str = "") -> tuple[Silence, ...]:
         """Hold back the messages for a machine or a site, and return all silences. 0 seconds end one."""
-        return ask(self._client, SilenceAlarms(seconds, machine, site, note)).silences
+        return self._client.ask(SilenceAlarms(seconds, machine, site, note)).silences
 
     def set(
         self, machine: str, *, threshold: float | None = None, hold: float | None = None, reset: bool = False
@@ -168,7 +157,7 @@ class Alarms:
             The machine, once for each model that watches it.
         """
         client = self._client
-        machines = ask(client, TuneMachine(machine, threshold, hold, reset)).machines
+        machines = client.ask(TuneMachine(machine, threshold, hold, reset)).machines
         deadline = client.now() + CONFIRM_WAIT_S
         while client.now() < deadline and any(each.settings_pending and each.state != "unknown" for each in machines):
             time.sleep(POLL_S)
@@ -177,14 +166,14 @@ class Alarms:
 
     def forget(self, machine: str) -> None:
         """Stop missing a machine that is gone for good. It returns by itself if it is watched again."""
-        ask(self._client, ForgetMachine(machine))
+        self._client.ask(ForgetMachine(machine))
 
     def test(self) -> tuple[Delivery, ...]:
         """Have the coordinator send a message to each of its addresses, and return how that went."""
         request = TryNotifications(secrets.token_hex(12))
         deadline = self._client.now() + DELIVERY_WAIT_S
         while True:
-            deliveries = ask(self._client, request).deliveries
+            deliveries = self._client.ask(request).deliveries
             if self._client.now() >= deadline or all(each.state != "pending" for each in deliveries):
                 return deliveries
             time.sleep(POLL_S)

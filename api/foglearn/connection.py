@@ -487,7 +487,7 @@ class Fleet:
 
         Raises:
             ConfigError: No job serves the model, or it has no such node.
-            Refused: A named node is offline, does not measure drift, or is too old. No node is told then.
+            Refused: A named node is offline, does not measure drift, or needs an upgrade. No node is told then.
             TimedOut: A node has not confirmed it within two minutes.
         """
         job, _ = read_serving(self._client, model)

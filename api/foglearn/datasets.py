@@ -12,19 +12,17 @@ from contextlib import suppress
 from typing import Final, cast, get_args
 
 from fog_common import config
-from fog_common.errors import ConfigError, Refused
+from fog_common.errors import Refused
 from fog_common.ids import is_id
-from fog_common.wire.api.datasets import AnnouncedContents, DatasetCopy, DatasetKind, DatasetList, FleetDataset
+from fog_common.wire.api.datasets import DatasetCopy, DatasetKind, DatasetList, FleetDataset
 from fog_common.wire.api.fleet import NodeSummary
-from fog_common.wire.api.requests import ListNodes, ReadContents, ReadNode, ReadRecordings
+from fog_common.wire.api.requests import ListNodes, ReadContents, ReadRecordings
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.recordings import RecordedDataset
 from fog_common.wire.text import group_nodes_by_text, printable
 from foglearn.client import Client
 
-MAX_NODES_READ_SINGLY: Final = 32
-"""A coordinator of an earlier release describes one node per request, and is asked about this many."""
 POLL_S: Final = 0.2
 HOW_TO_ADD_DATA: Final = "name a folder under `datasets:` in an agent's configuration, or run `fogctl data record`"
 
@@ -32,7 +30,7 @@ HOW_TO_ADD_DATA: Final = "name a folder under `datasets:` in an agent's configur
 def list_datasets(client: Client) -> DatasetList:
     """Return each data set that a node has or is recording. The number of requests does not grow with the fleet."""
     nodes = [node for node in client.ask(ListNodes()).nodes if not node.revoked]
-    announced = announced_contents(client, nodes) or contents_of_first_nodes(client, nodes)
+    announced = client.ask(ReadContents())
     recorded = _recorded_datasets(client) if announced.recorded else {}
     copies_by_name: dict[str, list[DatasetCopy]] = {}
     for node in nodes:
@@ -50,26 +48,6 @@ def list_datasets(client: Client) -> DatasetList:
         datasets=tuple(
             _summarise(name, copies, recorded.get(name, {}).values()) for name, copies in sorted(copies_by_name.items())
         )
-    )
-
-
-def announced_contents(client: Client, nodes: Sequence[NodeSummary], name: str = "") -> AnnouncedContents | None:
-    """Return what the nodes say of the data set `name`, or of all. Return None if the coordinator is too old."""
-    if not nodes:
-        return AnnouncedContents()
-    try:
-        return client.ask(ReadContents(name))
-    except ConfigError:
-        return None
-
-
-def contents_of_first_nodes(client: Client, nodes: Sequence[NodeSummary]) -> AnnouncedContents:
-    """Read the announcements of the first nodes with data one by one, which every coordinator allows."""
-    names = [node.node for node in nodes if node.datasets][:MAX_NODES_READ_SINGLY]
-    profiles = {name: client.ask(ReadNode(name)).profile for name in names}
-    return AnnouncedContents(
-        contents={name: profile.contents for name, profile in profiles.items()},
-        recorded={name: profile.recordings for name, profile in profiles.items() if profile.recordings},
     )
 
 
@@ -131,17 +109,12 @@ def _summarise(name: str, copies: Sequence[DatasetCopy], recorded: Collection[Re
 def _kind(described: Collection[DatasetContents], recorded: Collection[RecordedDataset]) -> DatasetKind:
     if recorded:
         return "series" if any(dataset.kind == "sensor" for dataset in recorded) else "photos"
-    contents = next((contents for contents in described if contents.kind or contents.shape), None)
+    contents = next((contents for contents in described if contents.kind), None)
     if contents is None:
         return "unknown"
     if contents.has_boxes:
         return "boxes"
-    if contents.kind in get_args(DatasetKind):
-        return cast(DatasetKind, contents.kind)
-    # An older agent does not name the kind.
-    if contents.columns:
-        return "table"
-    return "photos" if len(contents.shape) == 3 and contents.shape[0] in (1, 3) else "arrays"
+    return cast(DatasetKind, contents.kind) if contents.kind in get_args(DatasetKind) else "unknown"
 
 
 def by_reason(reason_by_node: Mapping[str, str]) -> list[str]:

@@ -9,16 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-from msgspec.structs import replace
+from typing import Any, NamedTuple
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.models import ModelPushed
-from fog_common.wire.api.requests import ReadModel
-
-if TYPE_CHECKING:
-    from foglearn.client import Client
 
 
 class Declaration(NamedTuple):
@@ -99,22 +92,6 @@ class Declaration(NamedTuple):
             if not may_be_detector:
                 raise
             declare_detector(proto, None, None, self.classes)
-
-    def note_if_ignored(self, client: Client, pushed: ModelPushed) -> ModelPushed:
-        """Add a note to the reply if the coordinator is too old to understand the image or sound declaration.
-
-        This shows in the new version's exports (its ONNX files in the registry), none of which then has a declaration.
-        """
-        if self.image is None and self.sound is None and self.boxes is None:
-            return pushed
-        exports = client.ask(ReadModel(pushed.model)).version.exports
-        if any(export.signature.declared_input or export.signature.detector for export in exports.values()):
-            return pushed
-        note = (
-            f"{pushed.model} takes no files, because an older coordinator has checked it; "
-            "upgrade that, remove the version and push it again"
-        )
-        return replace(pushed, notes=(*(pushed.notes or ()), note))
 
 
 def _checked_classes(classes: Any, proto: Any) -> list[str] | dict[str, list[str]]:

@@ -21,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from fog_common.crypto.cipher import KEY_BYTES
-from fog_common.errors import ConfigError, Refused, WireError
+from fog_common.errors import ConfigError, WireError
 from fog_common.identity.envelopes import open_envelope
 from fog_common.identity.example_channel import OneTimeKey, decrypt, encrypt
 from fog_common.wire.api.alarms import Alarm, Machine
@@ -176,12 +176,7 @@ class _Channel:
     def poll(self, client: Client) -> None:
         """Send the open order, or ask for its answer. The channel is opened first if need be."""
         order = self._order = self._order or self._next_order(client)
-        try:
-            relayed = client.ask(RelayExamples(self.node, order))
-        except ConfigError as error:
-            if f"unknown request {RelayExamples.command!r}" not in str(error):
-                raise
-            raise Refused("the coordinator is too old to pass on examples and events; upgrade it") from None
+        relayed = client.ask(RelayExamples(self.node, order))
         now = self._polled_at = client.now()
         answer = relayed.answer
         if answer is None:
@@ -434,10 +429,7 @@ def _not_capturing(server: ModelServer, model: str) -> str | None:
     """A node that captures, but has a problem with it, may still have examples from before."""
     capture = server.info.capture
     if capture is None:
-        return (
-            f"it keeps no examples; add `{model}` to `policy.capture.models` in its agent.yaml and restart its agent, "
-            "which must be 0.3.0 or later"
-        )
+        return f"it keeps no examples; add `{model}` to `policy.capture.models` in its agent.yaml and restart its agent"
     return f"it keeps no examples: {capture.problem}" if capture.problem and not capture.rows else None
 
 

@@ -16,15 +16,15 @@ from msgspec.structs import replace
 
 from fog_common.errors import Refused
 from fog_common.wire.api.fleet import NodeSummary
+from fog_common.wire.api.requests import ReadContents
 from fog_common.wire.api.states import ONLINE
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import ExampleOutline, OutlineRequest, StatsRequest
-from fog_common.wire.versions import MIN_VERSION_FOR_OUTLINES, is_before
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import Data, JobFile
 from foglearn.client import Client
 from foglearn.data_stats import StatsCollector
-from foglearn.datasets import announced_contents, contents_of_first_nodes
+from foglearn.node_exclusion import exclusion_reason
 
 MAX_ASKED_NODES: Final = 32
 """In a larger fleet, the other nodes count with what they have announced."""
@@ -72,10 +72,7 @@ def collect_outlines(
     client: Client, job: JobFile, nodes: Sequence[NodeSummary], wait_s: float, not_asked: str = ""
 ) -> Outlines:
     """Ask these nodes, which all have the job's data set. With a reason in `not_asked`, use only their announcements."""
-    announced = announced_contents(client, nodes, job.data.name)
-    if announced is None:
-        announced = contents_of_first_nodes(client, nodes)
-        not_asked = not_asked or "the coordinator is too old to pass the question on"
+    announced = client.ask(ReadContents(job.data.name))
     contents = {
         node.node: dataset
         for node in nodes
@@ -86,10 +83,8 @@ def collect_outlines(
     for node in nodes:
         if node.state != ONLINE:
             outlines.reasons[node.node] = "it is offline"
-        elif is_before(node.version, MIN_VERSION_FOR_OUTLINES):
-            outlines.reasons[node.node] = "its agent is too old to say"
-        elif not_asked:
-            outlines.reasons[node.node] = not_asked
+        elif reason := exclusion_reason(node) or not_asked:
+            outlines.reasons[node.node] = reason
     askable = [node.node for node in nodes if node.node not in outlines.reasons]
     _ask(client, job, _most_different(askable, contents), wait_s, outlines)
     fingerprints = [outline.fingerprint for outline in outlines.by_node.values()]
@@ -138,9 +133,7 @@ def _ask(client: Client, job: JobFile, names: Sequence[str], wait_s: float, outl
     for node, summary in collector.summaries.items():
         if summary.problem:
             outlines.unreadable[node] = summary.problem
-        elif summary.outline is None:
-            outlines.reasons[node] = "its agent is too old to say"
-        else:
+        elif summary.outline is not None:
             outlines.by_node[node] = summary.outline
             if summary.outline.classes is None:
                 outlines.reasons[node] = f"it keeps the values of column {job.data.label} to itself"

@@ -30,13 +30,11 @@ from fog_learning.data.requests.served_columns import (
     shape_matches,
 )
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
-from fog_learning.serving.inference.boxes import named_boxes, with_boxes_in_photos
+from fog_learning.serving.inference.boxes import with_boxes_in_photos
 from fog_learning.serving.inference.checks import DTYPES, HOW_TO_DECLARE
-from fog_learning.serving.inference.detections import decode_detections
 from fog_learning.serving.inference.fitted_photos import boxes_in_original
 from fog_learning.serving.inference.input_warnings import warning_texts
-from fog_learning.serving.inference.media import decode_files
-from fog_learning.serving.inference.messages import InferAnswer, InferTensor, InputWarning, unpack_bytes
+from fog_learning.serving.inference.messages import InferAnswer, InferTensor, InputWarning
 from fog_learning.serving.inference.photo_answers import Box, photo_answer_problem, unpack_boxes
 from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.media import Encoding, media_array, media_requests
@@ -341,33 +339,14 @@ def _checked_boxes(
     node: str, answer: InferAnswer, signature: Signature, files: InferTensor, framings: Sequence[Framing]
 ) -> list[list[Box]]:
     """Return the boxes of each photo of one request. `framings` is given if the photos were fitted here."""
-    if _are_graph_outputs(answer.outputs, signature, files.shape[0]):
-        photos = _decoded_here(answer.outputs, signature, files)
-    elif problem := photo_answer_problem(signature, answer.outputs, files.shape[0]):
-        raise WireError(f"the answer of {node} {problem}; upgrade its agent, or ask another node with --node")
-    else:
-        photos = unpack_boxes(answer.outputs)
+    if problem := photo_answer_problem(signature, answer.outputs, files.shape[0]):
+        raise WireError(f"the answer of {node} {problem}; ask another node with --node")
+    photos = unpack_boxes(answer.outputs)
     if not framings:
         return photos
     image = signature.accepted_image
     assert image is not None
     return [boxes_in_original(boxes, image, framing) for boxes, framing in zip(photos, framings, strict=True)]
-
-
-def _are_graph_outputs(outputs: Sequence[InferTensor], signature: Signature, photo_count: int) -> bool:
-    return len(outputs) == len(signature.outputs) and all(
-        (tensor.name, tensor.datatype) == (spec.name, spec.datatype)
-        and shape_matches(tensor.shape, (photo_count, *spec.shape[1:]))
-        for tensor, spec in zip(outputs, signature.outputs, strict=True)
-    )
-
-
-def _decoded_here(outputs: Sequence[InferTensor], signature: Signature, files: InferTensor) -> list[list[Box]]:
-    """Find the boxes in the graph's own outputs, with which an agent before 0.3.0 answers photos."""
-    assert signature.detector
-    _, framings = decode_files([*unpack_bytes(files.data, files.shape[0])], signature)
-    found = decode_detections(signature, {tensor.name: tensor_array(tensor) for tensor in outputs})
-    return [named_boxes(row, framing, signature.detector.classes) for row, framing in zip(found, framings, strict=True)]
 
 
 def box_outputs(photos: list[list[Box]]) -> dict[str, Array]:

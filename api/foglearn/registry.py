@@ -15,6 +15,7 @@ import symtable
 import tempfile
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from importlib.util import decode_source, find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -144,15 +145,14 @@ class Registry:
             ConfigError: The file cannot be read, is too large, or fails the check.
         """
         path = Path(file).expanduser()
-        # What the user declares about an ONNX model's inputs and classes is written into the upload. A coordinator that
-        # is too old ignores `image` and `sound`, and the user is then warned.
+        # What the user declares about an ONNX model's inputs and classes is written into the upload.
         declaration = Declaration(image, sound, classes, boxes)
         declaration.check_file(path)
         if weights or is_plain_weights(path):
             check_weights_file(path)
             return push_weights(self._client, model_name(path, name), path).model
         source = declaration.apply_to(path, model_source(path))
-        pushed = declaration.note_if_ignored(self._client, push_model(self._client, model_name(path, name), source))
+        pushed = push_model(self._client, model_name(path, name), source)
         for text in pushed.notes or ():
             warnings.warn(text, stacklevel=2)
         return pushed.model
@@ -387,10 +387,9 @@ def push_weights(client: Client, name: str, file: Path) -> ModelPushed:
     from fog_learning.models.pretrained.base_file import read_description
 
     request = PushWeights(name, upload(client, file))
-    try:
-        return client.ask(replace(request, provenance=read_description(file, name).provenance))
-    except ConfigError:  # the file is plain weights, or a coordinator of 0.2.0 refuses the field
-        return client.ask(request)
+    with suppress(ConfigError):  # the file is plain weights
+        request = replace(request, provenance=read_description(file, name).provenance)
+    return client.ask(request)
 
 
 def signed_module(file: Path, name: str, factory: str, key: Path | None, unsigned: bool) -> tuple[ShippedModule, bytes]:

@@ -42,7 +42,7 @@ class Result:
     Attributes:
         job: The job's name.
         report: How good the model is. Printing it gives a few sentences, and it has the figures behind them, such as
-            `right`, `examples`, `interval`, `confused` and `nodes`. None if the coordinator is older than 0.3.0.
+            `right`, `examples`, `interval`, `confused` and `nodes`. None if the coordinator has made none.
         metrics: The metrics of this model.
         baseline: How it compares with trivial predictions, such as the commonest class; None if they could not be
             measured. `baseline.beaten` says whether it is better than all of `baseline.predictions`.

@@ -14,7 +14,7 @@ import yaml
 from fog_common import config
 from fog_common.errors import ConfigError
 from fog_common.ids import validate_id
-from fog_common.wire.text import format_list, printable
+from fog_common.wire.text import printable
 from fog_learning.data.known import find_known_dataset
 from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import pretrained_of
@@ -163,13 +163,11 @@ def _choose(
         _use_model(draft, str(given_model))
     if draft.withholds_classes and traits_of(draft.model["name"]).sums_by_class:
         _hide_class_counts(survey, draft)
-    is_plain = not (
-        given.keys() & {"privacy", "loss", "retrain"} or draft.other_sections or survey.too_old_for_baseline
-    )
+    is_plain = not (given.keys() & {"privacy", "loss", "retrain"} or draft.other_sections)
     if draft.has_machines and is_plain and traits_of(draft.model["name"]).sums_by_class:
         draft.model[UNSEEN_MACHINES_KEY] = True
     if draft.task == "classes" and "source" in draft.model and traits_of(draft.model["name"]).sums_by_class:
-        _add_unknown(survey, draft, given)
+        _add_unknown(draft, given)
     job = _with_changes(_job_of(survey, draft, name, select), changes)
     explain_recordings(survey, draft)
     if survey.ignore and "features" in draft.data:  # the chosen quantities of a recording are without them already
@@ -213,8 +211,6 @@ def _draft(survey: Survey, label: str, task: Task | None, format: TableFormat) -
     survey.leave_out(lambda holding: None if _kind(holding) == kind else f"it has {_kind(holding)}, and not {kind}")
     if kind == "table":
         return draft_for_table(survey, label, task, format)
-    if kind not in ("photos", "sounds", "arrays"):
-        raise ConfigError(f"{survey.place} is of a kind that this release does not know; upgrade fogctl")
     if label:
         raise ConfigError(f"--label names a column of a table, but {survey.title} holds {kind}; leave it out")
     return draft_for_examples(survey, kind, task)
@@ -234,7 +230,7 @@ def _kind(holding: Holding) -> str:
 
 
 def _unknown_kind_reason(holding: Holding) -> str:
-    return holding.contents.problem or "it does not say what it holds; install numpy there, or upgrade the coordinator"
+    return holding.contents.problem or "it does not say what it holds; install numpy there"
 
 
 def _use_model(draft: Draft, name: str) -> None:
@@ -249,17 +245,12 @@ def _use_model(draft: Draft, name: str) -> None:
         draft.other_sections = {}
 
 
-def _add_unknown(survey: Survey, draft: Draft, given: Mapping[str, Any]) -> None:
+def _add_unknown(draft: Draft, given: Mapping[str, Any]) -> None:
     model_keys = given["model"].keys() if isinstance(given.get("model"), dict) else set()
     if model_keys & {UNKNOWN_KEY, UNSEEN_MACHINES_KEY} or given.keys() & {"loss", "retrain"}:
         return
-    if old := survey.too_old_for_baseline:
-        draft.warnings.append(
-            f"the model names a class even for a covered lens; to answer `unknown`, it needs an upgrade of {format_list(old)}"
-        )
-    else:
-        draft.model[UNKNOWN_KEY] = True
-        draft.details.append("It answers `unknown` to a photo that resembles none of the classes.")
+    draft.model[UNKNOWN_KEY] = True
+    draft.details.append("It answers `unknown` to a photo that resembles none of the classes.")
 
 
 def _hide_class_counts(survey: Survey, draft: Draft) -> None:

@@ -1,7 +1,7 @@
 """Carries out one command on many nodes, jobs or versions: shows the plan, asks, and reports on each of them.
 
-The coordinator gets one ordinary request after the other. That needs nothing of an older coordinator, stays below its
-rate limit, and gives each change its own entry in the audit log.
+The coordinator gets one ordinary request after the other. That stays below its rate limit, and gives each change
+its own entry in the audit log.
 """
 
 from __future__ import annotations

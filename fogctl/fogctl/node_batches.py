@@ -30,11 +30,6 @@ def require_nodes(arguments: Sequence[str], on: Sequence[str]) -> None:
         raise ConfigError("name one or more nodes, or select them with a quoted pattern such as 'pi-*' or with --on")
 
 
-def is_admitted(node: NodeSummary) -> bool:
-    """Whether an operator has admitted the node, or none has to. An older coordinator says so only in the note."""
-    return "no operator has admitted it" not in node.note if node.admitted is None else node.admitted
-
-
 def _plan_nodes(
     out: Output,
     arguments: Sequence[str],
@@ -78,21 +73,15 @@ def plan_drain(
     return _plan_nodes(out, arguments, on, nodes, plan_node)
 
 
-def drain_together(out: Output, client: Client, names: Sequence[str], known_nodes: Sequence[NodeSummary]) -> None:
+def drain_together(client: Client, names: Sequence[str], known_nodes: Sequence[NodeSummary]) -> None:
     """Drain the named nodes in one step, so that no task moves from one of them to another."""
     chosen = set(names)
     nodes = [node for node in known_nodes if node.node in chosen and not node.revoked]
     if len(nodes) < 2:
         return
     first, *others = (node.node for node in nodes)
-    try:
+    with suppress(ConfigError):  # a node has been removed meanwhile, which the caller finds out itself
         client.ask(DrainNode(first, others=tuple(others)))
-    except ConfigError:  # an older coordinator; at least the nodes without tasks can be closed before any task moves
-        if sum(bool(node.jobs) for node in nodes) > 1:
-            out.note("this coordinator drains one node after the other, so a task may move twice")
-        for node in sorted(nodes, key=lambda node: bool(node.jobs)):
-            with suppress(ConfigError):  # the node has been removed meanwhile, which the caller finds out itself
-                client.ask(DrainNode(node.node))
 
 
 def _check_settings(settings: SetNode) -> None:
@@ -124,7 +113,7 @@ def plan_set(
     def plan_node(batch: Batch, name: str, node: NodeSummary | None) -> None:
         if node is None:  # it may have a record all the same, which only the coordinator knows
             batch.plan(validate_id(name, "node"), f"would get {_changes_text(settings, None)}; it has never connected")
-        elif batch.by_selector and not is_admitted(node):
+        elif batch.by_selector and not node.admitted:
             batch.leave(name, "it is not admitted; see `fogctl node admit`")
         elif changes_record and not makes_record and client.ask(ReadNode(name)).rights is None:
             raise ConfigError("it has no record yet: pass both --tier and --site")
@@ -161,7 +150,7 @@ def plan_admission(out: Output, arguments: Sequence[str], on: Sequence[str], fle
             batch.leave(name, "it was revoked, and the broker still blocks it")
         elif node is None:
             raise _unknown_node_error(name, fleet.nodes)
-        elif is_admitted(node):
+        elif node.admitted:
             if not batch.by_selector:
                 batch.skip(name, "it is admitted already")
         elif node.certificate_ends_at is None:

@@ -171,10 +171,7 @@ def _model_name(row: ModelRow) -> str:
 
 def _active_cycles(client: Client) -> list[tuple[str, Cycle]]:
     """Return the cycles that the retraining loops have under way, each with the name of its model."""
-    try:
-        loops = client.ask(ReadLoops()).loops
-    except ConfigError:  # a coordinator that is too old to run loops
-        return []
+    loops = client.ask(ReadLoops()).loops
     return [(loop.model, cycle) for loop in loops for cycle in loop.cycles if cycle.phase in ACTIVE_CYCLE_PHASES]
 
 

@@ -141,15 +141,6 @@ def test_a_models_page_shows_only_its_own_items_and_a_long_list_is_folded(visito
     expect(entries).to_have_text([re.compile("Requests fail")])
 
 
-def test_with_an_older_coordinator_the_page_lists_the_troubles_that_it_knows(visitor, api):
-    refuse(visitor, "attention", "unknown request 'attention'")
-    answer_with(visitor, "ping", api.data("ping") | {"troubles": ["the disk is full"]})
-    visitor.page.reload()
-    expect(visitor.card("Needs attention")).to_contain_text("the disk is full")
-    expect(visitor.page.get_by_text("Nothing needs attention.")).to_have_count(0)
-    forget_refusals(visitor)
-
-
 def test_add_a_node_gives_the_enroll_line_and_sends_nothing(visitor):
     page = visitor.page
     methods = set()

@@ -8,7 +8,6 @@ from typing import Any, Self
 
 from msgspec.structs import replace
 
-from fog_common.compat.version import version
 from fog_common.wire.api.data_stats import RelayedStats
 from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.api.requests import ListNodes, ReadDataStats, ReadNode, ReadRecordings
@@ -52,7 +51,7 @@ class DataFleet:
             datasets=names,
             ledgers=[SimpleNamespace(data=recorded.source if recorded else name, budget=budget) for name in names],
             profile=SimpleNamespace(contents=contents, recordings=names if recorded else (), privacy="real"),
-            **{"revoked": False, "draining": False, "version": version()} | defaults | facts,
+            **{"revoked": False, "draining": False, "note": ""} | defaults | facts,
         )
         return self
 

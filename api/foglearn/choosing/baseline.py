@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from fog_common.wire.data.baselines import MAX_QUANTITIES
-from fog_common.wire.text import format_list
 from fog_learning.job.model_traits import BASELINE
 from fog_learning.job.sensor_choices import baseline_windows, quantities_of_any_machine
 from foglearn.choosing.choice import Draft, Survey
@@ -30,10 +29,6 @@ def wants_baseline(given: Mapping[str, Any]) -> bool | None:
     return False if has_other_keys or data.get("local") is False else None
 
 
-def photos_suit_baseline(survey: Survey) -> bool:
-    return not survey.too_old_for_baseline if survey.wants_baseline is None else survey.wants_baseline
-
-
 def suits_baseline(survey: Survey, facts: TableFacts) -> bool:
     if survey.wants_baseline is not None:
         return survey.wants_baseline
@@ -49,7 +44,7 @@ def suits_baseline(survey: Survey, facts: TableFacts) -> bool:
         varying = sum(role != "time" and not facts.is_text(name) for name, role in facts.roles.items())
         quantities = max([varying, *(series.quantities for series in facts.series)])
     fits = (len(survey.features) or quantities) <= MAX_QUANTITIES
-    return fits and 2 * waveforms <= len(facts.series) and not survey.too_old_for_baseline
+    return fits and 2 * waveforms <= len(facts.series)
 
 
 def use_baseline(draft: Draft, period: float) -> None:
@@ -59,11 +54,3 @@ def use_baseline(draft: Draft, period: float) -> None:
     draft.model_reason = (
         f"It is `{BASELINE}`, which learns the usual levels and spreads of each machine, and its cycle."
     )
-
-
-def old_agents_warnings(survey: Survey) -> list[str]:
-    if survey.wants_baseline is not None or not survey.too_old_for_baseline:
-        return []
-    return [
-        f"the model `{BASELINE}` gives fewer false alarms, but needs an upgrade of {format_list(survey.too_old_for_baseline)}"
-    ]

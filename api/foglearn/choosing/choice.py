@@ -90,8 +90,6 @@ class Survey:
     """The user's own `data.features` and `data.ignore`."""
     wants_baseline: bool | None = None
     """Whether the user's keys ask for the model `baseline`, or rule it out. It is None if they leave that open."""
-    too_old_for_baseline: Sequence[str] = ()
-    """The nodes that would take part, and do not know that model."""
 
     @property
     def is_recorded(self) -> bool:

@@ -13,7 +13,6 @@ from fog_learning.job.model_traits import BASELINE, traits_of
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.spectral_layout import MIN_LENGTH, spectral_width
 from fog_learning.models.sums import MAX_FEATURES
-from foglearn.choosing.baseline import old_agents_warnings, photos_suit_baseline
 from foglearn.choosing.choice import Draft, Holding, Survey, Task, default_model, names_text, power_of_two_below
 
 PHOTO_BASE: Final = "facebook/dinov2-small"
@@ -65,7 +64,6 @@ def draft_for_examples(survey: Survey, kind: str, task: Task | None) -> Draft:
             draft.details.append(f"To tell classes apart instead, give it {where}.")
         if draft.model["name"] != BASELINE:
             draft.warnings += few_normal_examples(count, _NOUNS[kind])
-            draft.warnings += old_agents_warnings(survey) if kind == "photos" else []
         elif 0 < count < MIN_EXAMPLES:
             raise ConfigError(f"{subject}, and a baseline needs at least {MIN_EXAMPLES}; add more")
     return draft
@@ -197,7 +195,7 @@ def _lacks_onnx(survey: Survey) -> str:
 
 def _draft_with_model(survey: Survey, kind: str, task: Task) -> Draft:
     """Return a draft with the model and the reason for it, but without the finding."""
-    is_inspection = (kind, task) == ("photos", "anomalies") and photos_suit_baseline(survey)
+    is_inspection = (kind, task) == ("photos", "anomalies") and survey.wants_baseline is not False
     name = BASELINE if is_inspection else default_model(task)
 
     def draft(keys: dict[str, Any], features: str) -> Draft:

@@ -15,13 +15,13 @@ from fog_common.wire.api.states import ONLINE
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.recordings import RecordedDataset
 from fog_common.wire.text import format_list, group_nodes_by_text, printable
-from fog_common.wire.versions import MIN_VERSION_FOR_BASELINES, MIN_VERSION_FOR_SUMS, is_before
 from fog_learning.job.sections import Nodes, NodeSelector
 from foglearn.choosing.choice import Holding, Survey
 from foglearn.choosing.local_data import BUILT_IN_LABELS, built_in_contents
 from foglearn.client import Client
 from foglearn.data_stats import summarise_tables
 from foglearn.datasets import missing_dataset_message
+from foglearn.node_exclusion import exclusion_reason
 
 POLL_S: Final = 0.2
 INSPECTION_TIMEOUT_S: Final = 120.0
@@ -52,9 +52,6 @@ def survey_fleet(client: Client, name: str, select: NodeSelector, log: Callable[
     survey = Survey(name, name, holdings, read_table)
     survey.leave_out(lambda holding: _unavailable(holders[holding.node]))
     survey.leave_out(lambda holding: None if _contents(details[holding.node], name) else "it still reads the files")
-    old = {node.node for node in all_nodes if is_before(node.version, MIN_VERSION_FOR_BASELINES)}
-    servers = {node.node for node in all_nodes if node.tier in ("cloud", "fog") and node.state == ONLINE}
-    survey.too_old_for_baseline = sorted(old.intersection(survey.nodes) or (servers if servers <= old else ()))
     return survey
 
 
@@ -99,9 +96,7 @@ def _unavailable(node: NodeSummary) -> str | None:
         return "it is offline; train again when it is back"
     if node.draining:
         return "it is being drained"
-    if is_before(node.version, MIN_VERSION_FOR_SUMS):
-        return f"it needs foglearn {MIN_VERSION_FOR_SUMS} or later; upgrade it, or submit a job file"
-    return None
+    return exclusion_reason(node)
 
 
 def _contents(details: NodeDetails, name: str) -> DatasetContents | None:

@@ -11,7 +11,7 @@ from fog_common.wire.data.windows import is_same_rate
 from fog_common.wire.text import printable
 from fog_learning.models.spectral_layout import MIN_LENGTH, spectral_width
 from fog_learning.models.sums import MAX_FEATURES
-from foglearn.choosing.baseline import old_agents_warnings, suits_baseline, use_baseline
+from foglearn.choosing.baseline import suits_baseline, use_baseline
 from foglearn.choosing.choice import Draft, Survey, Task, default_model, names_text, power_of_two_below
 from foglearn.choosing.examples import NO_TUNING, few_normal_examples
 from foglearn.choosing.recorded import recorded_quantities
@@ -62,7 +62,7 @@ def draft_for_series(survey: Survey, facts: TableFacts, label: str, task: Task, 
                 f"with {max(rows)} rows the recording is short, and so are the windows; record for longer"
             )
         if task == "anomalies" and not is_baseline:
-            draft.warnings += few_normal_examples(sum(rows) // windows["step"], "windows") + old_agents_warnings(survey)
+            draft.warnings += few_normal_examples(sum(rows) // windows["step"], "windows")
     data["windows"] = windows | _ordering_keys(facts)
     if not quantities and facts.has_missing([*columns, label]):
         data["missing"] = "drop"

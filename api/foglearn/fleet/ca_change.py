@@ -94,7 +94,7 @@ class CaChange:
         files = self.files
         if not files.is_changing:
             check_clock()
-            self._read_status()  # a coordinator that is too old fails here, before anything is written
+            self._read_status()  # a coordinator that cannot be asked fails here, before anything is written
         elif files.is_finishing:
             raise Refused("the last change of CA is almost over; complete it with `fogctl ca finish`")
         files.prepare(self._config.fleet)

@@ -23,7 +23,7 @@ from fog_common.wire.data.evidence import Evidence
 from fogctl.selection import parse_duration_s, parse_learning_s
 from fogctl.session import Session, command
 from fogctl.show.alarm_records import alarm_details, alarm_lines, effect_lines, machine_lines, silence_lines
-from foglearn.alarms import Alarms, ask, with_effects, with_signatures
+from foglearn.alarms import Alarms, with_effects, with_signatures
 from foglearn.client import Client
 
 app = typer.Typer(
@@ -51,7 +51,7 @@ def list_alarms(
 ) -> None:
     """List the open alarms, the newest first."""
     with session.client() as client:
-        reply = ask(client, ListAlarms("all" if everything else "open", machine, limit))
+        reply = client.ask(ListAlarms("all" if everything else "open", machine, limit))
         watched = client.ask(ListMachines())
     lines = alarm_lines(reply.alarms, reply.now) or ["No alarm is recorded." if everything else "No alarm is open."]
     if hidden := reply.total - len(reply.alarms):
@@ -90,7 +90,7 @@ def show(
 def acknowledge(session: Session, numbers: Numbers) -> None:
     """Acknowledge alarms, so that others know that you have seen them. They stay open."""
     with session.client() as client:
-        reply = ask(client, AcknowledgeAlarms(tuple(numbers)))
+        reply = client.ask(AcknowledgeAlarms(tuple(numbers)))
     session.out.result(reply, alarm_lines(reply.alarms, reply.now))
 
 
@@ -118,14 +118,14 @@ def close(
     verdict: Verdict = "normal" if normal else "expected" if expected else "fault"
     with session.client() as client:
         request = CloseAlarms(tuple(numbers), verdict, fault or "", note, force)
-        _show_effects(session, client, ask(client, with_signatures(client, request)))
+        _show_effects(session, client, client.ask(with_signatures(client, request)))
 
 
 @command(app, "reopen")
 def reopen(session: Session, numbers: Numbers) -> None:
     """Take verdicts back, with what the model has learned from them."""
     with session.client() as client:
-        _show_effects(session, client, ask(client, with_signatures(client, ReopenAlarms(tuple(numbers)))))
+        _show_effects(session, client, client.ask(with_signatures(client, ReopenAlarms(tuple(numbers)))))
 
 
 @command(app, "relearn")
@@ -159,7 +159,7 @@ def silence(
     if not end and not 1 <= duration_s <= MAX_SILENCE_S:
         raise ConfigError(f"--for: expected a time from 1s to {MAX_SILENCE_S // 86_400}d, such as 2h, got {duration!r}")
     with session.client() as client:
-        reply = ask(client, SilenceAlarms(duration_s, machine, site, note))
+        reply = client.ask(SilenceAlarms(duration_s, machine, site, note))
     session.out.result(reply, silence_lines(reply.silences, reply.now) or ["Nothing is silenced."])
 
 
@@ -167,7 +167,7 @@ def silence(
 def machines(session: Session, machine: MachineName = "") -> None:
     """Show the state, score and settings of each machine."""
     with session.client() as client:
-        reply = ask(client, ListMachines(machine))
+        reply = client.ask(ListMachines(machine))
     lines = machine_lines(reply.machines) if reply.machines else [NO_MACHINES]
     session.out.result(reply, [*lines, *silence_lines(reply.silences, reply.now)])
 

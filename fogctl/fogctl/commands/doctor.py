@@ -17,15 +17,14 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from fog_common.errors import FogError, Refused, TooLarge, Unreachable
-from fog_common.wire.api.requests import ListJobs, Ping
+from fog_common.wire.api.requests import ListJobs, Ping, ReadAttention
 from fog_common.wire.api.states import PAUSED
 from fog_common.wire.clocks import format_utc
 from fog_common.wire.control.fragments import payload_limit_warning
 from fog_common.wire.text import format_list, group_nodes_by_text, mask_paths_and_numbers
 from fogctl.clocks import compare_clocks
 from fogctl.session import Session
-from fogctl.show.attention import attention_text, read_attention
-from fogctl.show.drift_states import describe_drift, drift_remedy
+from fogctl.show.attention import attention_text
 from fogctl.show.source_states import Finding, describe_events, source_findings
 
 if TYPE_CHECKING:
@@ -45,8 +44,6 @@ BROKER_NODE_TIMEOUT_S: Final = 3.0
 """How long each node of a broker cluster has to answer."""
 MAX_SOURCE_CHECKS: Final = 8
 """The most problems that are shown for the sources of one job."""
-MAX_DRIFT_CHECKS: Final = 3
-"""The most drift alarms that are shown for one job."""
 CHECKED_IN_DETAIL: Final = ("coordinator", "node", "source", "events")
 """The kinds of items that need attention for which there are checks of their own."""
 GRACE_PERIOD_S: Final = 0.5
@@ -364,12 +361,9 @@ def _check_coordinator(client: Client) -> Iterator[Check]:
 def check_attention(client: RequestClient) -> Iterator[Check]:
     """Turn what needs attention into warnings, which leave the exit code alone."""
     try:
-        attention = read_attention(client)
+        attention = client.ask(ReadAttention())
     except FogError as error:
         yield Check("attention", "skipped", str(error))
-        return
-    if attention is None:
-        yield from check_drift(client)
         return
     for item in attention.items:
         if item.kind not in CHECKED_IN_DETAIL:
@@ -390,28 +384,6 @@ def check_sources(client: RequestClient) -> Iterator[Check]:
     for status in statuses:
         if status.serving is not None and status.state != PAUSED:
             yield from _check_job_sources(status, status.serving)
-
-
-def check_drift(client: RequestClient) -> Iterator[Check]:
-    """Warn of changed inputs and of faulty cameras and sensors, if the coordinator is too old to list them itself."""
-    from foglearn.job_polling import brief_status
-
-    try:
-        jobs = client.ask(ListJobs(active=True)).jobs
-        servings = [brief_status(client, job.job).serving for job in jobs if job.serving is not None]
-    except FogError as error:
-        yield Check("drift", "skipped", str(error))
-        return
-    for serving in filter(None, servings):
-        model = serving.model
-        checks = [
-            Check("drift", "warning", f"{model} on {server.node}: {describe_drift(drift)}", drift_remedy(model, server))
-            for server in serving.nodes
-            if (drift := server.drift) and drift.state == "drifting"
-        ]
-        yield from checks[:MAX_DRIFT_CHECKS]
-        if more := len(checks[MAX_DRIFT_CHECKS:]):
-            yield Check("drift", "warning", f"{model}: {more} more in alarm", f"see `fogctl drift {model}`")
 
 
 def _check_job_sources(status: JobStatus, serving: ServingInfo) -> list[Check]:

@@ -158,7 +158,7 @@ def drain(
         if batch.by_selector and not yes:
             batch.confirm("end the drain of" if undo else "drain", needs_yes=False)
         if not undo:
-            node_batches.drain_together(session.out, client, batch.planned, known_nodes)
+            node_batches.drain_together(client, batch.planned, known_nodes)
         batch.run(drain_node)
 
 
@@ -207,7 +207,6 @@ def set_(
     withdrawn_rights = _parse_rights("--no-right", no_right)
     removed_labels = tuple(validate_id(key, "--no-label") for key in no_label or ())
     new_labels = dict(map(_parse_label, label or ()))
-    # Empty label fields are left out of the request, because older coordinators do not know them.
     settings = SetNode("", tier, site, granted_rights, withdrawn_rights, new_labels or UNSET, removed_labels or UNSET)
     if link:
         settings = replace(settings, link=_parse_link_kind(link))
@@ -290,7 +289,7 @@ def revoke(session: Session, nodes: NodesArgument) -> None:
 
         if len(nodes) > 1:  # no task may move to a stolen node whose turn has yet to come
             with suppress(Refused):  # each revocation gets its own answer
-                node_batches.drain_together(session.out, client, nodes, client.ask(ListNodes()).nodes)
+                node_batches.drain_together(client, nodes, client.ask(ListNodes()).nodes)
         _run_for_names(session, nodes, revoke_node)
 
 

@@ -82,7 +82,9 @@ def record(
     with session.client() as client:
         report = _ask(client, request)
         if on and report.skipped:
-            session.out.note(f"not on {format_list(report.skipped)}: no source {source}, or an agent too old for it")
+            session.out.note(
+                f"not on {format_list(report.skipped)}: no source {source}, or an agent that needs an upgrade"
+            )
         _raise_unless_all_did_it(report, "recording has started")
         if not wait and request.duration_s > MAX_UNCHECKED_S:
             report = _report_after_measuring(session, client, name, report)

@@ -193,7 +193,6 @@ def push(
         reply = registry.push_model(
             client, name, upload, lambda: session.out.note(f"the coordinator is checking {file.name}")
         )
-        reply = declaration.note_if_ignored(client, reply)  # an old coordinator ignores --image and --sound
     notes = [printable(text, 500) for text in reply.notes or ()]
     # `repeated` means that the registry had this file as a version before.
     session.out.result(reply, [f"{file.name} is {reply.model}{' already' if reply.repeated else ''}", *notes])

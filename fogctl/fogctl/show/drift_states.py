@@ -27,7 +27,7 @@ _ACCEPTANCE_NOTES: Final = {
 
 
 def describe_drift(drift: DriftState) -> str:
-    """Describe a node's state. A node before 0.3.0 reports neither a cause nor any time."""
+    """Describe a node's state."""
     if drift.state == "drifting":
         cause = drift.cause or "changed"
         finding = _FINDINGS[cause].format(feature=drift.feature)
@@ -52,8 +52,6 @@ def drift_remedy(model: str, server: ServingNodeInfo) -> str:
     check = (
         f"check its answers with `fogctl label {model}`" if can_label else "check whether its answers are still right"
     )
-    if drift.score is None:  # its agent is too old to accept anything
-        return check
     return f"{check}, or run `fogctl drift {model} --accept --node {server.node}` if the change is normal"
 
 

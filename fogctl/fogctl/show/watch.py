@@ -418,7 +418,7 @@ def summary_lines(status: JobStatus, details: bool = True, *extra_rows: tuple[st
 
 
 def result_lines(status: JobStatus, rows: Sequence[tuple[str, str]]) -> list[str]:
-    """Return the job's full report and a table of these rows. An older coordinator sends only parts of a report."""
+    """Return the job's report and a table of these rows. A job that runs has only parts of a report."""
     table = align_columns(rows)
     pair_lines = heat_map_lines(status.pairs)  # a value for each pair of nodes, if the method reports one
     if status.report:

@@ -7,13 +7,11 @@ from functools import partial
 import numpy as np
 import pytest
 from msgspec import UNSET
-from msgspec.structs import replace
 
 import foglearn
 from fog_common.wire.api.requests import ReadJob
 from fog_coordinator.registry.report_text import NOT_BEATEN_REMEDY
 from fog_learning.core.evaluation.baselines import baselines_of
-from fog_learning.core.evaluation.evaluation_sums import pool_partial_results
 from fog_sim import worker
 from fog_sim.costs import torch_backend
 from fog_sim.links import PRESETS
@@ -34,7 +32,7 @@ JOB = {
 }
 
 
-def finished(spec, old_node=""):
+def finished(spec):
     """Run a job on six nodes, and return the fleet, the job's status and the labels on which it was evaluated."""
     backends = []
 
@@ -44,8 +42,6 @@ def finished(spec, old_node=""):
         return backend, costs
 
     world = Simulation(6, PRESETS["lan"], open_backend, seed=1)
-    if old_node:
-        world.nodes[old_node].profile = replace(world.nodes[old_node].profile, version="0.2.0")
     ended = world.run(world.submit(spec), 600.0)
     assert ended["state"] == "finished", ended["line"]
     rows = backends[-1].rows
@@ -89,19 +85,6 @@ def test_nodes_that_withhold_class_counts_send_no_shares(sections, monkeypatch):
     monkeypatch.setattr(worker, "WorkerSetup", partial(worker.WorkerSetup, withhold=("class_counts",)))
     _, status, _ = finished(JOB | sections)
     assert "accuracy" in status.metrics and status.baseline is UNSET
-
-
-def test_beside_an_older_agent_all_evaluations_have_the_names_that_it_knows(monkeypatch):
-    names = set()
-
-    def record_names(partial_results):
-        partial_results = list(partial_results)
-        names.update(*partial_results)
-        return pool_partial_results(partial_results)
-
-    monkeypatch.setattr("fog_learning.core.evaluation.evaluation_sums.pool_partial_results", record_names)
-    _, status, _ = finished(JOB | FEDERATED, old_node="cloud-1")
-    assert (names, status.baseline) == ({"accuracy", "loss", "examples"}, UNSET)
 
 
 def test_status_result_and_model_show_the_baseline_and_the_warning(monkeypatch, capsys, tmp_path):

@@ -14,15 +14,12 @@ from fog_coordinator.api.drift import ACCEPTANCE_LIFETIME_S
 from fog_coordinator.api.prometheus import MetricsExporter
 from fog_coordinator.messaging import request_dispatch
 from fog_coordinator.security.operators import Operators
-from fogctl.commands.doctor import check_drift
+from fogctl.commands.doctor import check_attention
 from fogctl.show.drift_states import describe_drift, drift_facts
 from foglearn.connection import Fleet
 from support.drift import DriftWorld, alarm
 from support.split import SplitWorld
 from support.terminal import SimClient, Terminal
-
-OLD_ALARM = DriftState("drifting", 9, 0.4, "heat")
-"""An alarm as a node of 0.2.0 reports it."""
 
 
 @pytest.fixture
@@ -120,7 +117,7 @@ def test_a_helper_of_a_split_model_is_neither_shown_nor_told(monkeypatch):
     world = SplitWorld().split("c1", {"tier": ["cloud"]}, fallback=False)
     terminal = Terminal(monkeypatch, 120, world)
     terminal.run_commands("drift m")
-    terminal.run_commands("drift m --accept --on cloud-1", code=4)
+    terminal.run_commands("drift m --accept --node cloud-1", code=4)
     (_, shown), (_, refusal) = terminal.screens
     assert "pi-1" in shown and "cloud-1" not in shown
     assert "drift is measured where the requests arrive" in refusal
@@ -132,19 +129,10 @@ def test_a_paused_job_accepts_nothing(world):
     assert "s is paused" in world.expect_refusal("drift.accept", job="s")
 
 
-def test_an_old_agent_is_not_told_and_keeps_serving(monkeypatch):
-    world = DriftWorld(monkeypatch, sealed=True).serve().report({"node-1": OLD_ALARM, "node-2": alarm()})
-    node = world.coordinator.core.node_table.get("node-1")
-    node.profile = replace(node.profile, version="0.2.0")
-    assert "needs 0.3.0 or later" in api(world).accept_drift("m").skipped["node-1"]
-    assert not world.nodes["node-1"].workers["s"].core.desired.deployment.drift_acceptance
-    assert "--accept" not in "".join(drift_facts("m", world.servers()["node-1"]))
-
-
 def test_the_command_explains_bad_options(world, monkeypatch):
     terminal = Terminal(monkeypatch, 120, world)
     terminal.run_commands(
-        "drift m --accept --forget", "drift m:1", "drift m --on site=home", "drift m --on node=pi", "drift x", code=2
+        "drift m --accept --forget", "drift m:1", "drift m --node site=home", "drift m --node pi", "drift x", code=2
     )
     terminal.run_commands("drift s", code=2)
     expected = ("only one of", "without a version", "expected names", "unknown node", "no job serves x", "s is a job")
@@ -161,8 +149,8 @@ def test_the_command_gives_the_option_for_a_node_that_it_leaves_out(monkeypatch)
 def test_doctor_and_the_metrics_name_the_cause(world):
     learning = DriftState("learning", 5, 0.1, "heat", 0.0)
     world.report({"node-1": replace(alarm("stuck"), feature="heat\x1b[2J"), "node-2": learning, "node-3": DriftState()})
-    (check,) = check_drift(SimClient(world))
-    assert "m on node-1: its reading heat�[2J is stuck at one value since" in check.found
+    (check,) = check_attention(SimClient(world))
+    assert "A reading on node-1 is stuck at one value" in check.found
     samples = MetricsExporter(world.coordinator.core).collect(world.kernel.now, connected=True, rejected={})
     assert dict(samples["fog_serving_drifting"]) == {("s", "node-1"): 1, ("s", "node-2"): 0}
     assert dict(samples["fog_serving_drift_score"]) == {("s", "node-1"): 3, ("s", "node-2"): 0}
@@ -172,7 +160,7 @@ def test_doctor_and_the_metrics_name_the_cause(world):
 @pytest.mark.parametrize(
     ("drift", "ending"),
     [
-        (OLD_ALARM, "its inputs have changed, most of all in heat"),
+        (DriftState("drifting", 9, 0.4, "heat"), "its inputs have changed, most of all in heat"),
         (DriftState("learning", 2), "needs more requests before it can notice drift"),
         (DriftState("learning", 5, feature="heat", learning_left_s=1.0), "what is normal for one more hour"),
         (DriftState("learning", 5, feature="heat", learning_left_s=86_400.0), "for 24 more hours"),

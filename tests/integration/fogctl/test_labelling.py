@@ -16,7 +16,7 @@ from fog_agent.worker.labelling import service
 from fog_common.errors import ConfigError, Refused
 from fog_common.identity.authority import CertificateAuthority
 from fog_common.privacy.budget import PrivacyBudget
-from fog_common.wire.api.requests import API_REQUESTS, RelayExamples
+from fog_common.wire.api.requests import RelayExamples
 from fog_common.wire.control import messages
 from fog_common.wire.data.examples import ExampleAnswer, ExampleLabel, ExampleOrder, ExampleQuery, NamedValue
 from fog_common.wire.data.media import SoundInput
@@ -288,11 +288,9 @@ def test_each_node_that_cannot_show_examples_says_what_to_do(world):
     world.report("node-1", capture=None)
     world.nodes["node-2"].stop()
     world.wait(30.0)
-    old = world.coordinator.core.node_table.get("node-3")
-    old.profile = replace(old.profile, version="0.2.0")
     found = problems(world.examples())
     assert "add `m` to `policy.capture.models` in its agent.yaml" in found["node-1"]
-    assert "offline" in found["node-2"] and "upgrade the node" in found["node-3"]
+    assert "offline" in found["node-2"]
     with pytest.raises(ConfigError, match="fogctl serve n"):
         world.labeller.examples(world.client, "n")
 
@@ -305,12 +303,6 @@ def test_a_silent_node_holds_up_no_other(world):
     world.wait(10.0)
     later = world.examples(nodes=["node-2"])
     assert later.examples == () and "it does not answer" in problems(later)["node-2"]
-
-
-def test_an_old_coordinator_is_named(world, monkeypatch):
-    monkeypatch.delitem(API_REQUESTS, "examples.relay")
-    with pytest.raises(Refused, match="the coordinator is too old"):
-        world.examples()
 
 
 def test_large_photos_are_shrunk_and_a_node_keeps_to_its_rate(world):

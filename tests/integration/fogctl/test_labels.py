@@ -3,8 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from fog_learning.job.sections import job_spec
-from fog_learning.validation.job_reader import job_from
 from fogctl.session import Session
 from support.cli import JOB, data_of, error_of, run
 from support.operated import spec
@@ -90,10 +88,6 @@ def test_a_wrong_label_is_named_and_changes_nothing(world, fogctl, capsys):
         code, out, _ = run(capsys, *line.split(), "--json")
         assert code == 2 and words in error_of(out)["message"], line
     assert fogctl("node show node-1")["labels"] == {}
-
-
-def test_a_job_without_labels_has_no_key_that_an_older_agent_would_refuse():
-    assert job_spec(job_from(spec()))["nodes"]["select"].keys() == {"tier", "site", "names"}
 
 
 def test_the_simulator_runs_a_job_that_selects_nodes_by_label(tmp_path, capsys):

@@ -5,17 +5,17 @@ import shlex
 from functools import partial
 
 import pytest
-from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError, Unreachable
+from fog_common.errors import Unreachable
 from fog_common.wire.api.access_control import NodeRecord
-from fog_common.wire.api.requests import DrainNode, ListNodes, ReadLoops, SetNode
+from fog_common.wire.api.requests import ListNodes, SetNode
 from fog_coordinator.core import Core
 from fog_coordinator.security.user_directories import UserListing
 from fog_coordinator.state.effects import BLOCKED_MARKER
 from fog_sim import coordinator
 from fogctl.session import Session
+from foglearn.node_exclusion import exclusion_reason
 from support.cli import run
 from support.loops import LoopWorld
 from support.operated import spec
@@ -70,15 +70,6 @@ class Operator:
 @pytest.fixture
 def operator(monkeypatch, capsys):
     return Operator(ServingWorld(), monkeypatch, capsys)
-
-
-def as_older_coordinator(request, ask):
-    if isinstance(request, ReadLoops) or (isinstance(request, DrainNode) and request.others):
-        raise ConfigError("unknown")
-    reply = ask(request)
-    if isinstance(request, ListNodes):
-        return replace(reply, nodes=tuple(replace(node, admitted=None) for node in reply.nodes), blocked=UNSET)
-    return reply
 
 
 # -- nodes ---------------------------------------------------------------------------------
@@ -192,8 +183,8 @@ def test_a_selector_leaves_revoked_nodes(operator):
     assert operator.outcomes("node set 'node-*' --label a=1") == {"node-1": "left", "node-2": "left", "node-3": "done"}
 
 
-@pytest.mark.parametrize(("command", "is_older"), [("drain", False), ("drain", True), ("revoke", False)])
-def test_no_task_moves_to_a_node_whose_turn_is_still_to_come(operator, command, is_older):
+@pytest.mark.parametrize("command", ["drain", "revoke"])
+def test_no_task_moves_to_a_node_whose_turn_is_still_to_come(operator, command):
     world = operator.world.start_job(spec(rounds=1000))
 
     def server_node():
@@ -206,7 +197,7 @@ def test_no_task_moves_to_a_node_whose_turn_is_still_to_come(operator, command, 
     def watch(request, ask):
         world.wait(3.0)
         server_nodes.add(server_node())
-        return as_older_coordinator(request, ask) if is_older else ask(request)
+        return ask(request)
 
     operator.intercept(watch)
     operator.json(f"node {command} {home} {spare}")
@@ -243,7 +234,6 @@ def test_a_selector_removes_only_ended_jobs(with_jobs):
 
 
 def test_named_jobs_with_a_model_need_yes_as_one_does(with_jobs):
-    with_jobs.intercept(as_older_coordinator)
     assert with_jobs.outcomes("job rm old off on", code=4) == {"old": "failed", "off": "done", "on": "failed"}
     assert with_jobs.outcomes("job rm old new --yes") == {"old": "done", "new": "done"}
 
@@ -303,15 +293,14 @@ def sealed(monkeypatch, capsys):
     return Operator(ServingWorld(sealed=True), monkeypatch, capsys)
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-def test_one_command_admits_the_forgotten_nodes_and_again_those_that_return(sealed, monkeypatch, is_older):
+def test_one_command_admits_the_forgotten_nodes_and_again_those_that_return(sealed, monkeypatch):
     sealed.world.nodes["node-3"].stop()
     lose_journal(sealed, monkeypatch)
     assert [item["command"] for item in sealed.json("status")["attention"]] == ["fogctl node admit"]
     assert "fogctl node admit" in sealed.nodes("note")["node-1"]
     assert [text[:15] for text in sealed.world.request("ping")["troubles"]] == ["node-1, node-2:"]
-    if is_older:
-        sealed.intercept(as_older_coordinator)
+    reasons = {node.node: exclusion_reason(node) for node in sealed.world.coordinator.ask(ListNodes()).nodes}
+    assert "no operator has admitted it" in reasons["node-1"]
     assert set(sealed.outcomes("node set 'node-*' --tier edge --site home").values()) == {"left"}
     code, text = sealed.text("node admit")
     assert code == 4 and "node-1: claims tier edge, site home; would get head, hold_copies" in text

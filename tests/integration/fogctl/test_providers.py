@@ -25,4 +25,4 @@ def test_status_and_node_show_name_the_provider_and_the_reason():
     assert "tensorrt: no " in text and f"    {text}" in node_detail_lines(node)
     assert [line for line in server_lines(world.serving_status()) if "provider" in line] == [
         f"node-1: {text}"
-    ]  # node-2 has reported no provider, like an older node
+    ]  # node-2 has reported no provider

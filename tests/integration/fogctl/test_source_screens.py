@@ -52,11 +52,6 @@ def test_sources_may_be_repeated_or_joined_and_select_every_tier():
     assert spec["nodes"]["select"]["tier"] == []
 
 
-def test_a_job_without_sources_has_no_key_that_an_older_agent_would_refuse():
-    spec = serving_spec("m", (), "float32", None, (), events=None)
-    assert (spec["method"], spec["nodes"]["select"]["tier"]) == ({"name": "serve"}, ["thing", "edge"])
-
-
 def test_serve_says_where_the_events_appear(fogctl):
     out, _ = fogctl("serve m --source belt --events plant --hold 2")
     assert has_row(out, "node-1 belt live 5 0.08 s 0 0 40 sent") and "node-3" not in out

@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError
 from fog_common.wire.api.baselines import Baseline, TrivialPrediction
 from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ReadAttention
@@ -274,14 +273,3 @@ def test_the_coordinator_names_its_own_troubles():
     world.coordinator.core.denied_subscriptions = ("fog/#",)
     (item,) = items(world)
     assert (item.kind, item.severity, item.command) == ("coordinator", "problem", "fogctl doctor")
-
-
-def test_an_old_coordinator_still_gives_a_home_screen_and_its_drift(monkeypatch):
-    def unknown(core, now):
-        raise ConfigError("unknown request 'attention'")
-
-    world = DriftWorld(monkeypatch).serve().report({"node-1": alarm()})
-    monkeypatch.setattr("fog_coordinator.messaging.request_dispatch.read_attention", unknown)
-    text = screen(monkeypatch, world)
-    assert "too old" in text and "m:1 answers on 3 nodes" in text
-    assert [check.name for check in check_attention(SimClient(world))] == ["drift"]

@@ -263,19 +263,6 @@ def test_the_licence_goes_into_the_base_and_the_registry(licensed):
     assert ["licence", "cc-by-nc-4.0"] in [line.split() for line in version_lines(client.ask(ReadModel("base-vit")))]
 
 
-def test_a_coordinator_that_knows_no_provenance_still_gets_the_base(licensed, monkeypatch):
-    client = SimClient(OperatedFleet(1))
-    ask = client.ask
-
-    def ask_older_coordinator(request, *arguments, **options):
-        if getattr(request, "provenance", None):
-            raise ConfigError("provenance: unknown key; allowed: file, model")
-        return ask(request, *arguments, **options)
-
-    monkeypatch.setattr(client, "ask", ask_older_coordinator)
-    assert with_pretrained_base(job(licensed), client, push=True)["model"]["source"] == "base-vit:1"
-
-
 @pytest.mark.parametrize(
     ("card", "shown"),
     [

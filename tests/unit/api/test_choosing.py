@@ -22,7 +22,6 @@ from fog_learning.job.windows import Windows
 from foglearn.jobfile import checked_spec
 from foglearn.training import ChosenJob, choose_job, choose_local_job, question_error, require_packages
 from support.data_fleet import DataFleet
-from support.releases import AFTER_0_3_0
 
 DINO = "facebook/dinov2-small"
 ROWS = np.arange(1200)
@@ -293,13 +292,11 @@ def test_a_large_log_is_judged_by_a_sample_that_misses_no_change(tmp_path, monke
     assert whole["data"]["ignore"] == ["fixed"]
 
 
-def test_nodes_may_lack_columns_unless_one_is_too_old_for_baselines(tmp_path):
+def test_nodes_may_lack_columns(tmp_path):
     (tmp_path / "b").mkdir()
     fleet = DataFleet().add("a", table(tmp_path / "log.csv", time=times(10), flow=noise(0), heat=noise(1)))
     fewer = table(tmp_path / "b/log.csv", time=times(10), flow=noise(2))
     assert valid(choose_job(fleet.add("b", fewer), "log", task="anomalies"))["data"]["features"] == ["flow", "heat"]
-    chosen = choose_job(fleet.add("b", fewer, version=AFTER_0_3_0.version), "log", task="anomalies")
-    assert valid(chosen)["model"]["name"] == "kmeans" and "needs an upgrade of b" in str(chosen.warnings)
 
 
 def test_interleaved_machines_with_lasting_states_are_classified_in_windows(tmp_path):
@@ -339,11 +336,12 @@ def test_a_long_table_with_numbers_and_words_needs_no_question(tmp_path):
 
 def test_nodes_that_cannot_train_are_left_out_with_the_reason(tmp_path):
     file = parts(tmp_path / "parts.csv")
-    fleet = DataFleet().add("ok", file).add("away", file, state="offline").add("old", file, version="0.2.0")
+    fleet = DataFleet().add("ok", file).add("away", file, state="offline")
+    fleet.add("old", file, note="gets nothing to run: it needs an upgrade")
     fleet.add("private", file, budget=8).add("other", table(tmp_path / "b/parts.csv", width=noise(0), weight=noise(1)))
     chosen = choose_job(fleet.add("cloud", file, tier="cloud"), "parts", label="verdict")
     assert chosen.nodes == ("ok",) and valid(chosen)["data"]["local"]
-    reasons = ["away: it is offline", "old: it needs foglearn", "other: its table has no", "private: its data has a"]
+    reasons = ["away: it is offline", "old: it needs an upgrade", "other: its table has no", "private: its data has a"]
     assert all(reason in warning for reason, warning in zip(reasons, chosen.warnings, strict=True))
     assert not any(request.node == "private" for request in fleet.requests if isinstance(request, ReadDataStats))
 

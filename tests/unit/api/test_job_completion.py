@@ -25,6 +25,7 @@ from support.cli import run
 from support.data_stats import write_table
 
 STATES = ("idle", "jam", "run")
+NEEDS_UPGRADE = {"note": "gets nothing to run: it needs an upgrade"}
 WINDOWS = {"windows": {"length": 30}}
 
 
@@ -154,11 +155,11 @@ def test_a_drained_server_is_not_counted_on(fleet):
     assert complete(fleet, model, {"local": True}) == (True, "central", [2], 3)
 
 
-def test_a_job_that_runs_as_written_is_not_refused_because_old_nodes_cannot_complete_it(tmp_path):
+def test_a_job_that_runs_as_written_is_not_refused_because_excluded_nodes_cannot_complete_it(tmp_path):
     longer = write_table(tmp_path / "2.csv", {"current": range(1500), "heat": range(1500), "label": ["idle"] * 1500})
     fleet = fleet_of(table(tmp_path / "1.csv", 1), longer)
     del fleet.paths["cloud-1"]
-    fleet.summary_fields = {node: {"version": "0.2.0"} for node in fleet.paths}
+    fleet.summary_fields = {node: NEEDS_UPGRADE for node in fleet.paths}
     notes = []
     assert complete(fleet, "mlp", WINDOWS, notes=notes) == (False, "central", None, None)
     assert notes[-1].startswith("warning: each node uses only a part of its pump, although their copies differ")
@@ -266,12 +267,14 @@ def test_a_misspelt_data_set_is_answered_with_those_of_the_fleet(fleet):
         complete(fleet, "ridge", {"name": "pumps", "local": True})
 
 
-@pytest.mark.parametrize("fields", [{"version": "0.2.0"}, {"state": "offline"}])
+@pytest.mark.parametrize("fields", [NEEDS_UPGRADE, {"state": "offline"}])
 def test_announcements_stand_in_for_nodes_that_cannot_be_asked(fleet, fields):
     fleet.summary_fields = {"pi-1": fields, "pi-2": fields}
     assert complete(fleet) == (True, "federated", [2], 3)
     assert asked_nodes(fleet) == []
-    with pytest.raises(ConfigError, match=r"\(pi-1, pi-2: it.*(old|offline).*\); set model\.input_shape and model\.cl"):
+    with pytest.raises(
+        ConfigError, match=r"\(pi-1, pi-2: it.*(upgrade|offline).*\); set model\.input_shape and model\.cl"
+    ):
         complete(fleet, "ridge", WINDOWS)
 
 

@@ -13,27 +13,6 @@ from foglearn import methods
 from support.paths import ROOT
 
 FOR_OPS = {"Weights", "Arrays", "stream"}
-OLD_NAMES = {
-    "Carrying": "InlineTensorMessage",
-    "Cast": "Broadcast",
-    "Close": "CloseRound",
-    "Demands": "Requirements",
-    "Failed": "OpFailed",
-    "Headline": "PrimaryMetric",
-    "Idle": "IneffectiveKeys",
-    "Ledger": "RoundLog",
-    "Measure": "ReportMetric",
-    "Numbers": "Metrics",
-    "RATING": "EVALUATION_METRICS",
-    "Ran": "OpCompleted",
-    "Rewind": "RollBack",
-    "Rewound": "Restored",
-    "Run": "RunOp",
-    "Save": "SaveCheckpoint",
-    "WakeAt": "SetTimer",
-    "Woke": "TimerFired",
-    "Work": "Workload",
-}
 
 
 def test_the_example_method_imports_from_this_module_alone():
@@ -49,15 +28,10 @@ def test_the_guide_lists_every_exported_name():
         .partition("`from foglearn.methods import` |")[2]
         .partition("\n\n")[0]
     )
-    assert set(re.findall(r"`(\w+)`", table)) == {*methods.__all__, *FOR_OPS} - set(OLD_NAMES)
+    assert set(re.findall(r"`(\w+)`", table)) == {*methods.__all__, *FOR_OPS}
 
 
 @pytest.mark.thorough
 def test_the_module_imports_neither_torch_nor_numpy():
     code = "import sys; from foglearn.methods import *; sys.exit(bool({'torch', 'numpy'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
-
-
-def test_the_names_of_an_earlier_release_give_the_same_objects():
-    assert [old for old, new in OLD_NAMES.items() if getattr(methods, old) is not getattr(methods, new)] == []
-    assert set(OLD_NAMES) <= set(methods.__all__)

@@ -95,12 +95,12 @@ def test_no_broker_is_exit_3(capsys: pytest.CaptureFixture[str], closed_port: in
 
 
 def test_methods_and_models_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
-    for noun, one in (("methods", "fedavg"), ("architectures", "lenet5")):
+    for noun, key, one in (("methods", "methods", "fedavg"), ("architectures", "models", "lenet5")):
         code, out, _ = run(capsys, noun)
         assert code == 0
         assert one in out
         _, out, _ = run(capsys, noun, "--json")
-        assert one in [entry["name"] for entry in data_of(out)[noun]]
+        assert one in [entry["name"] for entry in data_of(out)[key]]
 
 
 def test_a_method_shows_its_keys_with_ranges(capsys: pytest.CaptureFixture[str]) -> None:

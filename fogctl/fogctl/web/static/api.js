@@ -29,9 +29,6 @@ export const get = (name, query) => request(name, query, { signal: AbortSignal.t
 export const post = (name, body) => request(name, {}, { method: "POST", body: JSON.stringify(body) }).then(data);
 export const upload = (name, query, file) => request(name, query, { method: "POST", body: file }).then(data);
 
-/** Resolves to null if the request is refused, as by a coordinator that is too old to know it. */
-export const orNull = (answer) => answer.catch((error) => (error.status < 500 ? null : Promise.reject(error)));
-
 /** Post a request that may take many minutes. It is repeated until it is answered, so `body.token` must make it idempotent. */
 export async function postPatiently(name, body) {
   for (;;) {

@@ -1,5 +1,5 @@
 // The frame around the screens: signing in, navigation, the theme, and the banner for stale figures.
-import { get, orNull, session, shareToken, signIn, useAnswer, usePoll, useStaleness } from "./api.js";
+import { get, session, shareToken, signIn, useAnswer, usePoll, useStaleness } from "./api.js";
 import { capital, duration } from "./format.js";
 import { html, render, useErrorBoundary, useLayoutEffect, useState } from "./preact.js";
 import { empty, notice, pending } from "./widgets.js";
@@ -28,8 +28,8 @@ const NotFound = () => empty("There is no such page.");
 /** An alarm may still be open after its model was stopped. */
 async function firstRoute() {
   if (session.simulated) return "fleet";
-  const [watched, open] = await Promise.all([orNull(get("machines.list")), orNull(get("alarms.list")), import("./screens/alarms.js")]);
-  return watched?.machines.length || open?.total ? "alarms" : "fleet";
+  const [watched, open] = await Promise.all([get("machines.list"), get("alarms.list"), import("./screens/alarms.js")]);
+  return watched.machines.length || open.total ? "alarms" : "fleet";
 }
 
 /** Resolves to [the screen, its tab]. Loading all screens at the start would take longer than the first one's data. */

@@ -57,6 +57,6 @@ def test_the_summary_of_a_later_version_names_it_and_its_rollout():
     assert training_summary_lines(status)[-2].endswith("`fogctl rollout clothes:11`")
 
 
-def test_an_older_coordinator_gets_the_table():
+def test_a_job_without_a_report_gets_the_table():
     status = status_of("finished", 3)
     assert training_summary_lines(status) == summary_lines(status, details=False)

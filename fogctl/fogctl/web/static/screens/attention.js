@@ -1,6 +1,6 @@
 // What needs attention, each item with its next step as a link or a button, and as a command.
 import { Action } from "../action.js";
-import { get, orNull, post, session, usePoll } from "../api.js";
+import { get, post, session, usePoll } from "../api.js";
 import { moment } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, jobLink, joined, modelLink, nodeLink, sentence } from "../widgets.js";
@@ -12,8 +12,8 @@ const MOST_NODE_LINKS = 4;
 
 export const severityTone = (item) => SEVERITY_TONES[item.severity] ?? "warn";
 
-/** Resolves to the items, the most severe first, or to null if the coordinator is too old to list them. */
-export const loadAttention = async () => (await orNull(get("attention")))?.items ?? null;
+/** Resolves to the items, the most severe first. */
+export const loadAttention = async () => (await get("attention")).items;
 
 const promote = ({ job, model }) => html`
   <${Action} name="Promote" kind="primary" subject="the new version of ${model}" about="All nodes switch to it. You can roll back on the model's page."

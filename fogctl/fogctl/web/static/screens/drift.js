@@ -12,7 +12,7 @@ const ACCEPTANCE_NOTES = {
 };
 const [ADD, FORGET] = ["stays normal too", "is forgotten"];
 
-/** A node's drift in plain words. A node before 0.3.0 reports neither a cause nor any time. */
+/** A node's drift in plain words. */
 function finding({ state, feature, cause, since, learning_left_s: left }, capture) {
   if (state === "steady") return "No drift.";
   if (state === "learning") {

@@ -2,7 +2,7 @@
 import { get, session, usePoll } from "../api.js";
 import { byName, count, day, hasEnded, measure, nodeState, pairs, percent, size } from "../format.js";
 import { html } from "../preact.js";
-import { Card, Heading, Table, badge, chips, jobLink, joined, meter, nodeLink, notice, pending, sentence, tiles, tone, useFilter } from "../widgets.js";
+import { Card, Heading, Table, badge, chips, jobLink, joined, meter, nodeLink, notice, pending, tiles, tone, useFilter } from "../widgets.js";
 import { AttentionCard, loadAttention, severityTone } from "./attention.js";
 import { addNode } from "./enrol.js";
 import { JOB_COLUMNS } from "./jobs.js";
@@ -10,7 +10,7 @@ import { JOB_COLUMNS } from "./jobs.js";
 async function load() {
   const [top, list, items] = await Promise.all([get("top"), get("node.list"), loadAttention()]);
   const gauges = new Map(top.nodes.map((node) => [node.node, node]));
-  const worstItems = new Map(items?.flatMap((item) => item.nodes.map((node) => [node, item])).reverse());
+  const worstItems = new Map(items.flatMap((item) => item.nodes.map((node) => [node, item])).reverse());
   const nodes = list.nodes.map((node) => ({ ...gauges.get(node.node), ...node, item: worstItems.get(node.node) }));
   return { items, jobs: top.jobs, nodes: nodes.sort((a, b) => byName(a.site, b.site) || byName(a.node, b.node)) };
 }
@@ -21,15 +21,6 @@ const stateBadge = (node) =>
   node.item && nodeState(node) === "online"
     ? html`<span class="badge ${nodeTone(node)}" title=${node.item.text}>online, needs attention</span>`
     : badge(nodeState(node));
-
-/** For a coordinator that does not list what needs attention. */
-function troublesCard(nodes, ping) {
-  const troubles = [
-    ...[...(ping?.troubles ?? []), ...(ping?.unknown ?? [])].map(sentence),
-    ...nodes.filter((node) => ["offline", "draining"].includes(nodeState(node))).map((node) => [nodeLink(node.node), " is ", sentence(node.note)]),
-  ];
-  return troubles.length > 0 && html`<${Card} name="Needs attention"><${Table} rows=${troubles} first=${5} columns=${[["What", (text) => text, "text"]]} /><//>`;
-}
 
 /** A square for every node, however many there are. The table below has the same links for the keyboard. */
 function sites(nodes) {
@@ -76,8 +67,8 @@ export function Fleet({ ping }) {
   ];
   return html`
     ${heading}
-    ${items ? html`<${AttentionCard} items=${items} />` : troublesCard(nodes, ping)}
-    ${items?.length === 0 && nodes.length > 0 && notice("Nothing needs attention.", "good")}
+    <${AttentionCard} items=${items} />
+    ${items.length === 0 && nodes.length > 0 && notice("Nothing needs attention.", "good")}
     ${tiles([
       ["Nodes online", `${online.length} of ${nodes.length}`, count(new Set(nodes.map((node) => node.site)).size, "site")],
       ["Active jobs", ping?.jobs_active ?? active.length, `${active.filter((job) => job.serving).length} serving`],

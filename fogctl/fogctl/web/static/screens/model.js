@@ -1,6 +1,6 @@
 // Model: whether it is right, what it is doing, and then its versions, loop and nodes.
 import { Action } from "../action.js";
-import { get, orNull, post, session, usePoll } from "../api.js";
+import { get, post, session, usePoll } from "../api.js";
 import { count, percent } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Heading, jobLink, notice, pending, select, sentence } from "../widgets.js";
@@ -20,7 +20,7 @@ async function load(model, chosenJob) {
   const [{ versions }, { jobs: active }, { loops }] = await Promise.all([
     get("model.list", { model }),
     get("job.list", { active: true }),
-    get("loop.status").catch(() => ({ loops: [] })), // an older coordinator has none
+    get("loop.status"),
   ]);
   const jobs = active.filter((job) => job.serving?.model === model);
   const listed = jobs.find(({ job }) => job === chosenJob) ?? jobs[0];
@@ -29,7 +29,7 @@ async function load(model, chosenJob) {
     get("model.show", { model: version.model }),
     listed && get("job.status", { job: listed.job }).then(withRollout),
   ]);
-  const watched = status?.serving.sources.length ? await orNull(get("machines.list")) : null;
+  const watched = status?.serving.sources.length ? await get("machines.list") : null;
   const machines = watched?.machines.filter((machine) => machine.job === status.job) ?? [];
   return { machines, versions, version, report: details.report, jobs, status, loop: loops.find((loop) => loop.model === model) };
 }

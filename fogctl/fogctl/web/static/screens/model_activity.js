@@ -60,7 +60,7 @@ export function Activity({ job, serving }) {
   let content = pending({});
   if (shown.length) content = html`<div class="charts over-time">${shown}</div>`;
   else if (history) content = empty("No node has reported yet.");
-  else if (error) content = empty(error.message.startsWith("unknown request") ? "Upgrade the coordinator to see charts." : error.message);
+  else if (error) content = empty(error.message);
   return html`
     <${Card} name="Over time" tools=${select("Span of time", span, setSpan, SPANS)} note=${history && classesNote(history, serving)}>${content}<//>`;
 }

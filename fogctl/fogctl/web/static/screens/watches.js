@@ -1,6 +1,6 @@
 // What `fogctl watch` does with each source, and the buttons that start and stop it.
 import { Action } from "../action.js";
-import { get, orNull, post, postPatiently, usePoll } from "../api.js";
+import { get, post, postPatiently, usePoll } from "../api.js";
 import { html } from "../preact.js";
 import { Card, Table, badge, modelLink, notice, sentence } from "../widgets.js";
 
@@ -39,9 +39,8 @@ const COLUMNS = [
   ["", (watch) => (watch.state === "stopped" ? startWatch(watch) : stopWatch(watch)), "number"],
 ];
 
-/** It is absent if the coordinator is too old to have any. */
 export function Watches() {
-  const watches = usePoll(() => orNull(get("watch.list"))).data?.watches;
+  const watches = usePoll(() => get("watch.list")).data?.watches;
   if (!watches) return null;
   return html`
     <${Card} name="Watches" tools=${startWatch()}>
