@@ -110,6 +110,8 @@ class Terminal:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, width: int, world: Simulation) -> None:
         self.client = SimClient(world)
+        self.json = False
+        """Whether `--json` is added to every command but those that ask for help."""
         self.screens: list[tuple[str, str]] = []
         """(command, output) for each command so far."""
         for name, value in {"COLUMNS": str(width), "LINES": "200", "TERM": "dumb", "NO_COLOR": "1"}.items():
@@ -130,9 +132,10 @@ class Terminal:
         """
         self.client.request_delay_s = request_delay_s
         for command in commands:
+            options = ["--json"] if self.json and not command.endswith("--help") else []
             with redirect_stdout(_Tty()) as out, redirect_stderr(_Tty()) as err:
-                exit_code = app.run(shlex.split(command))
-            assert exit_code == code, (command, err.getvalue())
+                exit_code = app.run([*shlex.split(command), *options])
+            assert exit_code == code, (command, out.getvalue(), err.getvalue())
             lines = [
                 line.rstrip()
                 for text in (out.getvalue(), err.getvalue() if code else "")

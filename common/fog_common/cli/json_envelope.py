@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import traceback
 from typing import Any, Final
+
+import msgspec
 
 SCHEMA_VERSION: Final = 1
 
 
 def success_json(data: Any) -> str:
-    return json.dumps(success_envelope(replace_non_finite(data)), default=str)
+    return json.dumps(success_envelope(json_value(data)))
 
 
 def success_envelope(data: Any) -> dict[str, Any]:
@@ -28,9 +31,9 @@ def error_json(error: BaseException, exit_code: int) -> str:
         "kind": type(error).__name__,
         "message": one_line(error),
         "exit_code": exit_code,
-        **replace_non_finite(getattr(error, "details", {})),
+        **json_value(getattr(error, "details", {})),
     }
-    return json.dumps({"schema_version": SCHEMA_VERSION, "status": "error", "error": body}, default=str)
+    return json.dumps({"schema_version": SCHEMA_VERSION, "status": "error", "error": body})
 
 
 def one_line(error: BaseException) -> str:
@@ -47,12 +50,28 @@ def internal_error(error: Exception, program: str) -> RuntimeError:
     )
 
 
-def replace_non_finite(value: Any) -> Any:
-    """Recursively replace NaN and infinity, which JSON cannot represent, with None."""
-    if isinstance(value, float) and not math.isfinite(value):
-        return None
+def json_value(value: Any) -> Any:
+    """Return a value in the types of JSON at every depth. NaN and infinity, which JSON lacks, become None.
+
+    Besides built-in types, it takes paths, the numbers and arrays of numpy, and whatever msgspec encodes, such as
+    structs. Anything else raises TypeError, so that no program gets Python's repr in place of data.
+    """
+    if value is None or isinstance(value, str | int):
+        return value
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
     if isinstance(value, dict):
-        return {str(key): replace_non_finite(item) for key, item in value.items()}
+        return {_json_key(key): json_value(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [replace_non_finite(item) for item in value]
-    return value
+        return [json_value(item) for item in value]
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if hasattr(value, "tolist"):
+        return json_value(value.tolist())
+    return msgspec.json.decode(msgspec.json.encode(value))
+
+
+def _json_key(key: Any) -> str:
+    if isinstance(name := json_value(key), list | dict):
+        raise TypeError(f"a {type(key).__name__} cannot be a key in JSON")
+    return str(name)

@@ -103,7 +103,7 @@ def _print_envelope(about: dict[str, Any], summary: FrameSummary, answers: Itera
     with tempfile.TemporaryFile("w+") as spool:
         with suppress(KeyboardInterrupt), interrupt_on_signals():
             for answer in answers:
-                spool.write(json.dumps(answer) + "\n")
+                spool.write(json.dumps(json_envelope.json_value(answer)) + "\n")
         envelope = json_envelope.success_json({**about, **summary.as_json(), "answers": []})
         head, _, tail = envelope.rpartition(_ANSWERS_KEY)
         sys.stdout.write(head + _ANSWERS_KEY)

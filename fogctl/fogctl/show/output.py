@@ -172,7 +172,11 @@ def rounds_text(job: JobSummary) -> str:
 
 def format_literal(value: Any) -> str:
     """Format a value as it would be written in a job file."""
-    return value if isinstance(value, str) and value else json.dumps(value, default=str, ensure_ascii=False)
+    return (
+        value
+        if isinstance(value, str) and value
+        else json.dumps(value, default=json_envelope.json_value, ensure_ascii=False)
+    )
 
 
 def format_number(value: float | None, digits: int = 4) -> str:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from fog_common.cli.heat_map import draw_pairs
-from fog_common.cli.json_envelope import replace_non_finite
+from fog_common.cli.json_envelope import json_value
 from fog_lab.papers.base import Experiment, ExperimentOutcome, HeatMap, ImageGallery, Plot, TableRow
 from fog_sim.runs.runner import FinishedRun
 
@@ -139,9 +139,7 @@ def write_report(
     folder.mkdir(parents=True, exist_ok=True)
     markdown_file = folder / f"{experiment.name}.md"
     json_file = folder / f"{experiment.name}.json"
-    json_file.write_text(
-        json.dumps(replace_non_finite(data), indent=1, ensure_ascii=False, default=str) + "\n", encoding="utf-8"
-    )
+    json_file.write_text(json.dumps(json_value(data), indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     written = [markdown_file, json_file]
     reason = None
     if outcome.plots and find_spec("matplotlib") is None:

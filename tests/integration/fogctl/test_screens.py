@@ -1,22 +1,30 @@
-"""The screens of fogctl at 80 and 120 columns, against tests/golden/screens. `make screens` records them anew.
+"""The screens of fogctl at 80 and 120 columns, and the keys that it prints with `--json`, against tests/golden/screens.
 
-The fleet is simulated and its ops are stand-ins, so the figures show the layout and say nothing about learning.
+`make screens` records them anew. The fleet is simulated and its ops are stand-ins, so the figures show the layout and
+say nothing about learning.
 """
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
 from collections.abc import Callable, Iterator
+from contextlib import redirect_stdout
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 import typer
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
+from tools.reference import cli
 
+from fog_agent import app as agent
+from fog_common.wire.api.alarms import Delivery
 from fog_common.wire.api.logs import WorkerLog
 from fog_common.wire.api.recordings import NodeRecordings, RecordingReport
 from fog_common.wire.api.requests import ReadJob
@@ -25,6 +33,7 @@ from fog_common.wire.data.recordings import ENDS_EARLY, RecordedDataset, Recordi
 from fog_common.wire.serving.monitoring import DriftState
 from fog_coordinator.api import serving_status
 from fog_coordinator.planning.planner import model_spec_of
+from fog_coordinator.shell import app as coordinator
 from fog_coordinator.state.jobs.serving_reports import serving_state
 from fog_lab.papers.base import Experiment, ExperimentOutcome, ResultTable, TableRow
 from fog_learning.job.sections import JobFile
@@ -35,12 +44,13 @@ from fog_sim.world import Simulation
 from fog_testkit.standins.integers import StandinBackend
 from fogctl.app import app
 from fogctl.commands.doctor import Check
+from foglearn.demo.retraining_loop import Accuracies, DemoResult
 from support.announcing_fleet import AnnouncingFleet
 from support.data_stats import DirectStatsClient, write_skewed_tables
 from support.drift import DriftWorld, alarm
 from support.few import tiered_cases
 from support.learning_fleet import FAST, LearningWorld
-from support.loops import LOOP, LoopWorld
+from support.loops import LOOP, LoopWorld, MonitoredNode
 from support.paths import ROOT, TESTS
 from support.rollouts import RolloutWorld
 from support.serving import ServingWorld
@@ -62,6 +72,7 @@ FILES = {
     "fog.yaml": "name: fog\nmethod: {name: fog}\n" + JOB,
     "typo.yaml": "name: typo\nmethod: {name: fedavg, local_step: 20}\n" + JOB,
 }
+PYTHON_REPR = re.compile(r"""\b[A-Z]\w+\(\w+=|<[\w.]+ object at |"[\[({]+'|"(np\.\w+|array|\w*Path)\(""")
 UNRECORDED = {
     "broker crl": "needs a coordinator with a CA (tests/e2e/test_tls.py)",
     "ca replace": "needs a coordinator with a CA (tests/broker/test_ca_commands.py)",
@@ -459,39 +470,124 @@ def local(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-@pytest.mark.parametrize("width", tiered_cases([80, 120], 1, 1))
-@pytest.mark.parametrize(
-    "scene",
-    [
-        running,
-        ended,
-        asynchronous,
-        automatic,
-        serving,
-        registry,
-        modules,
-        asking,
-        statistics,
-        data_sets,
-        recordings,
-        rollouts,
-        loops,
-        drift,
-        alarms,
-        watches,
-        catalogue,
-        local,
-    ],
-)
-def test_screens_match_their_recordings(
-    scene: Callable[[Terminal, pytest.MonkeyPatch], None], width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+def real_answers(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Commands whose answers the other scenes make up, or whose screens are not recorded."""
+    # The stand-in weights are not a safetensors file, so they cannot take a model card.
+    monkeypatch.setattr("foglearn.result.with_model_card", lambda content, card: (content,))
+    monkeypatch.setattr("fogctl.show.plot.save_plot", lambda status, out: None)
+    monkeypatch.setattr("fogctl.web.server.WebServer.wait", lambda server: None)
+    terminal.run_commands(
+        "submit digits.yaml --wait", "job result digits", "job plot digits --out x.png", request_delay_s=1.0
+    )
+    terminal.run_commands("job watch digits", "node admit pi-1")
+    fleet = MagicMock(site_brokers={}, traffic_counters={}, agents=list(terminal.client.world.nodes), folder=Path())
+    fleet.broker.name = "simulated"
+    fleet.tiers_and_sites.return_value = dict.fromkeys(fleet.agents, ("edge", "home"))
+    fleet.client_without_timeout.return_value = terminal.client
+    monkeypatch.setattr("foglearn.demo.unequal_fleet.UnequalFleet", lambda *_, **__: fleet)
+    terminal.run_commands("demo --job digits.yaml --name shown --unequal --out demo", request_delay_s=1.0)
+    result = DemoResult("digits", 1, 1, 1, Accuracies(0, 0), Accuracies(0, 0))
+    monkeypatch.setattr("foglearn.demo.retraining_loop.run_loop_demo", lambda *_: result)
+    monkeypatch.setattr("foglearn.alarms.Alarms.test", lambda _: (Delivery(address=1, state="sent"),))
+    terminal.client = SimClient(ServingWorld().serve())
+    terminal.run_commands("ui --port 0", "label m", "loop demo", "alarms test", "docs", "docs tls", "docs revoke node")
+
+
+def local_model(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A model is trained and asked on this machine."""
+    Path("parts.csv").write_text(
+        "width,verdict\n" + "".join(f"{n * 7 % 31 / 10},{'bad' if n % 3 else 'good'}\n" for n in range(60))
+    )
+    terminal.run_commands("train ./parts.csv --label verdict", "predict parts.safetensors parts.csv")
+
+
+def certificates(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A simulated coordinator issues no certificates, so its replies are given."""
+    ticket = SimpleNamespace(node="pi-1", tier="edge", site="home", made_at=0.0, expires_at=0.0, on_disk=())
+    monkeypatch.setattr(
+        "fogctl.commands.enroll.issue_enrolment_tokens",
+        lambda *_: (SimpleNamespace(tickets=[ticket], password_port=1), [SimpleNamespace(text="line")]),
+    )
+    monkeypatch.setattr("fogctl.commands.broker._check_mosquitto_can_enter", lambda folder: None)
+    monkeypatch.setattr("foglearn.fleet.ca_change.probe_broker", lambda *_: None)
+    monkeypatch.setattr(terminal.client, "ask", lambda request: request.reply_type(pem="", nodes=("pi-2",), unknown=()))
+    terminal.run_commands("enroll pi-1", "broker crl revoked.crl", "broker init --listen 127.0.0.1 --out broker")
+    monkeypatch.setattr(
+        terminal.client, "ask", lambda request: request.reply_type(now=0.0, ca="", moved_nodes=("pi-1",))
+    )
+    terminal.run_commands("ca status", "ca finish --dir broker", "ca replace --dir broker")
+
+
+def daemons(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The commands of fog-agent and fog-coordinator."""
+    monkeypatch.setattr("fog_agent.commands.check._check_broker", lambda _: "answers")
+    monkeypatch.setattr("fog_coordinator.shell.migrate_to_postgresql.is_postgresql", lambda _: True)
+    monkeypatch.setattr("fog_coordinator.shell.migrate_to_postgresql.Lease", MagicMock())
+    MonitoredNode(Path.cwd()).answer([[1, 0, 0, 0]], "a")
+    Path("labels.csv").write_text("id,label\na,a\n")
+    Path("agent.yaml").write_text("{node: pi, state_dir: ., backend: standin, energy: {reader: model}}")
+    Path("budget.yaml").write_text("{node: pi, state_dir: ., policy: {privacy_budgets: {gait: {epsilon: 8}}}}")
+    Path("shared.yaml").write_text(f"journal: sqlite:///shared.sqlite\nstore: {{url: {Path.cwd()}}}\n")
+    for command in (
+        "fog-agent check --config agent.yaml",
+        "fog-agent capture --config agent.yaml",
+        "fog-agent capture m --labels labels.csv --config agent.yaml",
+        "fog-agent ledger --config budget.yaml --create gait",
+        "fog-coordinator check --state-dir coordinator",
+        "fog-coordinator backup fleet.tgz --state-dir coordinator",
+        "fog-coordinator migrate --config shared.yaml --state-dir coordinator",
+        "fog-coordinator restore fleet.tgz --state-dir restored --state-only",
+    ):
+        program, *words = command.split()
+        with redirect_stdout(io.StringIO()) as out:
+            assert (agent.main if program == "fog-agent" else coordinator._run)([*words, "--json"]) == 0, out.getvalue()
+        terminal.screens.append((command, out.getvalue()))
+
+
+SCENES = [
+    running,
+    ended,
+    asynchronous,
+    automatic,
+    serving,
+    registry,
+    modules,
+    asking,
+    statistics,
+    data_sets,
+    recordings,
+    rollouts,
+    loops,
+    drift,
+    alarms,
+    watches,
+    catalogue,
+    local,
+]
+Scene = Callable[[Terminal, pytest.MonkeyPatch], None]
+
+
+def open_terminal(width: int, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Terminal:
+    monkeypatch.chdir(folder)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(folder))
     for name, content in FILES.items():
         Path(name).write_text(content)
     terminal = Terminal(monkeypatch, width, Simulation(NODES, FLEET, backend))
     terminal.client.wait(3.0)
+    return terminal
+
+
+def assert_recorded(name: str, text: str) -> None:
+    golden = GOLDEN / f"{name}.txt"
+    if os.environ.get("RECORD_SCREENS"):
+        golden.write_text(text, encoding="utf-8")
+    assert text == golden.read_text(encoding="utf-8"), "if the change is meant: `make screens`, and read the diff"
+
+
+@pytest.mark.parametrize("width", tiered_cases([80, 120], 1, 1))
+@pytest.mark.parametrize("scene", SCENES)
+def test_screens_match_their_recordings(scene: Scene, width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    terminal = open_terminal(width, tmp_path, monkeypatch)
     scene(terminal, monkeypatch)
     text = "\n".join(f"$ fogctl {command}\n{output}\n" for command, output in terminal.screens).replace(
         str(tmp_path.resolve()), "/home/ada"
@@ -499,10 +595,7 @@ def test_screens_match_their_recordings(
     text = re.sub(
         r"\d+ events in \S+ s of real time;\s+event\s+log\s+\w+", "N events in T s of real time; event log DIGEST", text
     )
-    golden = GOLDEN / f"{scene.__name__}-{width}.txt"
-    if os.environ.get("RECORD_SCREENS"):
-        golden.write_text(text, encoding="utf-8")
-    assert text == golden.read_text(encoding="utf-8"), "if the change is meant: `make screens`, and read the diff"
+    assert_recorded(f"{scene.__name__}-{width}", text)
     lines = [
         line
         for command, output in terminal.screens
@@ -524,3 +617,36 @@ def test_every_command_has_a_screen():
     assert {
         name for name in commands(typer.main.get_command(app)) if not re.search(rf"\$ fogctl {name}\s", recorded)
     } == UNRECORDED.keys()
+
+
+def key_line(fields: dict[str, Any]) -> str:
+    """List the keys. `[…]` and `{…}` mark a list and an object with content, and `[]` and `{}` empty ones."""
+    marks = {list: ("[]", "[…]"), dict: ("{}", "{…}")}
+    return " ".join(key + marks.get(type(value), ("", ""))[bool(value)] for key, value in sorted(fields.items()))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("scene", [*SCENES, real_answers, local_model, certificates, daemons])
+def test_json_is_data_at_every_depth(scene: Scene, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    terminal = open_terminal(80, tmp_path, monkeypatch)
+    terminal.json = True
+    scene(terminal, monkeypatch)
+    lines = []
+    for command, output in terminal.screens:
+        if not command.endswith("--help"):
+            envelope = json.loads(output, parse_constant=pytest.fail)
+            assert not PYTHON_REPR.search(output), command
+            keys = key_line(envelope["data"]) if envelope["status"] == "ok" else f"error: {key_line(envelope['error'])}"
+            lines.append(f"$ {'' if scene is daemons else 'fogctl '}{command}\n{keys}\n")
+    assert_recorded(f"{scene.__name__}-json", "".join(lines))
+
+
+def test_every_command_with_json_has_answered_with_content():
+    recorded = "".join(file.read_text(encoding="utf-8") for file in GOLDEN.glob("*-json.txt"))
+    sections = (section.partition("\n") for section in "\n".join(cli.page()).split("\n### ")[1:])
+    without_content = set()
+    for name in (name for name, _, text in sections if "`--json`" in text.partition("\n## ")[0]):
+        answers = re.findall(rf"^\$ {name}(?: .*)?\n(?!error: )(.+)", recorded, re.MULTILINE)
+        if all(key in ("now", "total") or key.endswith(("[]", "{}")) for key in " ".join(answers).split()):
+            without_content.add(name)
+    assert without_content == {"fog-coordinator run"}, "run it in a scene, and `make screens`"  # it prints only errors
