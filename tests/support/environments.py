@@ -11,8 +11,7 @@ from os import getcwd  # noqa: F401  # A function of another package, which a jo
 
 import numpy as np
 
-from fog_learning.environments.base import Observed, Stepped
-from fog_learning.environments.spaces import Spaces
+from foglearn.environments import Observed, Spaces, Stepped
 
 
 class Signals:
