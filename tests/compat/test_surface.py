@@ -1,87 +1,98 @@
-"""Nothing vanishes from the recorded public surface, and the record has all that is new
-(docs/reference/compatibility.md).
+"""What the docs offer exists, and a change of it shows in a diff (docs/reference/compatibility.md).
+
+surface.txt has the Python names and the routes of `fogctl ui`. The generated pages of docs/reference have the commands,
+options, keys and metrics, and tests/golden/screens has the keys of `--json`.
 """
 
 from __future__ import annotations
 
 import inspect
-from functools import cache
-from pathlib import Path
+import os
+import pkgutil
+import re
+from collections.abc import Iterator
+from importlib import import_module
+from typing import Any, Final
 
 import pytest
-import typer
 
-from support import surface, surface_imports
+from fogctl.web.operations import API_PREFIX, OPERATIONS
+from support.paths import ROOT, TESTS
 
-pytestmark = pytest.mark.xdist_group("surface")
+pytestmark = pytest.mark.thorough
 
-
-@cache
-def today(kind: str) -> set[str]:
-    return set(surface.EXTRACTORS[kind]())
-
-
-def shown(lines: list[str]) -> str:
-    return "; ".join(lines[:20]) + (f"; and {len(lines) - 20} more" if len(lines) > 20 else "")
+SNAPSHOT: Final = TESTS / "compat" / "surface.txt"
+PUBLIC_MODULES: Final = ("foglearn", "foglearn.methods", "foglearn.environments")
+DOTTED: Final = r"(?:fog_(?:common|learning|agent|coordinator|sim|lab)|fogctl|foglearn)(?:\.[A-Za-z]\w*)*"
+NOT_PYTHON: Final = {"fogctl.yaml", "foglearn.image", "foglearn.sound", "foglearn.strategies"}
+"""A file, two keys in the metadata of ONNX files, and a group of entry points."""
 
 
-@pytest.mark.parametrize("kind", surface.EXTRACTORS)
-def test_the_public_surface_has_lost_nothing_and_all_additions_are_recorded(kind: str) -> None:
-    recorded = surface.recorded_lines(kind)
-    if gone := surface.vanished_lines(kind, today(kind)):
-        pytest.fail(
-            f"gone from {kind}.txt: {shown(gone)}. Programs rely on this; "
-            "keep it working, see docs/reference/compatibility.md",
-            pytrace=False,
-        )
-    if new := sorted(today(kind) - set(recorded)):
-        pytest.fail(
-            f"not yet in {kind}.txt: {shown(new)}. If it is meant to stay for good, record it: {surface.COMMAND}",
-            pytrace=False,
-        )
-    assert recorded == sorted(set(recorded)), f"{kind}.txt is not sorted, or has a line twice; run {surface.COMMAND}"
+def names_in(text: str) -> set[str]:
+    """Return the names of this project that a text imports, or writes with dots."""
+    imports = re.findall(rf"\bfrom ({DOTTED}) import (\([^)]*\)|[\w, ]+)", text)
+    imported = {
+        f"{module}.{name.split()[0]}"
+        for module, names in imports
+        for name in names.strip("()").split(",")
+        if name.strip()
+    }
+    return (imported | set(re.findall(rf"(?<![\w/.-]){DOTTED}", text))) - NOT_PYTHON
 
 
-def test_every_command_with_json_has_recorded_keys() -> None:
-    commands = {line.removesuffix(" --json") for line in today("commands") if line.endswith(" --json")}
-    covered = {line.partition(":")[0] for line in surface.recorded_lines("json")}
-    assert commands - covered == {"fog-coordinator run"}, (
-        "run the new command in tests/support/surface_json.py"
-    )  # `run` prints only errors
+def shown_names() -> set[str]:
+    pages = [page for page in (ROOT / "docs").rglob("*.md") if "design" not in page.relative_to(ROOT).parts]
+    examples = [file for file in (ROOT / "examples").rglob("*") if file.suffix in (".py", ".yaml", ".md")]
+    return names_in("\n".join(file.read_text(encoding="utf-8") for file in (ROOT / "README.md", *pages, *examples)))
 
 
-def test_a_removed_flag_is_found() -> None:
-    from fogctl.app import app
-
-    fogctl = typer.main.get_command(app)
-    cancel = fogctl.commands["job"].commands["cancel"]
-    cancel.params = [each for each in cancel.params if each.name != "discard"]
-    lost = set(surface.typer_lines("fogctl", typer.main.get_command(app))) - set(surface.typer_lines("fogctl", fogctl))
-    assert surface.vanished_lines("commands", today("commands") - lost) == ["fogctl job cancel --discard"]
+def exists(name: str) -> bool:
+    try:
+        pkgutil.resolve_name(name)
+    except (ImportError, AttributeError):
+        return False
+    return True
 
 
-def test_recording_the_surface_adds_lines_and_removes_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(surface, "RECORD_DIR", tmp_path)
-    (tmp_path / "routes.txt").write_text("b\nc\n")
-    assert surface.add_to_record("routes", {"a", "c"}) == ["a"]
-    assert surface.recorded_lines("routes") == ["a", "b", "c"]
+def parameters_of(target: Any) -> str:
+    """Write the parameters as in `(path, node=, *, level=)`, where `=` marks an optional one."""
+    try:
+        parameters = inspect.signature(target).parameters.values()
+    except ValueError:  # such as an exception
+        return ""
+    bare = [
+        each.replace(annotation=each.empty, default=each.empty if each.default is each.empty else ...)
+        for each in parameters
+        if not each.name.startswith("_") and each.name != "self"
+    ]
+    return str(inspect.Signature(bare)).replace("Ellipsis", "")
 
 
-@pytest.mark.parametrize(
-    ("function", "works"),
-    [
-        (lambda a, b=1, *, c=2: None, True),
-        (lambda a=0, b=1, c=2, d=3: None, True),
-        (lambda a, renamed=1, *, c=2: None, False),
-        (lambda a, inserted=0, b=1, *, c=2: None, False),
-        (lambda a, b, *, c=2: None, False),
-        (lambda a, b=1, *, c=2, required: None, False),
-        (lambda a, *, b=1, c=2: None, False),
-        (lambda a, b=1: None, False),
-    ],
-)
-def test_a_signature_is_compatible_only_if_every_old_call_still_binds(
-    function: object, works: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(inspect, "example", function, raising=False)
-    assert (surface_imports.breakage("inspect.example(a, b=, *, c=)") == "") == works
+def lines_of(name: str) -> Iterator[str]:
+    target = pkgutil.resolve_name(name)
+    yield name + (parameters_of(target) if inspect.isfunction(target) or inspect.isclass(target) else "")
+    if inspect.isclass(target) and name.rpartition(".")[0] in PUBLIC_MODULES:
+        for member, value in vars(target).items():
+            if not member.startswith("_") and inspect.isfunction(value):
+                yield f"{name}.{member}{parameters_of(value)}"
+
+
+def test_every_name_in_the_docs_and_examples_exists() -> None:
+    assert sorted(name for name in shown_names() if not exists(name)) == []
+
+
+def test_a_name_that_is_gone_is_found() -> None:
+    text = "from foglearn.methods import (\n    Send,\n    Save as S,\n)\n`fog_sim.gone` in fogctl.yaml"
+    assert {name for name in names_in(text) if not exists(name)} == {"foglearn.methods.Save", "fog_sim.gone"}
+
+
+def test_the_surface_matches_its_snapshot() -> None:
+    exported = {f"{module}.{name}" for module in PUBLIC_MODULES for name in import_module(module).__all__}
+    lines = {line for name in exported | shown_names() for line in lines_of(name)}
+    lines |= {f"{' '.join(operation.methods)} {API_PREFIX}{name}" for name, operation in OPERATIONS.items()}
+    text = "".join(f"{line}\n" for line in sorted(lines))
+    if os.environ.get("RECORD_SURFACE"):
+        SNAPSHOT.write_text(text, encoding="utf-8")
+    assert text == SNAPSHOT.read_text(encoding="utf-8"), (
+        "if the change is meant, run this test with RECORD_SURFACE=1; what is gone needs a step in CHANGELOG.md"
+    )
