@@ -61,20 +61,16 @@ def test_missing_data_or_a_bad_folder_is_reported_before_the_first_run(
     assert not run_log.exists()
 
 
-def test_a_short_name_with_gif_writes_both_animations(
-    run_log: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-):
+def test_gif_writes_both_animations(run_log: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
     flight = record_flight(UavSettings(steps=1), 1, lambda seen: np.array([[1]]), 0)
     monkeypatch.chdir(run_log.parent)
-    monkeypatch.setitem(
-        EXPERIMENTS, "long-name", Experiment("long-name", "", "", "", alias="short", has_animations=True)
-    )
+    monkeypatch.setitem(EXPERIMENTS, "long-name", Experiment("long-name", "", "", "", has_animations=True))
     monkeypatch.setattr(
         Experiment, "run", lambda *_: ExperimentOutcome(animations=[Animation("flight", "they fly", flight)])
     )
     assert (
-        run(capsys, "paper", "run", "short", "--gif")[0]
-        == run(capsys, "paper", "run", "short", "--out", "plain")[0]
+        run(capsys, "paper", "run", "long-name", "--gif")[0]
+        == run(capsys, "paper", "run", "long-name", "--out", "plain")[0]
         == 0
     )
     assert [sorted(file.suffix for file in Path(folder).glob("*-flight.*")) for folder in ("long-name", "plain")] == [

@@ -135,16 +135,6 @@ def test_a_photo_that_the_client_decodes_is_sent_small_and_answered_with_boxes(m
     assert (prediction.classes, prediction.labels) == (("red", "green"), None)
 
 
-@pytest.mark.parametrize("image_format", ["PNG", "BMP"])
-def test_the_client_decodes_the_outputs_of_an_agent_that_knows_no_detectors(image_format, monkeypatch):
-    model, older = spot_model(), spot_model()
-    older.signature = older._session.signature = replace(model.signature, detector=UNSET)
-    monkeypatch.setattr(model, "infer", older.infer)
-    found, nothing = ask(model, [encoded(spots(2), image_format), EMPTY]).boxes
-    assert_frames_the_spots(found, 2)
-    assert nothing == []
-
-
 @pytest.mark.parametrize("graph", [detectors.torchvision, detectors.d_fine, partial(detectors.detr, mask=True)])
 def test_outputs_of_varying_length_and_further_inputs_serve_several_photos_in_a_request(graph):
     proto = onnx.load_from_string(graph())
@@ -163,7 +153,7 @@ def with_count(outputs, count):
 @pytest.mark.parametrize(
     ("outputs", "problem"),
     [
-        ((InferTensor("output0", "FP32", (2, 6, 2), bytes(96)),), "has no boxes; upgrade its agent"),
+        ((InferTensor("output0", "FP32", (2, 6, 2), bytes(96)),), "has no boxes"),
         (pack_boxes([[], []]), "wrong shape"),
         (pack_boxes([[CAT._replace(name="red")] * 301]), "wrong shape"),
         (with_count(pack_boxes([[]]), 1), "counts boxes that it does not have"),
