@@ -31,7 +31,6 @@ from fog_learning.job.sections import job_spec
 from fog_learning.models import needs_torch_to_export
 from fog_learning.validation.job_reader import job_from
 from foglearn.job_polling import brief_status, poll
-from foglearn.node_exclusion import exclusion_reason
 from foglearn.serving_jobs import choose_version
 
 if TYPE_CHECKING:
@@ -117,7 +116,7 @@ def export_job(
     assert card is not None
     tasks = status.tasks if status else ()
     nodes = client.ask(ListNodes()).nodes
-    online = {node.node: node for node in nodes if node.state == ONLINE and not exclusion_reason(node)}
+    online = {node.node: node for node in nodes if node.state == ONLINE and not node.exclusion_reason}
     # If each node normalised its inputs differently, `scales` is keyed by the nodes that trained the version.
     name = min(online.keys() & (card.scales or {task.node for task in tasks if task.slot >= 0}), default=None)
     needs_no_data = precision == "float32" and not (card.scales or has_named_data)

@@ -29,7 +29,6 @@ from fog_learning.validation.startable import check_startable
 from foglearn.client import Client
 from foglearn.data_stats import READ_TIMEOUT_S
 from foglearn.datasets import by_reason, missing_dataset_message
-from foglearn.node_exclusion import exclusion_reason
 from foglearn.outlines import Outlines, collect_outlines, outline_request
 
 Log = Callable[[str], None]
@@ -231,7 +230,7 @@ def _evaluates_at_root(job: JobFile) -> bool:
 
 
 def _takes_work(node: NodeSummary) -> bool:
-    return node.state == ONLINE and not node.draining and not exclusion_reason(node)
+    return node.state == ONLINE and not node.draining and not node.exclusion_reason
 
 
 def is_selected(job: JobFile, node: NodeSummary) -> bool:

@@ -24,7 +24,6 @@ from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import Data, JobFile
 from foglearn.client import Client
 from foglearn.data_stats import StatsCollector
-from foglearn.node_exclusion import exclusion_reason
 
 MAX_ASKED_NODES: Final = 32
 """In a larger fleet, the other nodes count with what they have announced."""
@@ -83,7 +82,7 @@ def collect_outlines(
     for node in nodes:
         if node.state != ONLINE:
             outlines.reasons[node.node] = "it is offline"
-        elif reason := exclusion_reason(node) or not_asked:
+        elif reason := node.exclusion_reason or not_asked:
             outlines.reasons[node.node] = reason
     askable = [node.node for node in nodes if node.node not in outlines.reasons]
     _ask(client, job, _most_different(askable, contents), wait_s, outlines)

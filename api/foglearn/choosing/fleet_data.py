@@ -21,7 +21,6 @@ from foglearn.choosing.local_data import BUILT_IN_LABELS, built_in_contents
 from foglearn.client import Client
 from foglearn.data_stats import summarise_tables
 from foglearn.datasets import missing_dataset_message
-from foglearn.node_exclusion import exclusion_reason
 
 POLL_S: Final = 0.2
 INSPECTION_TIMEOUT_S: Final = 120.0
@@ -96,7 +95,7 @@ def _unavailable(node: NodeSummary) -> str | None:
         return "it is offline; train again when it is back"
     if node.draining:
         return "it is being drained"
-    return exclusion_reason(node)
+    return node.exclusion_reason
 
 
 def _contents(details: NodeDetails, name: str) -> DatasetContents | None:

@@ -69,6 +69,7 @@ def node_summary(core: Core, now: float, node: Node) -> NodeSummary:
         certificate_ends_at=node.certificate_holder.expires_at if node.certificate_holder is not None else None,
         note="; ".join(filter(None, notes)),
         admitted=not core.node_table.records.is_unadmitted(node.node),
+        exclusion_reason=node.no_work_reason,
     )
 
 

@@ -8,18 +8,17 @@ from typing import Final
 
 import msgspec
 
-from fog_common.errors import ConfigError, FogError
-from fog_common.wire.api.alarms import Machine, WatchStatus
+from fog_common.errors import FogError
 from fog_common.wire.api.attention import AttentionItem
 from fog_common.wire.api.fleet import NodeSummary
 from fog_common.wire.api.jobs import JobSummary
-from fog_common.wire.api.requests import ListJobs, ListMachines, ListModels, ListNodes, ListWatches
+from fog_common.wire.api.requests import ListJobs, ListMachines, ListModels, ListNodes, ListWatches, ReadAttention
 from fog_common.wire.api.serving import ServingInfo
 from fog_common.wire.api.states import ONLINE, RUNNING
 from fog_common.wire.text import format_list
 from fogctl.serve_hint import source_option
 from fogctl.session import Session
-from fogctl.show.attention import attention_text, read_attention
+from fogctl.show.attention import attention_text
 from fogctl.show.layout import wrap_line
 from fogctl.show.output import screen_width
 from foglearn.job_polling import RequestClient, brief_status
@@ -32,18 +31,15 @@ _MARKS: Final = {"problem": "!!", "warning": " !", "waiting": " >"}
 def status(session: Session) -> None:
     """Show what needs attention and what to do about it, then the nodes, the served models and the running jobs."""
     with session.client() as client:
-        attention = read_attention(client)
+        attention = client.ask(ReadAttention())
         nodes = client.ask(ListNodes()).nodes
         jobs = client.ask(ListJobs(active=True)).jobs
         models = [_served_model(client, job, job.serving) for job in jobs if job.serving is not None]
-        watches = _running_watches(client)
+        watches = [each for each in client.ask(ListWatches()).watches if each.state != "stopped"]
         alone = _without_second_node(client) if any(job.serving and job.serving.sources for job in jobs) else []
         next_step = "" if jobs or watches else _first_step(client, nodes)
     other_jobs = [job for job in jobs if job.serving is None]
-    if attention is None:
-        lines = ["This coordinator is too old to say what needs attention. Upgrade it, or run `fogctl doctor`."]
-    else:
-        lines = _attention_lines(attention.items, attention.now)
+    lines = _attention_lines(attention.items, attention.now)
     lines += ["", *_indented(_nodes_text(nodes))]
     if watches:
         lines += ["Watches:", *(line for each in watches for line in _indented(f"{each.model}: {each.line}", "  "))]
@@ -61,7 +57,7 @@ def status(session: Session) -> None:
     if next_step:
         lines += ["", *_indented(next_step)]
     data = {
-        "attention": None if attention is None else msgspec.to_builtins(attention.items),
+        "attention": msgspec.to_builtins(attention.items),
         "nodes": len(nodes),
         "nodes_online": sum(node.state == ONLINE for node in nodes),
         "models": msgspec.to_builtins(models),
@@ -95,17 +91,8 @@ class ServedModel(msgspec.Struct, frozen=True, kw_only=True):
         return f"{name} answers on {nodes}; right on {right} of {self.labelled} labels ({100 * self.accuracy:.0f} %)"
 
 
-def _running_watches(client: RequestClient) -> list[WatchStatus]:
-    try:
-        return [each for each in client.ask(ListWatches()).watches if each.state != "stopped"]
-    except ConfigError:  # the coordinator is too old to have any
-        return []
-
-
 def _without_second_node(client: RequestClient) -> list[str]:
-    machines: Sequence[Machine] = ()
-    with contextlib.suppress(ConfigError):  # the coordinator is too old to know machines
-        machines = client.ask(ListMachines()).machines
+    machines = client.ask(ListMachines()).machines
     return sorted({each.machine for each in machines if not each.standby})
 
 

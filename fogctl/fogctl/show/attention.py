@@ -4,21 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fog_common.errors import ConfigError
-from fog_common.wire.api.attention import AttentionItem, AttentionList
-from fog_common.wire.api.requests import ReadAttention
+from fog_common.wire.api.attention import AttentionItem
 from fogctl.show.output import format_timestamp
 
 if TYPE_CHECKING:
-    from foglearn.job_polling import RequestClient
-
-
-def read_attention(client: RequestClient) -> AttentionList | None:
-    """Return what needs attention, or None if the coordinator is too old to tell."""
-    try:
-        return client.ask(ReadAttention())
-    except ConfigError:  # the request has no arguments, so it is unknown
-        return None
+    pass
 
 
 def attention_text(item: AttentionItem, now: float) -> str:

@@ -15,7 +15,6 @@ from fog_coordinator.security.user_directories import UserListing
 from fog_coordinator.state.effects import BLOCKED_MARKER
 from fog_sim import coordinator
 from fogctl.session import Session
-from foglearn.node_exclusion import exclusion_reason
 from support.cli import run
 from support.loops import LoopWorld
 from support.operated import spec
@@ -299,7 +298,7 @@ def test_one_command_admits_the_forgotten_nodes_and_again_those_that_return(seal
     assert [item["command"] for item in sealed.json("status")["attention"]] == ["fogctl node admit"]
     assert "fogctl node admit" in sealed.nodes("note")["node-1"]
     assert [text[:15] for text in sealed.world.request("ping")["troubles"]] == ["node-1, node-2:"]
-    reasons = {node.node: exclusion_reason(node) for node in sealed.world.coordinator.ask(ListNodes()).nodes}
+    reasons = {node.node: node.exclusion_reason for node in sealed.world.coordinator.ask(ListNodes()).nodes}
     assert "no operator has admitted it" in reasons["node-1"]
     assert set(sealed.outcomes("node set 'node-*' --tier edge --site home").values()) == {"left"}
     code, text = sealed.text("node admit")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 import pytest
+from msgspec.structs import replace
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, OnEvent, Received
 from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, Unreachable, WireError
@@ -47,7 +48,7 @@ class FakeCoordinator:
         waiting = self.replies[request.command.replace(".", "_")]
         if (reply := waiting.pop(0)) is not None:
             kind = f"reply~{route.kind.partition('~')[2]}"
-            answer = messages.encode(Reply(request.id, reply.body, reply.exit_code, reply.error))
+            answer = messages.encode(replace(reply, id=request.id))
             inbox = topics.from_coordinator("main", "cloud", route.sender, kind)
             self.on_event(
                 Received(
@@ -129,6 +130,14 @@ def test_a_wrong_password_is_refused_not_unreachable() -> None:
     ]
     with pytest.raises(Refused, match="refuses user"), Client(Settings(), connect=coordinator):
         pass
+
+
+def test_a_coordinator_with_another_protocol_is_refused() -> None:
+    with (
+        Client(Settings(), connect=FakeCoordinator(ping=[Reply("", {}, protocol=0)])) as client,
+        pytest.raises(Refused, match="upgrade the coordinator"),
+    ):
+        client.ask(Ping())
 
 
 def test_a_reply_from_an_incompatible_version_raises_a_wire_error() -> None:

@@ -165,7 +165,7 @@ def test_pure_code_and_the_shipped_methods_load_without_heavy_libraries() -> Non
         "import importlib, sys\n"
         f"for name in {pure_modules()!r}: importlib.import_module(name)\n"
         "from fog_learning.core.registry import METHODS\n"
-        "METHODS.load()\n"
+        "METHODS.load_all()\n"
         f"print([name for name in {heavy!r} if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)

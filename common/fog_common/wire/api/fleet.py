@@ -72,8 +72,10 @@ class NodeSummary(Struct, frozen=True, kw_only=True):
     """The free space in the agent's state folder, or null if it is unknown."""
     certificate_ends_at: float | None = None
     """When the node's certificate expires, or null if it has announced no valid one."""
-    admitted: bool | None = None
+    admitted: bool = True
     """False if the node gets no work until an operator admits it."""
+    exclusion_reason: str | None = None
+    """Why the node gets no work even while it is online, such as that it needs an upgrade, or null."""
 
 
 class NodeList(Struct, frozen=True, kw_only=True):

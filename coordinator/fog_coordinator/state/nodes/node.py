@@ -191,6 +191,11 @@ class Node(Struct):
         return f"speaks another protocol than the coordinator; upgrade {older}"
 
     @property
+    def no_work_reason(self) -> str | None:
+        """Why the node gets no new task. Only `exclusion_reason` also costs it those that it has."""
+        return self.exclusion_reason or (f"it {self.upgrade_advice}" if self.needs_upgrade else None)
+
+    @property
     def absence(self) -> str:
         """Why the node cannot be asked anything, worded to follow its name, or ''."""
         if self.state == OFFLINE:
