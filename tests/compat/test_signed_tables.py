@@ -1,4 +1,4 @@
-"""An agent accepts the tables that a coordinator of another release has signed, and the other way round."""
+"""An agent accepts the stored tables that a coordinator of an earlier release has signed."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ RELEASED_DIGEST = "8156a87c9b22724286bdb96d00401492e563c51db10b76b002bddd5472b42
 """What `digest_of(terms_of(table))` of `fog_common.sealing.grants` returns in 0.2.0 (commit 4b06a47d)."""
 
 
-def test_an_older_agent_need_not_know_how_times_were_read_but_must_know_the_missing_marks():
+def test_the_signature_covers_the_missing_marks_but_not_how_times_were_read():
     def digest_with(conventions):
         text = json.dumps(TABLE).replace('"signature": {', f'"signature": {{"conventions": {json.dumps(conventions)}, ')
         return fields_digest(signed_fields(msgspec.json.decode(text, type=DesiredJob))).hex()

@@ -49,8 +49,7 @@ def signed_fields(table: DesiredJob) -> tuple[object, ...]:
 def fields_digest(signed_values: tuple[object, ...]) -> bytes:
     """Return the digest of the result of `signed_fields`.
 
-    The coordinator and the node get the same digest even if one of them knows additional fields, as long as those have
-    their default values.
+    Fields that have their default values do not count, so a stored table keeps its digest when a release adds one.
     """
     *typed_values, spec = signed_values
     # The spec (the user's job file) is encoded separately and in its own order, because its keys need not be sortable.
@@ -102,7 +101,10 @@ def _without_file_flags(deployment: Deployment | None) -> Deployment | None:
 
 
 def _without_time_conventions(release: Release) -> Release:
-    """Leave out how the training tables wrote their times. Only clients use that, and an older agent drops it."""
+    """Leave out how the training tables wrote their times. Only clients use that.
+
+    The tables that nodes have stored were signed without it, and would no longer verify if it counted.
+    """
     signature = release.export.signature
     if not signature.conventions:
         return release

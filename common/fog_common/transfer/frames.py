@@ -209,10 +209,7 @@ class Ack(Struct, frozen=True, array_like=True, tag="ack"):
     more: bool = False
     """Whether the report continues in the next Ack. The sender needs all of it to tell which frames are lost."""
     down_bytes_per_s: NonNegativeInt = 0
-    """The receiver's downlink rate if it is slow, and otherwise 0.
-
-    Releases of foglearn up to 0.2.0 neither send nor read this field and the next.
-    """
+    """The receiver's downlink rate if it is slow, and otherwise 0."""
     reconnected: bool = False
     """Whether the receiver has just reconnected to the broker, so that frames to it may have been lost."""
 
@@ -241,7 +238,8 @@ def encode(message: FrameMessage, sealed: bool = False) -> bytearray:
     frame = bytearray(_EMPTY_HEADER)
     fields: FrameMessage | tuple[object, ...] = message
     if isinstance(message, Ack) and not (message.down_bytes_per_s or message.reconnected):
-        fields = ("ack", *msgspec.structs.astuple(message)[:-2])  # the tag, then all fields but those last two
+        # Most acks need neither of the last two fields, and save their bytes.
+        fields = ("ack", *msgspec.structs.astuple(message)[:-2])
     _encoder.encode_into(fields, frame, len(_EMPTY_HEADER))
     crc = 0 if sealed else crc32(memoryview(frame)[_MESSAGE_HEADER.size :])
     _MESSAGE_HEADER.pack_into(frame, 0, MESSAGE_MAGIC, VERSION, 0, crc)

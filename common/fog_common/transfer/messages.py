@@ -4,8 +4,7 @@ Its user is the *host*, which runs one job's tasks (its server or trainers, say)
 may name *blobs*, which are immutable byte strings such as model weights, kept in a blob table that the two share. A
 message is announced in an *offer*, and large blobs follow in chunks. Each of these is one *frame*, or MQTT payload.
 
-The *job table* is the coordinator's list of where the job's tasks run, and its version number is the *view*. The
-`name=` strings below are older names of the fields, which are kept in their encoded form.
+The *job table* is the coordinator's list of where the job's tasks run, and its version number is the *view*.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.buffers import MAX_BLOB_BYTES
@@ -53,12 +52,12 @@ class TransferLimits(Struct, frozen=True, kw_only=True):
     """The size of the largest frame that the broker takes, including the frame's header."""
     inline_bytes: int = 64 * 1024
     """The maximum total size of a message's blobs for them to travel inside its offer, and not in chunks."""
-    max_body_bytes: int = field(default=64 << 20, name="max_letter_bytes")
+    max_body_bytes: int = 64 << 20
     """The maximum size of a message's body, without its blobs."""
     max_blob_bytes: int = MAX_BLOB_BYTES
     peer_bytes: int = 16 << 30
     """The maximum total size of the unfinished messages and blobs from one peer. Its further messages must wait."""
-    unknown_sender_bytes: int = field(default=36 << 20, name="guest_bytes")
+    unknown_sender_bytes: int = 36 << 20
     """The buffer for frames from nodes that are not in the job table yet, but may be in the next one.
 
     One node may use a quarter of it. With 0, these frames are dropped.
@@ -133,14 +132,14 @@ class ReceivedMessage(Struct, frozen=True):
     view: int
     incarnation: int
     """A number that rises with each restart of the sender."""
-    root_safe_label: int = field(name="root_saved")
+    root_safe_label: int
     """The round or step of the newest safely stored checkpoint of the root, the task that leads the job."""
     node: str
     id: tuple[str, str, int]
     """(sender's inbox kind, stream, sequence number). With `node` and `incarnation`, it identifies the message."""
-    rollbacks: int = field(default=0, name="rewinds")
+    rollbacks: int = 0
     """How often the root has gone back to an older checkpoint."""
-    view_lag: int = field(default=0, name="lag")
+    view_lag: int = 0
     """How many views the receiver's job table may be behind `view`, because they changed nothing in it."""
 
 

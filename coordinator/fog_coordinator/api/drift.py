@@ -15,7 +15,6 @@ from fog_common.wire.api.serving import DriftAccepted, ServingNodeInfo
 from fog_common.wire.api.states import RUNNING
 from fog_common.wire.serving.monitoring import DriftAcceptance
 from fog_common.wire.text import format_list, group_nodes_by_text
-from fog_common.wire.versions import drift_acceptance_refusal
 from fog_coordinator.api.job_status import require_job
 from fog_coordinator.api.serving_status import INPUT_FAULTS, serving_info
 from fog_coordinator.core import Core
@@ -40,9 +39,9 @@ def accept_drift(core: Core, now: float, user: str, request_id: str, request: Ac
     }
     if request.nodes:
         skipped: dict[str, str] = {}
-        nodes = list(already_sent) or _check_named_nodes(core, job, servers, request.nodes)
+        nodes = list(already_sent) or _check_named_nodes(job, servers, request.nodes)
     else:
-        nodes, skipped = _choose_drifting_nodes(core, servers)
+        nodes, skipped = _choose_drifting_nodes(servers)
     if already_sent:  # the client has repeated its request
         number = next(iter(already_sent.values())).acceptance.number
         return DriftAccepted(job=job.id, number=number, nodes=tuple(already_sent), skipped=skipped)
@@ -65,19 +64,19 @@ def _new_number(now: float, serving: ServingJobState) -> int:
     return max(int(1000 * now), last_number + 1)
 
 
-def _check_named_nodes(core: Core, job: Job, servers: dict[str, ServingNodeInfo], names: tuple[str, ...]) -> list[str]:
+def _check_named_nodes(job: Job, servers: dict[str, ServingNodeInfo], names: tuple[str, ...]) -> list[str]:
     """Return the names in order. Raise an error unless each of these nodes can carry out an acceptance now."""
     nodes = sorted(set(names))
     for node in nodes:
         if node not in servers:
             raise ConfigError(f"node {node!r} of {job.id}: {config.unknown_name_message(node, list(servers), 'node')}")
-    refusals = [(node, reason) for node in nodes if (reason := _refusal(core, servers[node]))]
+    refusals = [(node, reason) for node in nodes if (reason := _refusal(servers[node]))]
     if refusals:
         raise Refused("; ".join([*group_nodes_by_text(refusals), "nothing was changed"]))
     return nodes
 
 
-def _choose_drifting_nodes(core: Core, servers: dict[str, ServingNodeInfo]) -> tuple[list[str], dict[str, str]]:
+def _choose_drifting_nodes(servers: dict[str, ServingNodeInfo]) -> tuple[list[str], dict[str, str]]:
     """Return the nodes whose alarm can be accepted, and why the others that are or may be in alarm are left out."""
     nodes = []
     skipped = {}
@@ -86,7 +85,7 @@ def _choose_drifting_nodes(core: Core, servers: dict[str, ServingNodeInfo]) -> t
         if not is_drifting and server.state != "offline":
             continue
         cause = server.drift.cause if server.drift else None
-        if reason := _refusal(core, server):
+        if reason := _refusal(server):
             skipped[node] = reason
         elif cause in INPUT_FAULTS:
             skipped[node] = f"reports {INPUT_FAULTS[cause]}; if that is normal there, add `--node {node}`"
@@ -95,13 +94,12 @@ def _choose_drifting_nodes(core: Core, servers: dict[str, ServingNodeInfo]) -> t
     return nodes, skipped
 
 
-def _refusal(core: Core, server: ServingNodeInfo) -> str | None:
+def _refusal(server: ServingNodeInfo) -> str | None:
     """Return why a node cannot carry out an acceptance now, or None if it can."""
     if server.state == "helping":
         return "only computes blocks for other nodes, and drift is measured where the requests arrive"
-    node = core.node_table.get(server.node)
-    if node is None or server.state != "answering":
+    if server.state != "answering":
         return f"does not answer requests ({server.state}); look at its drift again when it does"
     if server.drift is None:
         return "does not measure drift, because `method.drift.enabled` is false or its policy withholds `drift`"
-    return drift_acceptance_refusal(node.profile.version)
+    return None

@@ -28,11 +28,9 @@ from fog_common.wire.api.models import (
 from fog_common.wire.api.requests import PushModel, PushModule, PushWeights, ReadModel, ReadPush, TagModel
 from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.core import Core
-from fog_coordinator.registry.lineage import with_version_privacy
 from fog_coordinator.registry.model_report import version_report
 from fog_coordinator.registry.registry import MissingExport
 from fog_coordinator.registry.shipped_modules import check_model_name
-from fog_coordinator.registry.training_nodes import training_nodes
 from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.state.effects import CheckModel
 
@@ -72,11 +70,9 @@ def model_details(core: Core, now: float, request: ReadModel) -> ModelDetails:
         export = core.models.export(version, request.wanted)
         if isinstance(export, MissingExport) and not export.pending:
             raise FogError(export.reason)
-    nodes = training_nodes(version, core.job_table, core.models)
     return ModelDetails(
         now=now,
-        # A version of an older release also gets the privacy budget that its ancestors have spent.
-        version=replace(with_version_privacy(version, core.models), report=UNSET, nodes=nodes),
+        version=replace(version, report=UNSET),
         report=version_report(version),
         uses=model_uses(core.job_table, core.node_table, core.models).get(version.ref, ()),
         pending=core.models.pending_exports(version),

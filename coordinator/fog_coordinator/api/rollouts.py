@@ -164,7 +164,7 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
 
 
 def _may_have_faults(core: Core, job: Job, serving: ServingJobState) -> bool:
-    """Where nobody can confirm a fault, as in any fleet of 0.3.0, agreement stays the gate."""
+    """Where no node reports alarms, nobody can confirm a fault, and agreement stays the gate."""
     if not job.source_names or not is_anomaly_detector(serving.active.export.signature):
         return False
     if not serving.entries_hold_whole_model:

@@ -7,11 +7,9 @@ the model as a node serves it, and its `export` is its ONNX files. This module d
 
 from __future__ import annotations
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.serving.deployment import Deployment, Release
-from fog_common.wire.versions import MIN_VERSION_FOR_DETECTORS, MIN_VERSION_FOR_SMALL_NODES, is_before
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.serving.served import ServedVersion, ServingJobState
 from fog_coordinator.state.serving.splits import SplitState
@@ -52,32 +50,12 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
 def current_deployment(job: Job, node: str, now: float, agent_version: str = "") -> Deployment | None:
     """Return the node's deployment with its machines' roles, and an operator's acceptance of its drift until that expires."""
     deployment = deployment_of(job, node)
-    if deployment is not None and deployment.swaps_in_place and is_before(agent_version, MIN_VERSION_FOR_SMALL_NODES):
-        deployment = replace(deployment, swaps_in_place=UNSET)
-    if deployment is not None and is_before(agent_version, MIN_VERSION_FOR_DETECTORS):
-        deployment = replace(
-            deployment,
-            active=_without_detector(deployment.active),
-            standby=deployment.standby and _without_detector(deployment.standby),
-            stable_release=deployment.stable_release and _without_detector(deployment.stable_release),
-        )
     if deployment is not None and job.serving is not None and (roles := job.serving.machines.roles.get(node)):
         deployment = replace(deployment, machine_roles=roles)
     sent = job.serving.drift_acceptances.get(node) if job.serving is not None else None
     if deployment is None or sent is None or now >= sent.expires_at:
         return deployment
     return replace(deployment, drift_acceptance=sent.acceptance)
-
-
-def _without_detector(release: Release) -> Release:
-    """Make a detector a model that takes only tensors.
-
-    An older agent would answer a photo with the graph's raw outputs, and find the signature of a sealed job wrong.
-    """
-    if not release.export.signature.detector:
-        return release
-    signature = replace(release.export.signature, detector=UNSET, image=UNSET, declared_image=UNSET)
-    return replace(release, export=replace(release.export, signature=signature))
 
 
 def _entry_deployment(serving: ServingJobState, node: str, task: str) -> Deployment:

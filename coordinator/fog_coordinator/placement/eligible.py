@@ -22,17 +22,6 @@ from fog_common.errors import ConfigError
 from fog_common.wire.api.access_control import Right
 from fog_common.wire.api.states import OFFLINE, ONLINE, PLACED_STATES
 from fog_common.wire.control.messages import Profile, WorkerState
-from fog_common.wire.versions import (
-    MIN_VERSION_FOR_BASELINES,
-    baseline_refusal,
-    detector_refusal,
-    input_features_refusal,
-    is_before,
-    offload_refusal,
-    sealing_refusal,
-    string_serving_refusal,
-    sums_refusal,
-)
 from fog_coordinator.placement.disk_space import free_disk_bytes, root_disk_bytes
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import worker_bytes
@@ -48,11 +37,8 @@ from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.costs.demands import TORCH_FREE_WORKER_BYTES, WORKER_BYTES
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of
-from fog_learning.job.detector import is_detector
-from fog_learning.job.model_traits import traits_of
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, NodeConstraints, Nodes, PlacementSection
-from fog_learning.job.sums import UNKNOWN_KEY, UNSEEN_MACHINES_KEY, is_from_sums
 from fog_learning.models.groups import job_for_group
 
 
@@ -104,7 +90,7 @@ RefusalKind = Literal[
 ]
 """The cause of a refusal.
 
-"unheard" is a known node that has not reported yet, "record" concerns its rights, certificate or release, "scale" a
+"unheard" is a known node that has not reported yet, "record" concerns its rights, certificate or protocol, "scale" a
 missing input normalisation, "source" a camera, a sensor or a broker for events, and "refused" its worker's own refusal.
 """
 TaskBinding = Literal["slot", "free", "tree"]
@@ -241,7 +227,7 @@ def certificate_refusal(node: Node, job: Job) -> Refusal | None:
     if not job.sealed or node.certificate_holder is not None:
         return None
     text = "has no certificate that the coordinator accepts, and the job is sealed; `fogctl enroll NODE` gives it one"
-    return Refusal("record", sealing_refusal(node.profile.version) or text)
+    return Refusal("record", text)
 
 
 def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
@@ -250,28 +236,11 @@ def capability_refusal(node: Node, role: str, job: Job) -> Refusal | None:
         return Refusal(
             "onnx", "has no onnxruntime; install foglearn with the extra `serve` there, and restart its agent"
         )
-    if (
-        job.serving is not None
-        and role not in job.sample_receiving_roles
-        and (incompatibility := _compatibility_refusal(node, job.serving.active)) is not None
-    ):
-        return incompatibility
-    offloads = job.serving is not None and any(map(job.serving.offloads, job.serving.all_versions))
-    if offloads and (reason := offload_refusal(node.profile.version)):
-        return Refusal("onnx", reason)
+    serving = job.serving
+    if serving and role not in job.sample_receiving_roles and (refusal := _scale_refusal(node, serving.active)):
+        return refusal
     if not node.profile.torch and role not in job.torch_free_roles:
         return Refusal("torch", f"has no torch, which {role} needs")
-    if traits_of(job.spec.get("model", {}).get("name")).learns_machines and (
-        reason := baseline_refusal(node.profile.version)
-    ):
-        return Refusal("record", reason)
-    for key in (UNSEEN_MACHINES_KEY, UNKNOWN_KEY):
-        if key in job.spec.get("model", {}) and is_before(node.profile.version, MIN_VERSION_FOR_BASELINES):
-            return Refusal("record", f"is too old for model.{key}: upgrade the node, or remove the key")
-    if is_from_sums(job.spec.get("model", {})) and (reason := sums_refusal(node.profile.version)):
-        return Refusal("record", reason)
-    if is_detector(job.spec.get("model", {})) and (reason := detector_refusal(node.profile.version)):
-        return Refusal("record", reason)
     if role == job.root_role and (disk_refusal := _disk_refusal(node, job)) is not None:
         return disk_refusal
     if job.evaluator_role and role == job.evaluator_role and node.node not in job.roster:  # the nodes with data
@@ -297,26 +266,14 @@ def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | No
     active_bytes = job.serving.active.export.session_bytes(batch_size) if job.serving is not None else 0
     needed_bytes = served.export.session_bytes(batch_size) - active_bytes
     is_split = job.serving is not None and job.serving.is_cut  # a split model gives each node only the blocks that fit
-    if incompatibility := _compatibility_refusal(node, served):
-        return incompatibility
+    if refusal := _scale_refusal(node, served):
+        return refusal
     if node.free_bytes is None or is_split or job.can_swap(memory):
         return None
     return _refuse_if_too_little(needed_bytes, node.free_bytes)
 
 
-def _compatibility_refusal(node: Node, served: ServedVersion) -> Refusal | None:
-    if served.export.signature.has_strings and (reason := string_serving_refusal(node.profile.version)):
-        return Refusal("onnx", reason)
-    if served.export.signature.baselines and (reason := baseline_refusal(node.profile.version)):
-        return Refusal("onnx", reason)
-    if served.export.signature.input_features and (reason := input_features_refusal(node.profile.version)):
-        return Refusal("onnx", reason)
-    detector = served.export.signature.detector
-    if detector and (detector.suppresses or served.export.parts) and (reason := detector_refusal(node.profile.version)):
-        return Refusal("onnx", reason)
-    # An older agent drops `parts`, so it would fetch another file and find the signature of a sealed job wrong.
-    if served.export.parts and (reason := sums_refusal(node.profile.version)):
-        return Refusal("onnx", reason)
+def _scale_refusal(node: Node, served: ServedVersion) -> Refusal | None:
     text = f"version {served.version} was trained with data.scale: per_node, and has no input scaling for this node"
     return None if served.has_scale_for(node.node) else Refusal("scale", text)
 

@@ -2,8 +2,8 @@
 
 That total is called an account. A job inherits its ancestors' account when it is submitted, and the model card of its
 result (the metadata stored with the weights) keeps it together with the job's own spending. So the account survives
-when ancestors are deleted. The registry is searched further back only for versions from older releases, which have no
-account. This module does no I/O.
+when ancestors are deleted. The registry is searched further back only from a card without an account, which a pushed
+file may have at any time. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -14,14 +14,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import UNSET, UnsetType
-from msgspec.structs import replace
 
 from fog_common.privacy.composition import combine_accounts
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.security.privacy import JobPrivacy, LineageAccount
+from fog_common.wire.security.privacy import LineageAccount
 from fog_common.wire.text import printable
 from fog_coordinator.registry.registry import ModelRegistry
-from fog_coordinator.state.jobs.privacy_spent import single_job_account, with_lineage
+from fog_coordinator.state.jobs.privacy_spent import single_job_account
 
 
 class _Parent(NamedTuple):
@@ -57,7 +56,7 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
         elif version.ref not in counted:
             assert version.card is not None
             card = version.card
-            grandparents = list(_parents(_spec_of(version)))
+            grandparents = list(_parents(spec_of(version)))
             counted.add(version.ref)
             accounts.append(card.lineage or single_job_account(card.privacy))
             if card.lineage:
@@ -76,25 +75,7 @@ def inherited_account(spec: Mapping[str, Any], models: ModelRegistry) -> Lineage
     return combine_accounts(*accounts) if accounts else UNSET
 
 
-def version_privacy(version: ModelVersion, models: ModelRegistry) -> JobPrivacy | UnsetType:
-    """Return the privacy spending on a version's card.
-
-    For a card of an older release, add what the registry knows of the version's ancestors.
-    """
-    if (card := version.card) is None or not card.privacy:
-        return UNSET
-    if card.lineage or not (inherited := inherited_account(_spec_of(version), models)):
-        return card.privacy
-    return with_lineage(card.privacy, combine_accounts(inherited, single_job_account(card.privacy)))
-
-
-def with_version_privacy(version: ModelVersion, models: ModelRegistry) -> ModelVersion:
-    if version.card is None:
-        return version
-    return replace(version, card=replace(version.card, privacy=version_privacy(version, models)))
-
-
-def _spec_of(version: ModelVersion) -> dict[str, Any]:
+def spec_of(version: ModelVersion) -> dict[str, Any]:
     """Rebuild the keys of the version's job spec that name its parents."""
     assert version.card is not None
     return {"retrain": {"model": version.parent}, "model": version.card.model, "learner": version.card.learner}

@@ -110,25 +110,32 @@ def job_report(entry: JobEntry, kept_round: int = 0) -> ModelReport | UnsetType:
 
 
 def version_report(version: ModelVersion) -> ModelReport | UnsetType:
-    """Return a version's stored report, or else make one from what it has. A module or a base has none."""
+    """Return a version's report, or else one that says why it is untested. A module or a base has none."""
     if version.report is not UNSET or version.module is not None or version.is_base:
         return version.report
-    card = version.card
-    wording = Wording() if card is None else _wording(card.inputs, card.label)
-    if not version.job:
-        note = f"It was pushed as a file, and no job of this fleet has evaluated it. {_TEST_IT}"
-        return with_sentences(ModelReport(kind="none", notes=(note,)), wording)
+    note = (
+        "Its job evaluated nothing."
+        if version.job
+        else "It was pushed as a file, and no job of this fleet has evaluated it."
+    )
+    return with_sentences(ModelReport(kind="none", notes=(f"{note} {_TEST_IT}",)), Wording())
+
+
+def report_from_metrics(version: ModelVersion, note: str) -> ModelReport | UnsetType:
+    """Return a report without counts of examples, or UNSET if the version has no metric of a test."""
     metric = next(
         (name for name, value in version.metrics.items() if _is_test_metric(name) and is_number_in_range(value)), ""
     )
     if not metric:
-        return with_sentences(ModelReport(kind="none", notes=(f"Its job evaluated nothing. {_TEST_IT}",)), wording)
+        return UNSET
+    card = version.card
+    wording = Wording() if card is None else _wording(card.inputs, card.label)
     report = ModelReport(
         kind=_kind(metric, version.metrics, has_learner=card is not None and card.learner is not UNSET),
         metric=metric,
         value=version.metrics[metric],
         baseline=version.baseline or None,
-        notes=("An earlier release stored this version without its counts. Train it again for a full report.",),
+        notes=(note,),
     )
     return with_sentences(_with_accuracy(report, version.metrics) if report.kind == "classes" else report, wording)
 
@@ -303,7 +310,7 @@ def _min_score_note(metrics: Metrics) -> str:
         )
     return (
         f"The least score is the default. Choosing one takes {MIN_OBJECTS} objects in the test photos, "
-        f"{MIN_HITS} of them found, and up-to-date agents."
+        f"{MIN_HITS} of them found."
     )
 
 
@@ -340,10 +347,8 @@ def _class_counts_note(entry: JobEntry, report: ModelReport) -> str | None:
     if not file.evaluation.at_root and file.evaluation.metrics is UNSET and report.round != job.rounds:
         return f"{subject}, because the nodes count it after the last round, which this job did not reach."
     if report.examples is None:
-        return (
-            "Its job did not count the test examples, because its method or one of its agents is older than that count."
-        )
+        return "Its job did not count the test examples."
     return (
-        f"{subject}. A policy may withhold `class_counts`. With older agents and some methods, it takes "
+        f"{subject}. A policy may withhold `class_counts`. With some methods, it takes "
         "`evaluation.metrics: [accuracy]` in the job."
     )

@@ -21,8 +21,8 @@ from fog_common.wire.api.requests import PushModel, RemoveModel
 from fog_common.wire.serving.deployment import Export, StoredFile
 from fog_common.wire.text import printable
 from fog_coordinator.files.stored_files import StoredFiles
+from fog_coordinator.registry.earlier_records import complete_cards, complete_records
 from fog_coordinator.registry.export_queue import CheckOutcome
-from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.model_card import build_model_card
 from fog_coordinator.registry.model_report import job_report
 from fog_coordinator.registry.registry import ModelRegistry, export_check_for, needs_torch
@@ -96,9 +96,7 @@ class Registrar:
         self._protected_refs = {version.ref for version in models}
         self._protected_until: float | None = None
         files.claims.append(self._needed_digests)  # protects these files from garbage collection
-        # Jobs of older releases lack the record of the privacy budget spent on the models from which they started.
-        for job in job_table.jobs:
-            job.inherited_privacy = job.inherited_privacy or inherited_account(job.spec, models)
+        complete_records(models, job_table)
 
     def add(self, now: float, version: ModelVersion) -> ModelVersion:
         """Register a version under the next number, and prune the old versions beyond the limit."""
@@ -189,6 +187,7 @@ class Registrar:
                 exports={} if outcome.export is None else {outcome.export.precision: outcome.export},
             )
             self.add(now, version)
+            complete_cards(self._models)  # the file may be of any release, and the ancestor of another
         else:
             self._audit.record_refusal(now, check.user, PushModel.command, check.name, outcome.reason)
 

@@ -197,6 +197,11 @@ class ModelRegistry:
         self._write_record(version.name, version.number, version)
         return version
 
+    def complete(self, version: ModelVersion) -> None:
+        """Replace a version with one that has more details derived from the stored ones. This writes no row."""
+        records = self._records[version.name]
+        records[version.number] = replace(records[version.number], version=version)
+
     def set_tags(self, version: ModelVersion, tags: tuple[str, ...]) -> None:
         self._write_record(version.name, version.number, replace(version, tags=tags))
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from msgspec import UNSET, UnsetType
 
 from fog_common.errors import ConfigError
-from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.text import format_list
 from fog_coordinator.registry.registry import ModelRegistry
@@ -32,15 +29,6 @@ def job_training_nodes(entry: JobEntry, models: ModelRegistry) -> tuple[str, ...
     return tuple(sorted(nodes)) or UNSET
 
 
-def training_nodes(version: ModelVersion, job_table: JobTable, models: ModelRegistry) -> tuple[str, ...] | UnsetType:
-    """Return `version.nodes`. An earlier release did not store them, but the job knows them until it is removed."""
-    entry = job_table.get(version.job) if version.nodes is UNSET else None
-    if entry is not None and (entry.job.name, entry.job.registered_as) == (version.name, version.number):
-        with suppress(ConfigError):  # this release cannot read the job's file
-            return job_training_nodes(entry, models)
-    return version.nodes
-
-
 def unseen_node_warnings(job: Job, job_table: JobTable, models: ModelRegistry) -> list[str]:
     """Warn if a model that has learned from the nodes' own data is served on a node that took no part, for other machines."""
     if job.serving is None or job.state not in PLACED_STATES:
@@ -50,7 +38,7 @@ def unseen_node_warnings(job: Job, job_table: JobTable, models: ModelRegistry) -
     if version is None or version.card is None or version.card.sources:
         return []
     has_local_data = version.data_keys.get("local") or version.card.learner or version.parent
-    if not has_local_data or not (trained := training_nodes(version, job_table, models)):
+    if not has_local_data or not (trained := version.nodes):
         return []
     shared = (each.roles for each in job.serving.machines.machines if not each.roles.keys().isdisjoint(trained))
     if not (unseen := sorted(set(job.roster).difference(trained, *shared))):

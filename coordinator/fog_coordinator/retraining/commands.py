@@ -21,7 +21,6 @@ from fog_coordinator.api.job_commands import MAX_SPEC_BYTES
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.version_pinning import pin_versions
-from fog_coordinator.registry.lineage import version_privacy
 from fog_coordinator.registry.projects import check_files
 from fog_coordinator.retraining.controller import end_cycle, serving_job_of, step_loop
 from fog_coordinator.retraining.labels import FleetLabels, labels_for_next_cycle
@@ -129,6 +128,6 @@ def _loop_status(core: Core, now: float, loop: Loop) -> LoopStatus:
         trigger=loop.file.trigger,
         gate=loop.file.gate,
         cycles=tuple(loop.cycles),
-        privacy=version_privacy(version, core.models) if version else UNSET,  # the privacy budget spent
+        privacy=version.card.privacy if version and version.card else UNSET,  # the privacy budget spent
         labels_needed=labels_needed or UNSET,
     )

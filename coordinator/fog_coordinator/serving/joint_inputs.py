@@ -1,7 +1,6 @@
 """Feeds a model of `fpl` or `split`, which has an input for each view, from one sensor source. Does no I/O.
 
-An export names the columns of its first input only. The names of all come from the version's card, so that they are
-there for the exports of earlier releases too.
+An export names the columns of its first input only. The names of all come from the version's card.
 """
 
 from __future__ import annotations

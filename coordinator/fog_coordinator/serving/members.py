@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.serving.sources import SOURCE_KINDS
 from fog_common.wire.text import format_list
-from fog_common.wire.versions import MIN_VERSION_FOR_SMALL_NODES, is_before
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import Refusal, TaskNeeds, record_refusal, refusals, worker_refusal
@@ -146,12 +145,11 @@ def _memory_for(job: Job, node: Node, jobs: Sequence[Job]) -> NodeMemory:
 def _with_profile(memory: NodeMemory, job: Job, node: Node) -> NodeMemory:
     sources = sources_on(job, node)
     cameras = tuple(name for name, kind in sources.items() if SOURCE_KINDS[kind].is_video)
-    is_old = is_before(node.profile.version, MIN_VERSION_FOR_SMALL_NODES)
-    return replace(memory, cameras=len(cameras), camera_names=cameras, sources=len(sources), has_old_agent=is_old)
+    return replace(memory, cameras=len(cameras), camera_names=cameras, sources=len(sources))
 
 
 def _follow_profile(job: Job, node: Node) -> bool:
-    """Record a member's present sources and agent, and return whether they have changed."""
+    """Record a member's present sources, and return whether they have changed."""
     recorded = job.node_memory(node.node)
     if job.serving is None or not node.online or (memory := _with_profile(recorded, job, node)) == recorded:
         return False

@@ -18,7 +18,6 @@ from fog_common.wire.api.rollouts import RolloutPolicy
 from fog_common.wire.data.media import DeclaredImage
 from fog_common.wire.serving.deployment import ServedColumn, Signature, TensorSpec
 from fog_common.wire.text import format_list, printable
-from fog_common.wire.versions import offload_refusal
 from fog_coordinator.placement.eligible import is_available, version_refusal
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.serving.batch_memory import fit_to_node
@@ -84,9 +83,6 @@ def validate_candidate(
             )
     nodes = (node for node in map(node_table.get, job.roster) if node is not None and is_available(node))
     problems = [(node.node, reason) for node in nodes if (reason := _node_refusal(job, node, served))]
-    if job.serving.offloads(served):
-        members = filter(None, (node_table.get(assignment.node) for assignment in job.assignments))
-        problems += [(node.node, too_old) for node in members if (too_old := offload_refusal(node.profile.version))]
     refusal_lines = merge_problems(problems)
     if refusal_lines:
         raise Refused(

@@ -19,7 +19,6 @@ from fog_common.errors import FogError
 from fog_common.telemetry.inference_counters import REQUESTS_COUNTER
 from fog_common.wire.api.states import RUNNING
 from fog_common.wire.text import format_list
-from fog_common.wire.versions import MIN_VERSION_FOR_DISTINCT_EXAMPLES, is_before
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.eligible import NOT_SEEN_YET, absence_refusal
 from fog_coordinator.registry.set_aside import mark_rollback, mark_switch
@@ -299,14 +298,12 @@ def node_report(
     state = replace(state, failed_versions=failed_on_helpers(job, node, state) | failed_versions(job, node))
     requests = worker.counters.get(REQUESTS_COUNTER, 0.0)
     recent_requests = 0.0 if previous_requests is None else max(0.0, requests - previous_requests)
-    counts_copies = is_before(node.profile.version, MIN_VERSION_FOR_DISTINCT_EXAMPLES)
     return NodeReport(
         available,
         state,
         recent_requests,
         requests,
         crashing=crashing,
-        counts_copies=counts_copies,
         reports_alarms=node.profile.reports_alarms,
         swaps_in_place=swaps,
     )

@@ -41,8 +41,6 @@ def rollout_line(model: str, rollout: Rollout, awaited: Sequence[str] = ()) -> s
             line += ", so no gate has compared them"
     if rollout.worse_nodes:
         line += f"; it is clearly worse on {format_list(list(rollout.worse_nodes), MAX_WORSE_NODES_NAMED)}"
-    if outdated := sorted(node for node, labels in rollout.tested_nodes.items() if labels.counts_copies):
-        line += f"; upgrade {format_list(outdated, 3)}, where repeated inputs still count as separate examples"
     return f"{line}; waits for {format_list(sorted(awaited), 3)}" if awaited else line
 
 

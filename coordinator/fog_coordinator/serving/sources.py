@@ -15,7 +15,6 @@ from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import alarm_mismatch, counting_mismatch, source_mismatch
 from fog_common.wire.text import format_list
-from fog_common.wire.versions import alarm_refusal, source_refusal
 from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import Refusal
 from fog_coordinator.state.jobs.job import Job
@@ -45,11 +44,6 @@ def source_refusals(job: Job, node: Node) -> tuple[Refusal, ...]:
 def _source_problems(job: Job, node: Node) -> Iterator[str]:
     if not job.source_names:
         return
-    if reason := source_refusal(node.profile.version):
-        yield reason
-        return
-    if job.spec["method"].get("alarm_classes") and (reason := alarm_refusal(node.profile.version)):
-        yield reason
     if not sources_on(job, node):
         wanted = " or ".join(job.source_names[:MAX_NAMED_SOURCES])
         present = format_list(sorted(node.profile.sources or ())) or "none"
@@ -103,16 +97,10 @@ def check_source_names(file: JobFile, names: Collection[str], node_table: NodeTa
 def no_source_reason(file: JobFile, names: Collection[str], node_table: NodeTable) -> str:
     """Explain why none of the nodes that the job selects has one of its sources."""
     selector = node_selection.describe_selector(file.nodes)
-    reasons = [
+    return "; ".join(
         _missing_source_text(name, node_table, f"the job selects nodes {selector}")
         for name in list(names)[:MAX_NAMED_SOURCES]
-    ]
-    old_nodes = merge_problems(
-        (node.node, reason)
-        for node in node_selection.matching_nodes(file.nodes, node_table)
-        if (reason := source_refusal(node.profile.version))
     )
-    return "; ".join([*reasons, *old_nodes[:1]])
 
 
 def unread_source_warnings(job: Job, node_table: NodeTable) -> tuple[str, ...]:

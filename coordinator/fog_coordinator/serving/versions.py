@@ -24,10 +24,11 @@ from fog_learning.serving.inference.split_settings import CutKeys
 
 
 def restore_from_registry(serving: ServingJobState | None, models: ModelRegistry) -> None:
-    """Complete the versions that were recovered from the nodes, or stored by an older coordinator.
+    """Complete the versions of a job that was recovered from its nodes or read from the journal.
 
     A coordinator that has lost its database recovers versions from the nodes that serve them, and so learns the scaling
-    of those nodes only. The version's `card`, its description in the registry, has that of all nodes.
+    of those nodes only. The version's `card`, its description in the registry, has that of all nodes. Only the
+    registry can settle `is_built_in`, too.
     """
     if serving is None:
         return

@@ -16,7 +16,6 @@ from fog_common.wire.data.baselines import MAX_QUANTITIES
 from fog_common.wire.data.recordings import MAX_DURATION_S, RecordedDataset, SensorOutline
 from fog_common.wire.serving.sources import SOURCE_KINDS, SourceTraits
 from fog_common.wire.text import format_list, printable
-from fog_common.wire.versions import baseline_refusal
 from fog_coordinator.alarms.watch_table import SourceWatch
 from fog_coordinator.api import job_commands, job_status
 from fog_coordinator.core import Core
@@ -91,10 +90,8 @@ class FirstModel:
         watch, progress = self._watch, self._progress
         if self._now < progress.record_at:
             return "it will record again in a while"
-        nodes = source_nodes(self._core, watch)
-        too_old = {node.node: text for node in nodes if (text := baseline_refusal(node.profile.version))}
-        if not (names := [node.node for node in nodes if is_available(node) and node.node not in too_old]):
-            progress.problems = too_old
+        if not (names := [node.node for node in source_nodes(self._core, watch) if is_available(node)]):
+            progress.problems = {}
             return f"waits for a node with the source {watch.source}"
         is_video = any(traits.is_video for traits in source_traits(self._core, watch))
         duration_s = min(MAX_DURATION_S, (VIDEO_RECORDING_S if is_video else SENSOR_RECORDING_S) * self._growth**2)
@@ -107,7 +104,7 @@ class FirstModel:
             each.node: each.datasets[0] for each in report.nodes if each.datasets and each.datasets[0].recordings
         }
         problems = {each.node: each.refusal or _problem(datasets.get(each.node)) for each in report.nodes}
-        progress.problems = too_old | {node: printable(text) for node, text in problems.items() if text}
+        progress.problems = {node: printable(text) for node, text in problems.items() if text}
         shares = {node: self._share(dataset) for node, dataset in datasets.items()}
         best = max(shares.values(), default=0.0)
         awaited = [

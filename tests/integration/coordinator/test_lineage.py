@@ -16,7 +16,8 @@ from fog_common.wire.api.models import ModelVersion, Provenance
 from fog_common.wire.api.requests import FetchResult, ReadJob, ReadModel, RemoveModel
 from fog_common.wire.security.privacy import JobPrivacy, LineageAccount
 from fog_common.wire.serving.deployment import StoredFile
-from fog_coordinator.registry.lineage import inherited_account, version_privacy
+from fog_coordinator.registry.earlier_records import complete_cards
+from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.effects import EffectQueue
 from fog_sim.costs import nominal_costs
@@ -142,6 +143,11 @@ class Registry(ModelRegistry):
         return self.add(ModelVersion(name=name, source=source, **{"card": card, **fields}))
 
 
+def version_privacy(version, models):
+    complete_cards(models)
+    return models.get(version.name, version.number).card.privacy
+
+
 def weights_of(version):
     return {"weights": version.ref, "weights_file": msgspec.to_builtins(version.source)}
 
@@ -208,6 +214,7 @@ def test_a_loop_shows_the_lineage_of_the_served_version(monkeypatch):
     models = world.coordinator.core.models
     served = models.get("m", 1)
     models.set_tags(replace(served, parent="gone:1", card=replace(served.card, privacy=OLD_PRIVACY)), ())
+    complete_cards(models)
     assert world.start_loop().privacy.lineage.unprotected == ("gone:1 (not in the registry)",)
     assert loop._loop_status_lines(world.loop)[1].startswith(
         "  privacy of the served version: no guarantee for the rows seen by gone:1"

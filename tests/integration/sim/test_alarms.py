@@ -254,7 +254,7 @@ def test_a_machine_is_never_normal_for_want_of_a_report(monkeypatch, tmp_path):
 
 
 def test_the_machine_of_a_node_that_cannot_join_is_not_watched(world):
-    world.nodes["node-3"].profile = replace(world.nodes["node-3"].profile, version="0.3.0")
+    world.nodes["node-3"].profile = replace(world.nodes["node-3"].profile, onnx=False)
     equip(world, "node-3", pump="mqtt")
     assert world.states()["node-3/pump"] == "unwatched" and "does not run on node-3" in world.attention()[0].text
 

@@ -51,15 +51,10 @@ def test_a_source_that_may_bring_all_inputs_is_accepted(topics):
     assert len(world.servers()) == len(topics) and "refused" not in {each.state for each in world.servers().values()}
 
 
-def test_an_older_agent_is_refused_only_if_it_would_have_to_feed_the_model():
+def test_a_job_without_sources_names_no_quantities_of_its_inputs():
     world = press_world("press/#")
-    world.nodes["node-1"].profile = replace(world.nodes["node-1"].profile, version="0.3.0")
-    equip(world, "node-1", press="mqtt")
-    assert "feeding several inputs from a sensor needs" in world.expect_refusal(
-        "job.plan", spec=serving_job(method=METHOD)
-    )
     world.serve("m:1")
-    assert world.servers()["node-1"].state != "refused" and world.serving_status().signature.input_features is UNSET
+    assert world.serving_status().signature.input_features is UNSET
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,6 @@ from onnx import TensorProto
 from fog_agent.sources.image_rows import model_inputs
 from fog_common.errors import Refused
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.api.requests import ReadJob
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.data.consent import NodeAllowList, RowPolicies
 from fog_common.wire.data.inputs import InputColumn, Inputs, Scale
@@ -225,7 +224,6 @@ def test_a_node_that_is_too_small_has_no_fallback():
             {"rows": RowPolicies(rows_to=NodeAllowList(), activations_to=NodeAllowList(nodes=("cloud-1",)))},
             "rows_to",
         ),
-        ("cloud-1", {"version": "0.3.0"}, "`--cut input` needs 0.4.0.dev3 or later for this model: upgrade the node"),
         (
             "cloud-1",
             {"memory_bytes": SERVING_WORKER_BYTES + 1000, "memory_free_bytes": SERVING_WORKER_BYTES + 1000},
@@ -240,17 +238,6 @@ def test_a_helper_that_may_not_or_cannot_gets_no_input(node, fields, text, forwa
     world.wait_until(lambda: text in getattr(world.servers().get("pi-1"), "note", ""))
     world.wait_until(lambda: world.cut().taken == HERE)
     assert answers_as_alone(world, kmeans()) and not forwarded
-
-
-def test_an_old_entry_is_refused_and_so_is_a_rollout_to_an_old_helper():
-    world = with_profile("pi-1", version="0.3.0")
-    world.add_export(kmeans())
-    world.submit(world.job("input"))
-    world.wait_until(lambda: "needs 0.4.0.dev3" in world.coordinator.ask(ReadJob("s")).line)
-    world = with_profile("cloud-1", version="0.3.0").split("input", CLOUD)
-    policy = {"breaking": True, "canary": 0.0}
-    refusal = world.expect_refusal("rollout.start", job="s", model=world.add_export(kmeans()), policy=policy)
-    assert "cloud-1: has foglearn 0.3.0" in refusal
 
 
 @pytest.mark.parametrize("fallback", [True, False])

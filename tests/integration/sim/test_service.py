@@ -11,14 +11,12 @@ from msgspec.structs import replace
 from fog_agent.daemon.file_cache import FileCache
 from fog_agent.daemon.supervisor import MIN_STABLE_UPTIME_S
 from fog_agent.shared.policy import Policy
-from fog_common.files.store import stored_file
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.data.baselines import Baselines
 from fog_common.wire.data.inputs import Scale
-from fog_common.wire.serving.deployment import ExportParts, MeasuredMemory, SessionMemory, TensorSpec
+from fog_common.wire.serving.deployment import MeasuredMemory, SessionMemory, TensorSpec
 from fog_learning.methods.serve.entry import EntryTask
 from support.operated import spec
-from support.serving import REQUEST, SIGNATURE, ServingWorld, serving_job, standin_version
+from support.serving import REQUEST, SIGNATURE, ServingWorld, serving_job
 
 ALL = {"node-1": 1, "node-2": 1, "node-3": 1}
 MB = 1_000_000
@@ -167,48 +165,14 @@ def test_onnxruntime_is_enough_and_nodes_that_cannot_serve_are_named():
     world.wait_until(lambda: "node-1" in world.answering_versions())
 
 
-def test_a_model_with_strings_is_kept_from_an_agent_that_could_not_read_its_deployment():
+def test_a_model_with_strings_is_served_but_cannot_be_split():
     world = ServingWorld(2)
     world.wait(3.0)
-    node = world.coordinator.core.node_table.get("node-2")
-    node.profile = replace(node.profile, version="0.1.0")
     model = world.add_model(signature=replace(SIGNATURE, inputs=(TensorSpec("words", "BYTES", (-1, 2)),)))
     assert "takes words cannot be split" in world.expect_refusal(
         "job.submit", spec=serving_job(model, method={"name": "serve", "cut": "auto"})
     )
-    servers = world.serve(model).servers()
-    assert servers["node-1"].version == 1 and "models that take words need 0.2.0" in servers["node-2"].note
-
-
-def test_a_model_in_parts_is_kept_from_an_agent_that_would_drop_them_from_its_signed_table():
-    world = ServingWorld(2)
-    world.wait(3.0)
-    node = world.coordinator.core.node_table.get("node-2")
-    node.profile = replace(node.profile, version="0.2.0")
-    version = standin_version(b"basehead")
-    parts = ExportParts(*map(stored_file, (b"base", b"head")))
-    for content in (b"basehead", b"base", b"head"):
-        world.coordinator.files.put(content)
-    exports = {"float32": replace(version.exports["float32"], parts=parts)}
-    job = world.submit(serving_job(world.coordinator.core.models.add(replace(version, exports=exports)).ref))
-    world.wait_until(lambda: len(world.servers(job)) == 2)
-    servers = world.servers(job)
-    assert "ridge and kmeans need 0.3.0" in servers["node-2"].note and "0.3.0" not in (servers["node-1"].note or "")
-
-
-def test_an_agent_that_would_ignore_the_machines_is_refused_the_model_baseline():
-    world = ServingWorld(2)
-    world.wait(3.0)
-    node = world.coordinator.core.node_table.get("node-2")
-    node.profile = replace(node.profile, version="0.3.0")
-    version = standin_version(b"pumps")
-    world.coordinator.files.put(b"pumps")
-    export = version.exports["float32"]
-    exports = {"float32": replace(export, signature=replace(export.signature, baselines=Baselines()))}
-    job = world.submit(serving_job(world.coordinator.core.models.add(replace(version, exports=exports)).ref))
-    world.wait_until(lambda: len(world.servers(job)) == 2)
-    servers = world.servers(job)
-    assert "baseline needs 0.4.0" in servers["node-2"].note and "0.4.0" not in (servers["node-1"].note or "")
+    assert [server.version for server in world.serve(model).servers().values()] == [1, 1]
 
 
 def test_a_model_with_a_scale_per_node_runs_only_where_that_is_known():

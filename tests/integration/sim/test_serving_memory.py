@@ -83,19 +83,16 @@ def test_a_lost_database_changes_nothing(card):
 
 
 @pytest.mark.parametrize(
-    ("card", "version", "has_own_process", "added_bytes"),
+    ("card", "has_own_process", "added_bytes"),
     [
-        (BUILT_IN, None, UNSET, JOB_BYTES),
-        (BUILT_IN, None, True, SERVING_WORKER_BYTES),
-        (BUILT_IN, "0.4.0.dev0", UNSET, SERVING_WORKER_BYTES),
-        (None, None, UNSET, SERVING_WORKER_BYTES),
+        (BUILT_IN, UNSET, JOB_BYTES),
+        (BUILT_IN, True, SERVING_WORKER_BYTES),
+        (None, UNSET, SERVING_WORKER_BYTES),
     ],
 )
-def test_a_second_job_pays_for_an_interpreter_only_if_it_runs_apart(card, version, has_own_process, added_bytes):
+def test_a_second_job_pays_for_an_interpreter_only_if_it_runs_apart(card, has_own_process, added_bytes):
     world = ServingWorld(1).serve()
     world.request("job.stop", job="s")
-    if version:
-        restart(world, version=version)
     world.serve(world.add_model(name="a", card=BUILT_IN), "a")
     before = reserved(world)
     world.serve(world.add_model(name="b", card=card), "b")
@@ -191,12 +188,6 @@ def test_room_for_a_second_version_is_reserved_only_during_a_rollout():
     world.request("rollout.steer", job="s", action="rollback")
     assert reserved(world) == ONE_VERSION + LARGE
     assert world.settle().answering == {1: 1} and reserved(world) == ONE_VERSION
-
-
-def test_an_old_agent_always_keeps_that_room():
-    world = SmallWorld(memory_bytes=800 * MB, version="0.4.0.dev0")
-    assert reserved(world) == ONE_VERSION + LARGE
-    assert world.roll_out(canary=0).settle().answering == {2: 1} and reserved(world) == ONE_VERSION + LARGE
 
 
 @pytest.mark.parametrize("sealed", [False, True])

@@ -62,7 +62,6 @@ def test_each_refusal_says_what_the_node_lacks(world):
     equip(world, "node-2", brokers=("office",), belt="rtsp")
     equip(world, "node-3", belt="mqtt")
     equip(world, "cloud-2", door="rtsp", pump="mqtt")
-    world.nodes["cloud-1"].profile = replace(world.nodes["cloud-1"].profile, version="0.2.0")
     equip(world, "cloud-1", brokers=())
     world.serve("m:1", method=METHOD, nodes={"select": {"names": list(world.nodes)}})
     notes = {node: server.note for node, server in world.servers().items() if server.state == "refused"}
@@ -70,7 +69,7 @@ def test_each_refusal_says_what_the_node_lacks(world):
     assert "(only on office); add `brokers: {plant: {host: HOST, publish_under: TOPIC}}`" in notes["node-2"]
     assert notes["node-3"] == "its source belt gives readings, but the model takes images"
     assert notes["cloud-2"].startswith("has no source belt (it has door, pump); add one under `sources`")
-    assert notes["cloud-1"].endswith("sources need 0.3.0 or later: upgrade the node")
+    assert notes["cloud-1"].startswith("has no source belt (it has none)")
 
 
 @pytest.mark.parametrize("command", ["job.submit", "job.plan"])

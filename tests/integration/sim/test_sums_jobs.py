@@ -90,13 +90,13 @@ def test_a_setting_that_cannot_work_is_refused_with_the_reason(sections, error):
         job_from(RIDGE | sections)
 
 
-def test_nodes_without_torch_take_every_role_but_an_older_agent_takes_none():
+def test_nodes_without_torch_take_every_role():
     world = Simulation(4, chaos.SLOW, torch_backend, seed=1)
-    for name, node in world.nodes.items():
-        node.profile = replace(node.profile, torch=False, **{"version": "0.2.0"} if name == "node-1" else {})
+    for node in world.nodes.values():
+        node.profile = replace(node.profile, torch=False)
     status = world.run(world.submit(RIDGE), 600.0)
     nodes = {assignment.node for assignment in world.coordinator.core.job_table["j"].job.assignments}
-    assert (status["state"], nodes) == ("finished", {"cloud-1", "node-2", "node-3", "node-4"})
+    assert (status["state"], nodes) == ("finished", {"cloud-1", "node-1", "node-2", "node-3", "node-4"})
 
 
 def test_a_node_that_misses_the_only_round_is_named():

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from fog_common.runtime.machine import RoundRecord
 from fog_common.wire.api.jobs import ModelCard, SourceInputs
 from fog_common.wire.api.requests import ReadJob, ReadModel
-from fog_coordinator.registry.training_nodes import training_nodes
 from fog_coordinator.state.jobs.history import RoundHistory
 from support.operated import spec
 from support.serving import ServingWorld
@@ -24,8 +23,12 @@ def test_a_version_names_the_nodes_of_its_job_even_if_an_earlier_release_stored_
     core = world.coordinator.core
     stored = core.models.get("a", 1)
     assert stored.nodes == world.coordinator.ask(ReadModel("a")).version.nodes == ("node-1", "node-3")
-    assert training_nodes(replace(stored, nodes=UNSET), core.job_table, core.models) == stored.nodes
-    assert training_nodes(replace(stored, nodes=UNSET, number=2), core.job_table, core.models) is UNSET
+    core.models.set_tags(replace(stored, nodes=UNSET), ())
+    core.models.add(replace(stored, nodes=UNSET))  # it names the job, but is not its result
+    world.wait(5.0)
+    world.coordinator.kill()
+    world.coordinator.boot()
+    assert [world.coordinator.ask(ReadModel(ref)).version.nodes for ref in ("a:1", "a:2")] == [stored.nodes, UNSET]
 
 
 @pytest.mark.parametrize(("bitsets", "slots"), [((b"\1", b"", b"\4"), {0, 2}), ((b"", b""), {0, 1, 2})])

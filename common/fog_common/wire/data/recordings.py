@@ -10,6 +10,7 @@ import re
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, msgpack
+from msgspec.structs import replace
 
 from fog_common.ids import Id
 from fog_common.wire.types import (
@@ -87,10 +88,8 @@ class RecordingQuery(Struct, frozen=True, tag="RecordingQuery"):
     signature: ShortBytes = b""
 
     def bytes_to_sign(self, node: str) -> bytes:
-        """The order's fields are listed, so that a new one does not break the signature for older agents."""
-        order = self.order
-        recording = (order.name, order.source, order.class_name, float(order.duration_s), order.number)
-        fields = (node, self.challenge, self.user, self.is_admin, order.token, order.action, *recording)
+        order = replace(self.order, duration_s=float(self.order.duration_s))  # as the node decodes it
+        fields = (node, self.challenge, self.user, self.is_admin, order)
         return b"foglearn recording order: " + msgpack.encode(fields)
 
 

@@ -175,8 +175,8 @@ class Signature(Struct, frozen=True):
     text: TextInput | UnsetType = UNSET
     """A request may give texts as BYTES in place of the rows of the one input; the node tokenises them."""
     declared_image: DeclaredImage | UnsetType = UNSET
-    """Like `image`, but with a scale. It is a separate field so that an older node refuses image files instead of
-    passing them on unscaled.
+    """Like `image`, but with a scale. The two are separate fields because the signatures and MACs of stored tables cover
+    them by name. `accepted_image` gives whichever applies.
     """
     sound: SoundInput | UnsetType = UNSET
     """As `image`, for WAV files."""
@@ -227,7 +227,7 @@ class Signature(Struct, frozen=True):
 
     @property
     def takes_single_rows(self) -> bool:
-        """Whether each row needs a run of its own. A client sends them one by one, since older nodes do not split them.
+        """Whether each row needs a run of its own.
 
         If no dry run has settled this, it holds only for a fixed batch size of 1, because otherwise the rows may be a
         sequence.

@@ -45,7 +45,7 @@ class DriftState(Struct, frozen=True):
     """The feature that differs most. It is empty until a window has been compared with the reference."""
     score: Annotated[float, Meta(ge=0, le=MAX_DRIFT_SCORE)] | None = None
     """How far `feature` lies outside the normal range. It is 0 inside, and an alarm begins above 1. It is null until a
-    window has been compared, and for a node before 0.3.0.
+    window has been compared.
     """
     cause: DriftCause | None = None
     """During an alarm: the inputs have `changed`, some or all frames are `black`, the picture is `frozen`, or the

@@ -48,8 +48,6 @@ class NodeMemory(Struct, frozen=True):
     """The most machines that those sources have reported, rounded up."""
     adopted_shared: bool = False
     """The table that was adopted from the node let the job run in the shared process."""
-    has_old_agent: bool = False
-    """The agent can neither share a process nor swap in place."""
     swaps_in_place: bool = False
     """The node had no room for a second version when it last needed one."""
 
@@ -60,7 +58,7 @@ class NodeMemory(Struct, frozen=True):
 
     def usual_batch(self, job_max_batch: int) -> int:
         """A camera gives one frame at a time, so by default no memory is kept for larger batches."""
-        if self.cameras and job_max_batch == DEFAULT_MAX_BATCH and not self.has_old_agent:
+        if self.cameras and job_max_batch == DEFAULT_MAX_BATCH:
             return min(self.cameras, job_max_batch)
         return job_max_batch
 

@@ -120,8 +120,6 @@ class NodeReport(NamedTuple):
     """The time of its last message, if it vanished without a goodbye while the coordinator was connected."""
     site: str = ""
     """The name of its local network."""
-    counts_copies: bool = False
-    """Whether its agent is so old that it counts each copy of an input as a labelled example."""
     reports_alarms: bool = False
     swaps_in_place: bool = False
 
@@ -214,7 +212,6 @@ class Rollout(Struct):
     uncompared_s: NonNegativeFloat = 0.0
     """For how long that number has not fallen. Labels that arrive meanwhile must not prolong the wait."""
     fault_gate: FaultGate | None = None
-    """It is no part of the policy, because clients of 0.3.0 refuse a policy with further keys."""
     waived_alarms: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     """The faults without whose tests a person has gone on. The next rollout inherits them."""
     spared: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
@@ -267,9 +264,7 @@ class Rollout(Struct):
     def label_verdict(self) -> LabelVerdict:
         if self.label_gate_passed:
             return "passed"
-        # Earlier releases recorded the gate's rejection only in the reason.
-        is_rejected = self.label_gate_rejected or self.reason.startswith("it is not clearly better: ")
-        return "rejected" if is_rejected else "undecided"
+        return "rejected" if self.label_gate_rejected else "undecided"
 
     @property
     def awaits_labels(self) -> bool:
@@ -278,11 +273,8 @@ class Rollout(Struct):
     @property
     def label_test_level(self) -> float | None:
         """The p-value that the last test on labels needed, or None before the first."""
-        if self.tested_nodes:
-            return self.label_tests[self.new_version].level
-        if self.policy.labels and self.label_verdict != "undecided":  # by the single test of an earlier release
-            return self.policy.labels.significance
-        return None
+        tests = self.label_tests.get(self.new_version)  # until this rollout has tested, those of an earlier one
+        return tests.level if tests and (self.tested_nodes or self.label_verdict != "undecided") else None
 
     @property
     def rollback_version(self) -> int:
@@ -781,7 +773,7 @@ class Rollout(Struct):
             if counts.pending and node in nodes and counts.rows < nodes[node].counts.rows:
                 continue
             labels_total = monitor.capture.labels_total if monitor.capture else 0
-            nodes[node] = NodeLabels(counts, labels_total, reports[node].counts_copies)
+            nodes[node] = NodeLabels(counts, labels_total)
             if counts.rows and not counts.pending:
                 self.transitions[node].replaces = None  # it has run the version, so a later loss has another cause
         return {node: labels for node, labels in nodes.items() if labels.counts.rows or labels.counts.pending}

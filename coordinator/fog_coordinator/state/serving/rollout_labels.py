@@ -56,8 +56,6 @@ class NodeLabels(Struct, frozen=True):
 
     counts: LabelCounts
     labels_total: NonNegativeInt = 0
-    counts_copies: bool = False
-    """Whether its agent is so old that it counts each copy of an input as an example."""
 
     def labels_since(self, earlier: NodeLabels) -> int:
         was_store_erased = self.labels_total < earlier.labels_total

@@ -121,13 +121,13 @@ class ServingJobState(Struct):
 
         For a version that the registry has lost, a node's own word counts, but only for that node.
         """
-        return not (self.is_cut or memory.has_old_agent) and all(
+        return not self.is_cut and all(
             memory.adopted_shared if served.is_built_in is UNSET else served.is_built_in for served in versions
         )
 
     def can_swap(self, memory: NodeMemory) -> bool:
         """Whether a node could swap in place. One that cannot always keeps room for a second version."""
-        return self.split_state is None and not memory.has_old_agent
+        return self.split_state is None
 
     def held_versions(self, node: str) -> list[ServedVersion]:
         """Return the versions that the node has, or is to get in the rollout that is under way."""
@@ -147,8 +147,8 @@ class ServingJobState(Struct):
                 )
             )
         need = (need_of_any if memory.swaps_in_place else need_of_all)([served.export for served in versions], rows)
-        # A measured excess is expected of every version, and a saving only of the one that was measured. For a frozen
-        # base, an older coordinator may have recorded a saving against its much larger estimate.
+        # A measured excess is expected of every version, and a saving only of the one that was measured. A frozen base
+        # is counted once for all jobs that share it, so no single job may take a saving on it.
         if [served.version for served in versions] != [memory.version] or versions[0].export.parts:
             extra_bytes = max(0, extra_bytes) * (1 if memory.swaps_in_place else len(versions))
         return need._replace(alone_bytes=need.alone_bytes + extra_bytes)

@@ -63,12 +63,6 @@ def test_with_many_classes_those_that_are_missed_most_are_named():
     assert report.findings == ("Most missed: 40 (1 of 3 found), 7 (1 of 2 found).",)
 
 
-def test_a_version_of_an_earlier_release_shows_what_it_has():
-    report = version_report(version(job="j", metrics={"accuracy": 0.9479, "loss": 0.13}))
-    assert (report.summary, report.interval) == ("95 % of the test examples right.", None)
-    assert "earlier release" in report.notes[0]
-
-
 @pytest.mark.parametrize("fields", [{}, {"job": "j", "metrics": {"loss": 0.13}}], ids=["pushed", "not evaluated"])
 def test_an_untested_version_says_so(fields):
     report = version_report(version(**fields))

@@ -27,7 +27,7 @@ def start(version=2, after=None, **gate):
     return rollout
 
 
-def step(rollout, *nodes, labels_per_example=5, labels=None, elapsed_s=RETEST_DELAY_S, counts_copies=False):
+def step(rollout, *nodes, labels_per_example=5, labels=None, elapsed_s=RETEST_DELAY_S):
     """Let each node report its counts, and return the rollout as a restarted coordinator would read it."""
     reports = {}
     for index, counts in enumerate(nodes):
@@ -38,7 +38,7 @@ def step(rollout, *nodes, labels_per_example=5, labels=None, elapsed_s=RETEST_DE
         capture = CaptureState(labelled=labelled, held_out=labelled // labels_per_example, labels_total=labelled)
         state = ServingState(1, (1, rollout.new_version), {}, rollout.attempt)
         state = replace(state, monitor=MonitorState(None, capture, counts))
-        reports[f"n{index}"] = NodeReport(True, state, counts_copies=counts_copies)
+        reports[f"n{index}"] = NodeReport(True, state)
     rollout.step(0.0, elapsed_s, reports)
     return msgspec.json.decode(msgspec.json.encode(rollout), type=Rollout)
 
@@ -186,19 +186,6 @@ def test_seven_losses_name_a_node_unless_many_others_could_lose_as_clearly():
     disagreeing = {f"n{index}": NodeLabels(LabelCounts(20, 10, 3, 4)) for index in range(11)}
     assert list(find_worse_nodes(worse | agreeing)) == ["worse"]
     assert not find_worse_nodes(worse | disagreeing)
-
-
-def test_an_agent_that_counts_copies_is_named():
-    assert "upgrade n0, where repeated inputs" in rollout_line("m", step(start(), AHEAD, counts_copies=True))
-
-
-@pytest.mark.parametrize(
-    ("stored", "verdict"),
-    [({"passed": True}, "passed"), ({"rejected": True, "why": "it is not clearly better: accuracy"}, "rejected")],
-)
-def test_a_rollout_that_a_single_test_has_decided_keeps_its_result(stored, verdict):
-    rollout = msgspec.convert({"old": 1, "new": 2, "policy": {"labels": {}}, "started_at": 0, **stored}, Rollout)
-    assert (rollout.label_verdict, rollout.label_test_level) == (verdict, 0.01)
 
 
 def test_an_equal_version_seldom_passes_and_a_better_one_is_seldom_rejected():

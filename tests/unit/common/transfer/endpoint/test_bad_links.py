@@ -1,6 +1,5 @@
 """Blobs go on where they stopped, and their chunks follow the rate of the link."""
 
-import msgspec
 import pytest
 
 from fog_common import buffers
@@ -389,24 +388,6 @@ def test_both_ends_report_the_progress():
         sum(tap.sizes[: -SMALL_LIMITS.window_chunks // 2]) <= sent.done_bytes <= sum(tap.sizes)
     )  # what was acknowledged
     assert bob.endpoint.transfers() == [TransferProgress("ada", False, sum(tap.sizes), len(BLOB))]
-
-
-def test_an_earlier_release_reads_an_ack_with_a_link_rate():
-    class OldAck(msgspec.Struct, array_like=True, tag="ack"):
-        incarnation: int
-        of: int
-        number: int
-        echo: int
-        grant: int
-        letters: tuple = ()
-        blobs: tuple = ()
-        more: bool = False
-
-    old = OldAck(1, 2, 3, 4, 5)
-    assert (
-        msgspec.msgpack.decode(frames.encode(frames.Ack(1, 2, 3, 4, 5, down_bytes_per_s=THIN))[8:], type=OldAck) == old
-    )
-    assert frames.encode(frames.Ack(1, 2, 3, 4, 5))[8:] == msgspec.msgpack.encode(old)
 
 
 @pytest.mark.parametrize(
