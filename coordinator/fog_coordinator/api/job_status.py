@@ -199,7 +199,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         warnings=(
             *warning_lines(job),
             *unread_source_warnings(job, core.node_table),
-            *unseen_node_warnings(job, core.job_table, core.models),
+            *unseen_node_warnings(job, core.models),
             *consent_warnings(job, core.node_table),
             *result_warnings(entry),
         ),

@@ -47,7 +47,7 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
     )
 
 
-def current_deployment(job: Job, node: str, now: float, agent_version: str = "") -> Deployment | None:
+def current_deployment(job: Job, node: str, now: float) -> Deployment | None:
     """Return the node's deployment with its machines' roles, and an operator's acceptance of its drift until that expires."""
     deployment = deployment_of(job, node)
     if deployment is not None and job.serving is not None and (roles := job.serving.machines.roles.get(node)):

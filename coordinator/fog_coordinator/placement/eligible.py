@@ -165,6 +165,8 @@ def absence_refusal(node: Node | None) -> Refusal | None:
         return Refusal("unseen", "never seen")
     if node.state == OFFLINE:
         return Refusal("offline", f"offline: {node.reason}")
+    if node.needs_upgrade:
+        return Refusal("record", f"it {node.upgrade_advice}")
     if node.leaving:
         return Refusal("leaving", "draining")
     return None if node.state == ONLINE else NOT_SEEN_YET

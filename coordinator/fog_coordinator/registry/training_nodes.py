@@ -29,7 +29,7 @@ def job_training_nodes(entry: JobEntry, models: ModelRegistry) -> tuple[str, ...
     return tuple(sorted(nodes)) or UNSET
 
 
-def unseen_node_warnings(job: Job, job_table: JobTable, models: ModelRegistry) -> list[str]:
+def unseen_node_warnings(job: Job, models: ModelRegistry) -> list[str]:
     """Warn if a model that has learned from the nodes' own data is served on a node that took no part, for other machines."""
     if job.serving is None or job.state not in PLACED_STATES:
         return []

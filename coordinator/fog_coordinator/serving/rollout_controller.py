@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import FogError
 from fog_common.telemetry.inference_counters import REQUESTS_COUNTER
-from fog_common.wire.api.states import RUNNING
+from fog_common.wire.api.states import OFFLINE, RUNNING
 from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.eligible import NOT_SEEN_YET, absence_refusal
@@ -283,7 +283,7 @@ def node_report(
     available = absence_refusal(node) in (None, NOT_SEEN_YET) and (worker is None or worker.phase != REFUSED)
     if worker is None or state is None or job.serving is None or job.is_stale(node.node, worker.incarnation):
         # Lost means that the node fell silent without shutting down properly, while the coordinator was listening.
-        lost = not (available or node.online or node.reason == STOPPED) and node.silent_since > listening_since
+        lost = node.state == OFFLINE and not node.stopped and node.silent_since > listening_since
         return NodeReport(
             available,
             crashing=crashing,

@@ -196,7 +196,7 @@ def test_the_flags_of_push_declare_the_image_and_the_classes(tmp_path: Path, mon
     assert "a.jpg  green" in predicting
 
 
-def test_a_scale_under_the_key_that_older_releases_read_is_refused():
+def test_a_scale_under_the_key_of_plain_pixels_is_refused():
     with pytest.raises(ConfigError, match=r"rename the key to `foglearn\.image`"):
         pushed(
             graph(
@@ -243,12 +243,12 @@ def test_a_tensor_reaches_the_model_unchanged_unless_it_holds_unscaled_pixels():
     assert "unscaled whole numbers" in reply(body(np.concatenate([REAL, np.round(REAL * 255)]))).detail
 
 
-def test_an_older_node_refuses_image_files_and_the_client_then_decodes_them():
+def test_a_version_without_a_declaration_refuses_image_files_and_the_client_then_decodes_them():
     with pytest.raises(HttpError, match="--image or --sound"):
         node(echo("3,16,16", image=PLAIN), declared_image=UNSET)(photo())
-    model, old_node = pushed(echo("3,16,16", image=PLAIN)), pushed(echo("3,16,16"))
+    model, undeclared = pushed(echo("3,16,16", image=PLAIN)), pushed(echo("3,16,16"))
     assert "image" not in msgspec.to_builtins(model.signature)
-    model.infer = old_node.infer
+    model.infer = undeclared.infer
     assert np.array_equal(ask(model, [photo()]).output, REAL)
 
 

@@ -242,9 +242,6 @@ def test_a_machine_is_never_normal_for_want_of_a_report(monkeypatch, tmp_path):
     (warning,) = world.coordinator.ask(ReadJob("s")).warnings
     assert warning.startswith("node-3: ") and "`alarms: {evidence_days: 30}`" in warning
     assert "withholds" in world.expect_refusal("machines.set", machine="node-3", threshold=2)
-    node = world.coordinator.core.node_table.get("node-3")
-    node.profile = replace(node.profile, version="0.3.0")
-    assert world.states()["node-3/pump"] == "withheld" and "upgrade the node" in world.attention()[0].text
 
     world.reports["node-3"] = (replace(world.reports["node-3"][0], state="silent"),)
     world.node_of("c").send = lambda report: None
