@@ -2,7 +2,7 @@
 
     PYTHONPATH=tests python tests/compat/record_checkpoints.py [NAME ...]
 
-It writes checkpoints/vFORMAT/NAME.xz with the code of this checkout, and never replaces a file. Run it before `FORMAT`
+It writes checkpoints/vFORMAT/NAME.xz with the code of this checkout, and never replaces a file. Run it before the format
 is raised. A recording is msgpack of plain values, and includes its job file, so a later change of JOBS does not affect
 it. Commit 11be9a0f7 made `fcddt-adam` and the recordings with a custom module. record_0_4_0.py makes those in v3-0.4.0.
 """
@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
-from fog_common.compat.formats import FORMAT
+from fog_common.compat.formats import CHECKPOINT_FORMAT
 from fog_common.runtime.checkpoints import record as saves
 from fog_common.wire.control.messages import DesiredJob
 from fog_learning.training.backends.torch import TorchBackend
@@ -356,7 +356,7 @@ def _restored(stored: Disk, job: str) -> SimDisk:
     return disk
 
 
-def main(names: list[str], folder: Path = CHECKPOINTS.resolve() / f"v{FORMAT}") -> None:
+def main(names: list[str], folder: Path = CHECKPOINTS.resolve() / f"v{CHECKPOINT_FORMAT}") -> None:
     folder.mkdir(exist_ok=True)
     for name in names or JOBS:
         if not (path := folder / f"{name}.xz").exists():

@@ -26,7 +26,7 @@ BY_LENGTH = {"fedavg-auto"}
 """Jobs whose weights depend on the lengths of messages, which a release may change."""
 REMOVED = {"server: machine.eras", "server: lean.eras", "trainer: machine.stock", "trainer: lean.stock"}
 """Fields that only some methods still have. The others may drop them, provided that they held None."""
-REMEDY = "keep the name, or raise FORMAT and convert the checkpoint"
+REMEDY = "keep the name, or raise CHECKPOINT_FORMAT and convert the checkpoint"
 
 
 @cache

@@ -1,6 +1,7 @@
 """Recorded fleets of earlier format versions, killed in the middle of a job.
 
 Everything that they stored must be read without loss, and the job must resume from its round and finish.
+If today's rules may divide its rows differently, it must deliver the model of that round instead.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from fog_agent.daemon.node import traffic_file
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.shared import hardware_probes
 from fog_agent.shared.state_files import read_state
+from fog_agent.worker.checkpoint_store import CheckpointStore
 from fog_agent.worker.hosting import migrate_checkpoint, program_of
 from fog_common.files.folder import FolderFileStore
 from fog_common.privacy.ledger import FolderLedgerStore, epsilon_spent
@@ -34,8 +36,10 @@ from fog_common.transfer.blobs import MemoryBlobs
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ReadLoops
 from fog_coordinator.registry.version_records import VersionRecord
+from fog_coordinator.restart.journal_migrations import OLD_DATA_RULES_REASON
 from fog_coordinator.restart.unreadable_rows import DECODERS
 from fog_coordinator.shell.journal import Journal
+from fog_learning.core.arrays import Arrays
 from fog_learning.core.registry import METHODS
 from fog_learning.validation.job_reader import job_from
 from fog_testkit.fleets.engines import wait_until
@@ -66,17 +70,32 @@ UNREPEATABLE = {"async-buffered", "network-aware", "dp"}
 """Even two undisturbed runs of these differ: timing decides which updates meet in a buffer and which rows move, and
 noise is secret.
 """
+STOPPED = [
+    *((version, name) for version in (1, 2) for name in ("fedavg-table", "fedavg-local")),
+    *((3, name) for name in ("learner", "strategy", "pretrained", "dp", "loop")),
+]
+"""These began under the data rules of release 0.2, with files or code of their own."""
+RESUMABLE = [(version, name) for version, name in ALL if name != "fedavg-local"]
+"""The rules divide the rows of these alike, so the checkpoints of a stopped one can be tested too (`resumable`)."""
 MOVED = {
-    "jobs": (".top:", ".rewind:", ".rewind_view:", ".unfit:", ".link:"),
+    "jobs": (".top:", ".rewind:", ".rewind_view:", ".unfit:", ".link:", "['ended'].energy_by."),
     "rounds": (".bytes:", ".joules:"),
 }
 """Fields of the journal of version 1 that fog_coordinator.restart.journal_migrations accounts for."""
+CONVERTED = (".new_data_rules:", ".whole_energy:")
+"""Those of any version."""
 
 
 @pytest.fixture
 def recording(tmp_path, version, name, monkeypatch):
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path / "data"))
     return Recording(version, name, tmp_path)
+
+
+@pytest.fixture
+def resumable(recording):
+    if (recording.version, recording.name) in STOPPED:
+        recording.change_stored_job(new_data_rules=True)
 
 
 def test_every_training_method_is_recorded():
@@ -112,7 +131,9 @@ def assert_journal_loses_no_field(recording):
             if table not in readers:
                 assert now == body
                 continue
-            moved = MOVED.get(table, ()) if recording.version == 1 else ()
+            moved = CONVERTED + (MOVED.get(table, ()) if recording.version == 1 else ())
+            if (recording.version, recording.name) in STOPPED and (table, key) == ("jobs", [recording.killed]):
+                moved += ("].stop:", "].view:")
             written = (msgspec.json.encode if body.startswith(b"{") else encode)(readers[table](now))
             places = lost_fields(plain(body), plain(written), f"{table}{key}")
             assert [place for place in places if not any(field in place for field in moved)] == []
@@ -222,6 +243,7 @@ def assert_same_status(recording, status):
             "bytes": recorded["bytes"]["total"],
             "joules": pytest.approx(recorded["energy_j"]["value"]),
         }
+        recorded["energy_j"] = {**recorded["energy_j"], "value": pytest.approx(recorded["energy_j"]["value"])}
         recorded["tasks"] = [{**task, "round": recorded["rounds"]} for task in recorded["tasks"]]
         recorded["plan"] = recorded["plan"] and {
             **recorded["plan"],
@@ -231,7 +253,8 @@ def assert_same_status(recording, status):
     assert lost_fields(recorded, status) == []
 
 
-@pytest.mark.parametrize(("version", "name"), [each for each in ALL if each not in ONLY_LIVE])
+@pytest.mark.usefixtures("resumable")
+@pytest.mark.parametrize(("version", "name"), [each for each in RESUMABLE if each not in ONLY_LIVE])
 def test_a_recorded_job_resumes_and_finishes_in_a_simulated_fleet(recording, reference):
     job, world = recording.job(KILLED), recording.simulation()
     assert world.coordinator.core.unreadable_rows == ()
@@ -251,6 +274,46 @@ def test_a_recorded_job_resumes_and_finishes_in_a_simulated_fleet(recording, ref
             assert len(after) > len(before) and 2.99 < epsilon_spent(job_entries, 1e-5) <= 3, (
                 "the job has spent its ε once, across the kill"
             )
+
+
+@pytest.mark.parametrize(
+    ("version", "name", "fields"),
+    [
+        *((*each, {}) for each in STOPPED if each not in ONLY_LIVE),
+        (2, "fedavg-local", {"state": "paused", "paused_at": 1.0}),
+        (V3_OF_0_3_0, "dp", {"legacy_rule_nodes": ["agent-1"]}),
+    ],
+)
+def test_a_job_with_the_old_data_rules_delivers_the_model_of_its_latest_checkpoint(recording, fields):
+    recording.change_stored_job(**fields)
+    world = recording.simulation()
+    status = world.run(KILLED, 600.0)
+    assert (status["state"], status["why"]) == ("finished", OLD_DATA_RULES_REASON)
+    job = job_from(recording.job(KILLED).worker_spec)
+    codec = MethodCodec(program_of(job))
+    path, stored = max(
+        (each for each in recording.checkpoints.items() if each[1].task == "server" and each[0].suffix == ".save"),
+        key=lambda each: each[1].label,
+    )
+    assert status["round"] == stored.label < status["rounds"]
+    store = CheckpointStore(recording.folder / path.relative_to(recording.folder).parts[0], KILLED)
+    store.load()
+    saved = Arrays.decode(store.read(codec.decode_machine(migrate_checkpoint(job, codec, stored)).weights.digest))
+    delivered = Arrays.decode(world.coordinator.results[KILLED])
+    assert delivered and all((saved[name] == delivered[name]).all() for name in delivered)
+
+
+@pytest.mark.parametrize(("version", "name"), [(3, "loop")])
+def test_the_old_data_rules_stop_neither_a_serving_job_nor_one_that_has_not_begun(recording):
+    recording.change_stored_job(state="queued", started_at=None)
+    assert [recording.job(job).stop_reason for job in (recording.killed, "serving")] == ["", ""]
+
+
+@pytest.mark.parametrize(("version", "name"), [(3, "backup")])
+def test_a_total_of_version_1_that_a_later_release_has_marked_stays_the_jobs_energy(recording):
+    energy = {"server/modelled/idle": 5.0, "trainer/modelled/compute": 2.0}
+    recording.change_stored_job(state="cancelled", whole_energy=True, energy_j={"modelled": 7.0}, energy_by=energy)
+    assert recording.job(KILLED).energy().value == 7.0
 
 
 @pytest.mark.parametrize(("version", "name"), [(3, "fog-compressed"), (3, "fog-auto")])
@@ -273,8 +336,9 @@ def test_a_job_of_version_1_that_is_cancelled_at_once_leaves_its_model(recording
     assert max_weight_difference(world.coordinator.results[KILLED], recording.models(recording.job(ENDED))[None]) > 0
 
 
+@pytest.mark.usefixtures("resumable")
 @pytest.mark.parametrize(
-    ("version", "name"), [each if each in LIVE else pytest.param(*each, marks=pytest.mark.slow) for each in ALL]
+    ("version", "name"), [each if each in LIVE else pytest.param(*each, marks=pytest.mark.slow) for each in RESUMABLE]
 )
 def test_a_recorded_job_resumes_and_finishes_in_a_live_fleet(recording, reference):
     """A sealed fleet gets a new CA and new keys, and its serving job answers again. A loop completes its cycle."""

@@ -36,6 +36,17 @@ from fogctl.prediction.local_model import LocalModel
 from foglearn.prediction import input_arrays, predict
 from support.recordings import lost_fields
 
+REMOVED_FIELDS = {
+    # `journal_migrations` converts these.
+    "journal/jobs.new_data_rules",
+    "journal/jobs.legacy_rule_nodes[]",
+    "journal/jobs.whole_energy",
+    # The table's MAC tells the same.
+    "node/assignment.new_data_rules",
+    # A serving job has no checkpoints, so its messages were never stored.
+    "serve/message<LinkPong>.takes_requests",
+}
+
 
 @pytest.fixture
 def stored(tmp_path, monkeypatch):
@@ -114,8 +125,9 @@ def test_a_recorded_detector_finds_the_boxes_that_its_release_found(stored):
 
 
 def test_journals_and_checkpoints_have_every_field_that_a_release_could_store():
-    """A field may go only with a new format and a conversion. Name it here then."""
+    """A field may go only with a new format and a conversion. Name it in REMOVED_FIELDS then."""
     files = STORES.glob("fields-*.txt.xz")
     recorded = {line for file in files for line in lzma.decompress(file.read_bytes()).decode().splitlines()}
-    assert "journal/jobs.new_data_rules BoolType" in recorded
-    assert sorted(recorded - stored_fields()) == []
+    removed = {line for line in recorded if line.split()[0] in REMOVED_FIELDS}
+    assert {line.split()[0] for line in removed} == REMOVED_FIELDS
+    assert sorted(recorded - stored_fields()) == sorted(removed)

@@ -96,6 +96,14 @@ class Recording:
         with closing(Journal.in_folder(self.folder / "coordinator")) as journal:
             return journal.load(), journal.clock
 
+    def change_stored_job(self, **fields: Any) -> None:
+        """Set fields of the killed job's row, by their stored names, before the journal is converted."""
+        with closing(sqlite3.connect(self.folder / "coordinator" / "journal.sqlite")) as database, database:
+            for *key, body in database.execute("SELECT * FROM jobs").fetchall():
+                if key == [self.killed]:
+                    changed = msgspec.msgpack.encode(msgspec.msgpack.decode(body) | fields)
+                    database.execute("UPDATE jobs SET body = ? WHERE body = ?", (changed, body))
+
     def job(self, name: str) -> Job:
         tables, _ = self.journal
         return decode_job(dict(tables["jobs"])[name,])

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.effects import LogMessage
-from fog_common.compat.formats import CHECKPOINT_FORMAT, FORMAT
+from fog_common.compat.formats import CHECKPOINT_FORMAT
 from fog_common.disclosure import Problem, problem_of, wrap_problem
 from fog_common.errors import FogError, OpError, WireError
 from fog_common.files.store import FileStore
@@ -94,7 +94,6 @@ def _cached_program(
     lockstep: bool,
     serves: bool,
     collection_policy: CollectionPolicy | None,
-    checkpoint_format: int,
     *,
     compressed: bool,
     checkpoint_every_s: float,
@@ -126,7 +125,7 @@ def _cached_program(
         lockstep,
         serves,
         collection_policy,
-        checkpoint_format,
+        CHECKPOINT_FORMAT,
         aggregating_roles,
         checkpoints_sent_models,
         checkpoint_interval_s=checkpoint_every_s,
@@ -143,15 +142,12 @@ def program_of(job: JobFile, withhold: tuple[Statistic, ...] = ()) -> Program:
     method = method_of(job)
     policy = personalised_model_policy(job)
     collection_policy = None if policy is None else replace(policy, withheld="own_model" in withhold)
-    # fog_learning.migrations describes the checkpoint formats.
-    needs_newer_format = job.compression is not None and (job.rounds is not None or method.name == "fog")
     return _cached_program(
         method.roles,
         method.messages,
         method.lockstep,
         method.serves,
         collection_policy,
-        CHECKPOINT_FORMAT if needs_newer_format else FORMAT,
         compressed=job.compression is not None,
         checkpoint_every_s=job.checkpoint_every_s,
         replicate_first=job.privacy.forbids_repeated_rounds,

@@ -1,4 +1,7 @@
-"""Checks the format version of stored data, so that a release never misreads what a newer one has written.
+"""The format versions of stored data.
+
+What any release has stored opens whole. A release writes only the newest version of each format, converts older ones
+where it reads them, and refuses newer ones, so that it never misreads them.
 
 Versions 1 and 2 are not marked, so a reader tells them apart by their fields. From version 3 on, every record names its
 version.
@@ -46,12 +49,9 @@ import msgspec
 from fog_common.errors import ConfigError
 
 FORMAT: Final = 3
-"""The version that this release writes, and the newest that it reads."""
+"""The version of the agent's state files, the files of trained models and the records of the registry."""
 CHECKPOINT_FORMAT: Final = 4
-"""The newest version of checkpoints.
-
-A job writes it only if its state cannot be stored as version 3, so that all other jobs also run on older nodes.
-"""
+JOURNAL_FORMAT: Final = 4
 
 
 class FormatError(ConfigError):

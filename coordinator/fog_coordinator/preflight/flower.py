@@ -55,7 +55,7 @@ def strategy_suffix(entry: JobEntry) -> str:
 
 
 def _agreed_strategy(job: Job, node_table: NodeTable) -> FlowerStrategy | None:
-    """Return the strategy that the nodes agree on, if any. Older nodes, and those without the app, report none."""
+    """Return the strategy that the nodes agree on, if any. Nodes without the app report none."""
     groups: list[tuple[FlowerStrategy, list[str]]] = []
     for name, worker in workers_of(job, node_table).items():
         # The strategy is reported as part of the summary of the worker's training examples.

@@ -34,7 +34,7 @@ def agree_on_base(job: Job, node_table: NodeTable) -> str:
     if "" in nodes_by_digest:
         return (
             f"whole models are sent, because no frozen base is known on {format_list(nodes_by_digest[''], 4)}; "
-            "upgrade foglearn there, and if model.weights is a file of `fogctl architectures init`, write it again"
+            "if model.weights is a file of `fogctl architectures init`, write it again"
         )
     if len(nodes_by_digest) > 1:
         bases = "; ".join(f"{digest} on {format_list(names, 4)}" for digest, names in list(nodes_by_digest.items())[:4])

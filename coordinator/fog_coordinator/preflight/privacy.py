@@ -28,19 +28,8 @@ def privacy_problems(job: Job, file: JobFile, node_table: NodeTable) -> list[str
 
     As a side effect, set `job.simulated` if any node derives its secrets from a seed, so that they protect nothing.
     """
-    privacy_support = {
-        name: node.profile.privacy
-        for name in sorted(job.participants())
-        if (node := node_table.get(name)) is not None and node.online
-    }
-    job.simulated = "simulated" in privacy_support.values()
-    if outdated_nodes := [name for name, support in privacy_support.items() if not support]:
-        return [
-            (
-                f"privacy: the agents of {format_list(outdated_nodes, 8)} are too old for secure aggregation and "
-                "differential privacy; upgrade them, or choose other nodes"
-            )
-        ]
+    nodes = (node_table.get(name) for name in job.participants())
+    job.simulated = any(node is not None and node.online and node.profile.privacy == "simulated" for node in nodes)
     if not file.privacy.secure:
         return []
     if reason := too_few_nodes_reason(file, len(job.roster)) or _cluster_problem(job, file):

@@ -45,6 +45,7 @@ from fog_coordinator.planning.free_tasks import free_tasks
 from fog_coordinator.preflight.consistency import fix_shared_facts
 from fog_coordinator.preflight.vocabulary import recompute_layout
 from fog_coordinator.registry.lineage import inherited_account
+from fog_coordinator.restart.journal_migrations import OLD_DATA_RULES_REASON, rows_depend_on_rules
 from fog_coordinator.restart.serving_adoption import adopt_cuts, adopt_serving_state
 from fog_coordinator.serving.members import add_assignment, drop_assignments
 from fog_coordinator.serving.segment_nodes import restore_capacities
@@ -299,7 +300,7 @@ class Adoption:
         if entry is not None and entry.job.assignments:
             full_table = _merge_tables(fleet_state.desired_state.placement(entry.job), partial_table)
             if full_table is not None:
-                self._adopt(now, node.node, replace(table, placement=full_table))
+                self._adopt(now, node.node, table, full_table)
                 return
         # The root (the top aggregator) has the full table, as has its buddy, which replicates its checkpoints.
         full_table_nodes = [
@@ -421,10 +422,15 @@ class Adoption:
         ]
         return all(node is not None and node.online and not node.awaits_heartbeat for node in nodes)
 
-    def _adopt(self, now: float, node: str, table: DesiredJob) -> None:
-        """Create or update a job from the table that `node` has sent, or record why that is impossible."""
+    def _adopt(self, now: float, node: str, table: DesiredJob, merged: Placement | None = None) -> None:
+        """Create or update a job from the table that `node` has sent, or record why that is impossible.
+
+        `merged` replaces the placement of a partial table.
+        """
         fleet_state = self._fleet_state
         name = table.job
+        has_old_data_rules = fleet_state.desired_state.table_mac.has_old_data_rules(table)
+        table = replace(table, placement=merged or table.placement)
         try:
             file, method = fleet_state.check_job(table.spec)
         except ConfigError as error:
@@ -467,6 +473,8 @@ class Adoption:
         fleet_state.reindex_job(now, job)
         fleet_state.write_job(job)
         fleet_state.schedule_reconcile(now, job)
+        if has_old_data_rules and rows_depend_on_rules(job):
+            stop_reason = stop_reason or OLD_DATA_RULES_REASON
         if stop_reason and job.is_in_progress:
             fleet_state.stop_job(now, job, stop_reason)
             if job.state == PAUSED:

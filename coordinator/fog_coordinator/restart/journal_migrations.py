@@ -1,27 +1,36 @@
 """Converts the rows of the journal, the coordinator's database, from earlier format versions. Does no I/O.
 
-Rows of version 2 need no conversion. A job of version 1 is recognised by its field `top`, the highest incarnation
-(start count) of its workers, and each of its rounds by the field `bytes`. The stored field `seats` holds a job's
-assignments of tasks to nodes.
+A job of version 1 is recognised by its field `top`, the highest incarnation (start count) of its workers, and each of
+its rounds by the field `bytes`. The stored field `seats` holds a job's assignments of tasks to nodes.
+
+Up to version 3, a job could read its data by the rules of release 0.2, count a module's blocks as release 0.3 did, and
+have the energy total of version 1.
 """
 
 from __future__ import annotations
 
 from math import fsum
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
-from fog_common.wire.api.states import ENDED_STATES
+from fog_common.telemetry.metrics import UNKNOWN_USE
+from fog_common.wire.api.states import ENDED_STATES, PAUSED, QUEUED
 from fog_coordinator.state.effects import JournalRow, JournalTables
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.usage import SPANS_PER_PAGE, UsageRow, UsageSpan
-from fog_learning.data.known import find_known_dataset
+from fog_learning.core.registry import METHODS
+from fog_learning.data.known import BUILT_IN_NAMES, find_known_dataset
+
+OLD_DATA_RULES_REASON: Final = (
+    "stopped by the upgrade, because it began under foglearn 0.2 or earlier, which divided the rows between training "
+    "and evaluation differently; it keeps the model of its latest checkpoint; submit the job again to train all rounds"
+)
 
 
 def migrate_rows(tables: JournalTables) -> list[JournalRow]:
-    """Return the rows to write so that a journal without a format marker has the current format.
+    """Return the rows to write so that a journal of an earlier format has the current format.
 
     A row that cannot be read is left as it is.
     """
@@ -31,13 +40,55 @@ def migrate_rows(tables: JournalTables) -> list[JournalRow]:
             rounds.setdefault(str(name), []).append(stored)
     rows: list[JournalRow] = []
     for _, body in tables.get("jobs", []):
-        if "top" in (stored := _decode_fields(body)):
-            try:
-                job = _migrate_job(stored)
-                rows += [job.row(), *_migrate_history(job, rounds.get(job.id, []))]
-            except (msgspec.MsgspecError, LookupError, TypeError, ValueError):
-                continue
+        stored = _decode_fields(body)
+        try:
+            job = _job_of_version_1(stored) if "top" in stored else msgspec.convert(stored, Job)
+            # A job that ended under version 1 keeps that version's total, which includes idle power and preparation.
+            if stored.get("whole_energy") or ("top" in stored and job.state in ENDED_STATES):
+                _count_all_energy(job)
+            if job.state not in ENDED_STATES:
+                _pin_blocks(job)
+            if (stored.get("legacy_rule_nodes") or not stored.get("new_data_rules")) and rows_depend_on_rules(job):
+                _stop(job)
+            rows += [job.row(), *_migrate_history(job, rounds.get(job.id, []))]
+        except (msgspec.MsgspecError, LookupError, TypeError, ValueError):
+            continue
     return rows
+
+
+def rows_depend_on_rules(job: Job) -> bool:
+    """Whether the job is training, on rows that the rules of release 0.2 may have divided differently from today's.
+
+    The rules concern a node's files. A Flower client reads those itself, but any Learner may be a `SupervisedLearner`.
+    """
+    if not job.is_in_progress or "train" not in METHODS[job.method].sections:
+        return False
+    if learner := job.spec.get("learner"):
+        return not learner.get("flower")
+    data = job.spec["data"]
+    return bool(data["local"]) or data["name"] not in BUILT_IN_NAMES
+
+
+def _stop(job: Job) -> None:
+    """Have the job's root deliver the model of its latest checkpoint, as `fogctl job stop` does."""
+    job.stop_reason = job.stop_reason or OLD_DATA_RULES_REASON
+    job.view += 1
+    if job.state == PAUSED:
+        job.state, job.reason = QUEUED, "resumed to deliver its model"
+
+
+def _pin_blocks(job: Job) -> None:
+    """Keep the blocks by which a job has cut a custom module. They may leave out the entries of a `ModuleList`."""
+    if job.blocks and METHODS[job.method].segments is not None:
+        job.spec["method"]["blocks"] = [block.name for block in job.blocks]
+
+
+def _count_all_energy(job: Job) -> None:
+    """Give all joules the use of those that cannot be split, which count in full."""
+    stored, job.energy_breakdown = job.energy_breakdown, {}
+    for stored_key, joules in stored.items():
+        key = f"{stored_key.rpartition('/')[0]}/{UNKNOWN_USE}"
+        job.energy_breakdown[key] = job.energy_breakdown.get(key, 0.0) + joules
 
 
 def _decode_fields(body: bytes) -> dict[str, Any]:
@@ -47,7 +98,7 @@ def _decode_fields(body: bytes) -> dict[str, Any]:
         return {}
 
 
-def _migrate_job(stored: dict[str, Any]) -> Job:
+def _job_of_version_1(stored: dict[str, Any]) -> Job:
     """Convert a job of version 1.
 
     Its field `unfit`, the nodes that refused the job, is dropped because they refuse again when they are asked.
@@ -61,8 +112,7 @@ def _migrate_job(stored: dict[str, Any]) -> Job:
         }
     job = msgspec.convert(stored, Job)
     job.max_incarnations = dict.fromkeys(sorted(job.nodes_with_files()), stored["top"])
-    # A job that ended under version 1 keeps that version's energy total, which includes idle power and preparation.
-    job.legacy_energy_total = job.state in ENDED_STATES
+    job.record_incarnations()
     if job.is_in_progress:  # it must keep reading and scaling its data as version 1 did
         data = job.spec["data"]
         data["columns"] = "as_written"  # every column but the label is a feature, in the order of the file

@@ -18,6 +18,12 @@ from fog_common.wire.control.retained_jobs import JobEnd
 from fog_common.wire.serving.deployment import Deployment
 
 KEY_DERIVATION_CONTEXT: Final = "foglearn: tables of a coordinator"
+_DATA_RULES_MARK: Final = "new data rules"
+"""Ends the content of every new MAC.
+
+In stored tables it tells the training jobs that read their data as today from those that followed the rules of release
+0.2. Stored tables of serving jobs may lack it too.
+"""
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
@@ -33,18 +39,30 @@ class TableMac:
 
     def compute(self, table: DesiredJob) -> str:
         """Return the MAC of a table, which must contain all the rows that its node knows."""
+        return self._mac((*self._content(table), _DATA_RULES_MARK))
+
+    def _content(self, table: DesiredJob) -> tuple[object, ...]:
         spec_bytes = msgspec.msgpack.encode(table.spec)  # it travels unchanged, and its keys need not be sortable
-        # The next four parts are empty unless they apply. A grant carries the key of a sealed (encrypted) job.
+        # The next three parts are empty unless they apply. A grant carries the key of a sealed (encrypted) job.
         model = (table.files, _authenticated_fields(table.deployment)) if table.files or table.deployment else ()
         sealed = () if table.grant is None else ("sealed",)
         paused = () if table.pause is msgspec.UNSET else (table.pause,)
-        optional_parts = (*model, *sealed, *paused, "new data rules")
-        return self._mac((spec_bytes, table.submitted_at, table.placement, table.inputs, table.user, *optional_parts))
+        return (spec_bytes, table.submitted_at, table.placement, table.inputs, table.user, *model, *sealed, *paused)
 
     def verify(self, table: DesiredJob) -> bool:
         """Whether a coordinator with this secret made the table."""
-        return table.job == table.placement.job and hmac.compare_digest(
-            self.compute(table).encode(), table.mac.encode()
+        return table.job == table.placement.job and (
+            hmac.compare_digest(self.compute(table).encode(), table.mac.encode()) or self.has_old_data_rules(table)
+        )
+
+    def has_old_data_rules(self, table: DesiredJob) -> bool:
+        """Whether the table has a valid MAC without `_DATA_RULES_MARK`."""
+        content = _encoder.encode(self._content(table))
+        # msgspec gives a struct of more than 15 fields a longer header, even if it omits some. Release 0.2 had none.
+        with_short_headers = msgspec.msgpack.encode(msgspec.msgpack.decode(content))
+        return any(
+            hmac.compare_digest(self._mac(msgspec.Raw(encoded)).encode(), table.mac.encode())
+            for encoded in (content, with_short_headers)
         )
 
     def make_job_end(self, job: str, submitted_at: float) -> JobEnd:

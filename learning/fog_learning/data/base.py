@@ -87,8 +87,6 @@ class LoadOptions:
     """Whether the rows must stay on the node. Column names do leave it, so a table whose header may really be a data
     row is refused unless `features` names the columns.
     """
-    legacy_rules: bool = field(default=False, kw_only=True)
-    """Whether the job began under a release that read data by the older rules."""
     conventions: TableConventions | None = field(default=None, kw_only=True)
     """What a trained model remembers of its training tables, or None when reading for training."""
 

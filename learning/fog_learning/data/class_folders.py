@@ -59,23 +59,20 @@ def walk_files(folder: Path, max_depth: int = MAX_FOLDER_DEPTH) -> Iterator[Path
                 yield from walk_files(entry, max_depth - 1)
 
 
-def find_part_roots(
-    path: Path, kind: FileKind, legacy_rules: bool, flat_parts: bool = False
-) -> tuple[list[Path], list[Path]]:
+def find_part_roots(path: Path, kind: FileKind, flat_parts: bool = False) -> tuple[list[Path], list[Path]]:
     """Return the training folder followed by the test folder if there is one, and the unused validation folders.
 
     Exact names such as `train` win over names such as `seg_train`. The latter do not count if another subfolder,
     say `cat`, holds files directly. That one is a class, so `seg_train` is then taken for a class too. With
     `flat_parts`, a part may hold its files directly, unless there is such a class beside it.
     """
-    test_names = tuple(name for name in TEST_FOLDERS if name != "dev" or not legacy_rules)
     subfolders = [entry for entry in list_visible(path) if entry.is_dir()]
     subfolders.sort(key=lambda entry: len(entry.name))
     folders = [(set(re.findall("[a-z]+", entry.name.lower())), entry) for entry in subfolders]
     has_class_folder = any(
         kind.files_in(entry)
         for name_words, entry in folders
-        if name_words.isdisjoint(TRAIN_FOLDERS + test_names) and os.access(entry, os.R_OK)
+        if name_words.isdisjoint(TRAIN_FOLDERS + TEST_FOLDERS) and os.access(entry, os.R_OK)
     )
     may_be_flat = flat_parts and not has_class_folder
 
@@ -95,7 +92,7 @@ def find_part_roots(
         return [path], []
     train = train_folders[0]
     # `dev` comes last even if its name is exact, because it is also a common name for other things.
-    test_folders = [entry for entry in folders_named(test_names) if entry != train]
+    test_folders = [entry for entry in folders_named(TEST_FOLDERS) if entry != train]
     test_folders.sort(key=lambda entry: entry.name.lower() == "dev")
     roots = [train, *test_folders[:1]]
     return roots, [entry for entry in dict.fromkeys(folders_named(VALIDATION_NAMES)) if entry not in roots]

@@ -42,5 +42,4 @@ def load_options(job: JobFile, data: Data) -> LoadOptions:
         read_mode="whole" if is_live else "lazy",
         hold_out_test=not job.uses_all_local_rows,
         private=bool(job.privacy.dp),
-        legacy_rules=job.legacy_rules,
     )

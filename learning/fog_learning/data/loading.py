@@ -25,7 +25,6 @@ from fog_common.disclosure import Problem, problem_of, wrap_problem
 from fog_common.ids import is_id
 from fog_common.wire.data.inputs import Scale
 from fog_common.wire.text import format_list
-from fog_common.wire.versions import MIN_VERSION_FOR_NEW_DATA_RULES
 from fog_learning.data import dataset_search_paths
 from fog_learning.data.array_files.idx import load_idx
 from fog_learning.data.array_files.npz import load_npz
@@ -217,13 +216,6 @@ def _read_beside_recordings(name: str, path: Path, options: LoadOptions) -> Data
     if dataset is not None:
         note = f"{path}: its recordings are not read; to train on them, move the other data files out of the folder"
         return replace(dataset, notes=(*dataset.notes, note))
-    if options.legacy_rules:  # an older program would drop `Inputs.sound`, or refuse a sealed job that has it
-        raise DataError(
-            disclosure.public(
-                f"data set {name} holds WAV files, which need foglearn {MIN_VERSION_FOR_NEW_DATA_RULES} or later on "
-                "the coordinator and on every node of the job; upgrade them, and submit the job again"
-            )
-        )
     _refuse_image_section(name, options)
     return load_sound_folders(name, innermost_folder(path, RECORDINGS), options)
 

@@ -74,7 +74,7 @@ class Privacy(Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if self.share_samples in ("fleet", "none"):
             force_setattr(self, "share_samples", self.share_samples == "fleet")
-        if self.secure_aggregation is False:  # older agents do not know the key
+        if self.secure_aggregation is False:  # `false` and no key are the same job
             force_setattr(self, "secure_aggregation", UNSET)
         if self.secret_seeds is False:
             force_setattr(self, "secret_seeds", UNSET)

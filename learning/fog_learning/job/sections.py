@@ -23,7 +23,7 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
-from msgspec.structs import astuple, force_setattr, replace
+from msgspec.structs import force_setattr, replace
 
 from fog_common.ids import Id
 from fog_common.wire.data.inputs import ColumnKind
@@ -835,17 +835,12 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         return bool(self.privacy.dp) and self.evaluation.where == "federated"
 
     @property
-    def legacy_rules(self) -> bool:
-        """Whether the job began under a release that read data by the older rules. See `LegacyJobFile`."""
-        return False
-
-    @property
     def uses_all_local_rows(self) -> bool:
         """Whether each node reads its own files without holding out a test part, which no task would read.
 
         Differential privacy has its own rules for holding out rows (`fog_learning.data.private_sets`).
         """
-        return self.data.local and self.evaluation.where != "central" and not (self.privacy.dp or self.legacy_rules)
+        return self.data.local and self.evaluation.where != "central" and not self.privacy.dp
 
     @property
     def evaluates_on_local_test_part(self) -> bool:
@@ -897,27 +892,14 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
         return has_input_shape and (self.regression or self.finds_anomalies or "classes" in self.model)
 
 
-class LegacyJobFile(JobFile, frozen=True, forbid_unknown_fields=True):
-    """A job that reads and divides its data as release 0.2.0 did, so that an upgrade does not change its rows.
-
-    It is a class and not a key, because older agents refuse a job file with a key that they do not know.
-    """
-
-    @property
-    def legacy_rules(self) -> bool:
-        return True
-
-
-def with_legacy_rules(job: JobFile) -> JobFile:
-    return LegacyJobFile(*astuple(job))
-
-
-NEWER_SECTIONS: Final = ("models", "compression", "rounds", "adaptation", "own_models")
-"""Sections that agents of release 0.1.0 refuse as unknown, so `job_spec` leaves them out unless the job sets them."""
+_OMITTED_IF_UNSET: Final = ("models", "compression", "rounds", "adaptation", "own_models")
+"""Stored jobs lack these sections unless they set them, and a repeated submission must equal its stored job."""
 
 
 def job_spec(job: JobFile) -> dict[str, Any]:
     """Return the job as built-in types with all defaults, which the coordinator stores and `job_from` reads."""
     return {
-        key: value for key, value in msgspec.to_builtins(job).items() if value is not None or key not in NEWER_SECTIONS
+        key: value
+        for key, value in msgspec.to_builtins(job).items()
+        if value is not None or key not in _OMITTED_IF_UNSET
     }

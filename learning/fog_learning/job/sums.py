@@ -47,11 +47,11 @@ class RidgeParameters(SumsParameters, frozen=True, forbid_unknown_fields=True):
     """
     test_unseen_machines: bool = False
     """Also tests a classifier on machines that are left out of its training, a third of them at a time. A machine is a
-    group of `data.windows`, or else a node. It makes an update four times as large, and needs agents of 0.4.0.
+    group of `data.windows`, or else a node. It makes an update four times as large.
     """
     answers_unknown: bool = False
     """Gives a classifier with a `source` the further class `unknown`, for what resembles none of its classes. It makes
-    an update three times as large, and training needs agents of 0.4.0.
+    an update three times as large.
     """
 
 

@@ -72,8 +72,6 @@ class Context:
 
     With differential privacy (`privacy.dp`), the node charges the job to the privacy budgets of these data sets.
     """
-    _legacy_rules: bool = field(default=False, kw_only=True, repr=False)
-    """Whether the job began under a release that read data by the older rules. Only `SupervisedLearner` needs it."""
 
     def data(self, name: str) -> Path:
         """Find a data set on this node: in the agent's `datasets:`, else in $FOGLEARN_DATA/NAME.

@@ -34,7 +34,7 @@ from fog_learning.core.round_settings import StarSettings
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights
 from fog_learning.data.known import find_known_dataset
 from fog_learning.features.train_options import check_class_weights
-from fog_learning.job.sections import JobFile, with_legacy_rules
+from fog_learning.job.sections import JobFile
 from fog_learning.strategies.fedavg import round_to_grid
 from fog_learning.strategies.update_checks import is_finite
 from fog_learning.training.answer_counts import answer_counts
@@ -109,8 +109,6 @@ class SupervisedLearner(Learner):
             "evaluation": evaluation or {},
         }
         job = _job_from_arguments(sections, context.seed, self.allow_models)
-        if context._legacy_rules:
-            job = with_legacy_rules(job)
         if context.central and job.uses_all_local_rows:  # this instance needs a test part, whatever the others do
             job = structs.replace(job, evaluation=structs.replace(job.evaluation, where="central"))
         _, method_settings = plan_of(job)

@@ -201,8 +201,8 @@ def _strategy_warning(job: JobFile, server: ServerAppInfo, has_started: bool) ->
         return f"the ServerApp's {title} is ignored, and the updates are averaged: {problem}"
     if has_started:
         return (
-            f"the ServerApp's {title} is ignored, and the updates are averaged, because an older foglearn has begun "
-            f"this job; submit it again after the upgrade, or with {format_job_keys(strategy)}"
+            f"the ServerApp's {title} is ignored, and the updates are averaged, because the job has begun without "
+            f"it; submit the job again, or with {format_job_keys(strategy)}"
         )
     return None
 

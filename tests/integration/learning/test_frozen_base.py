@@ -168,7 +168,7 @@ def reporting(monkeypatch: pytest.MonkeyPatch, node: str, frozen: Any, since: in
 @pytest.mark.parametrize(
     ("frozen", "words"), [(UNSET, "no frozen base is known on node-1"), ("0123", "frozen bases differ")]
 )
-def test_full_models_are_sent_if_an_agent_is_older_or_has_another_base(
+def test_full_models_are_sent_if_a_node_has_no_base_or_another(
     monkeypatch: pytest.MonkeyPatch, frozen: Any, words: str
 ):
     full = Run(spec_of("Tuned", {"send_frozen": True}))

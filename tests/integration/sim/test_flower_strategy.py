@@ -104,7 +104,7 @@ def agreed(monkeypatch, **reports):
     return lifecycle._agreed_strategy(None, None)
 
 
-def test_nodes_must_agree_but_older_ones_report_nothing(monkeypatch):
+def test_nodes_must_agree_unless_they_report_nothing(monkeypatch):
     assert agreed(monkeypatch, a=MEDIAN, b=UNSET, c=MEDIAN) == MEDIAN
     with pytest.raises(ConfigError, match="FedMedian on a; FedAvg on b"):
         agreed(monkeypatch, a=MEDIAN, b=FlowerStrategy("FedAvg"))

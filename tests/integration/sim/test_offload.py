@@ -21,7 +21,6 @@ from fog_common.wire.data.media import ImageInput, SoundInput
 from fog_coordinator.serving.rollout_candidate import check_label_gate
 from fog_learning.core.costs.demands import SERVING_WORKER_BYTES
 from fog_learning.data.images.pixels import decode_image
-from fog_learning.methods.serve.chains import RouteTable
 from fog_learning.methods.serve.segment import HelperTask
 from fog_learning.serving.export.files import ExportFiles
 from fog_learning.serving.export.probe import ProbeSession
@@ -37,7 +36,7 @@ from fog_learning.serving.inference.messages import (
     pack_texts,
     tensor_bytes,
 )
-from fog_learning.serving.inference.split_messages import ForwardedRequest, ForwardedRows
+from fog_learning.serving.inference.split_messages import ForwardedRequest
 from fog_sim.shape import NodeSpec
 from fogctl.prediction.local_model import LocalModel
 from support.detectors import Graph
@@ -184,18 +183,11 @@ def test_a_frame_travels_compressed_and_once_and_a_clients_tensor_as_it_is(forwa
     assert answers_as_alone(world, files, InferRequest(frame)) and forwarded[1].inputs == frame
 
 
-@pytest.mark.parametrize("is_new", [True, False])
-def test_a_model_with_blocks_gets_frames_only_on_a_helper_that_knows_them(is_new, forwarded, monkeypatch):
-    record_pong = RouteTable.record_pong
-    monkeypatch.setattr(
-        RouteTable,
-        "record_pong",
-        lambda table, task, pong: record_pong(table, task, replace(pong, takes_requests=is_new)),
-    )
+def test_a_model_with_blocks_gets_whole_frames_too(forwarded):
     files = with_signature(cnn(), image=ImageInput(SHAPE[1:], 1))
-    world = with_profile("cloud-1", **({} if is_new else {"version": "0.3.0"})).split("input", CLOUD, files)
+    world = SplitWorld().split("input", CLOUD, files)
     reply = world.infer("pi-1", SourceRequest(picture_request().inputs, "a"))
-    assert [type(message) for message in forwarded] == [ForwardedRequest if is_new else ForwardedRows]
+    assert [type(message) for message in forwarded] == [ForwardedRequest]
     expected = world.infer("pi-1", picture_request()).outputs
     assert tensor_array(*reply.outputs) == pytest.approx(tensor_array(*expected))
 

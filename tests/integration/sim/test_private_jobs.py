@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-from msgspec import UNSET
 from msgspec.structs import replace
 
 import foglearn
@@ -213,14 +212,9 @@ def test_trainers_beside_cluster_heads_form_a_group_of_their_own():
     ] * 2 and not fleet.oracle.violations
 
 
-def test_too_few_nodes_and_old_agents_are_refused_before_training():
-    old, tree = Fleet(3), {"method": {"name": "fog"}, "topology": {"layers": [{"size": 4}]}}
-    old.world.nodes["node-2"].profile = replace(old.world.nodes["node-2"].profile, privacy=UNSET)
-    for fleet, more, reason in (
-        (Fleet(2), {}, "use more nodes"),
-        (Fleet(5), tree, "add nodes to it"),
-        (old, {}, "node-2 are too old"),
-    ):
+def test_too_few_nodes_are_refused_before_training():
+    tree = {"method": {"name": "fog"}, "topology": {"layers": [{"size": 4}]}}
+    for fleet, more, reason in ((Fleet(2), {}, "use more nodes"), (Fleet(5), tree, "add nodes to it")):
         status = fleet.run(JOB | SECURE | more)
         assert status["refused"] and reason in status["line"] and not status["history"]
 

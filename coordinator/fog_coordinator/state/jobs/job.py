@@ -226,8 +226,6 @@ class Job(Struct, dict=True):
     """Joules by source, which says how they were obtained: measured, fitted (a corrected sensor) or modelled."""
     energy_breakdown: FleetCounters = field(default={}, name="energy_by")
     """Joules by `role/source/use`, where the use is what they were spent on, such as `compute` or `idle`."""
-    legacy_energy_total: bool = field(default=False, name="whole_energy")
-    """Whether the job ended under format version 1, which counted idle power and preparation in a job's energy."""
     node_joules: FleetCounters = {}
     """Joules by node."""
     energy_readings: Annotated[dict[Id, EnergyReading], Meta(max_length=MAX_FLEET_ITEMS)] = field(
@@ -325,10 +323,6 @@ class Job(Struct, dict=True):
     """Each warning with the nodes that have reported it. See `job_warnings`."""
     notes: Annotated[list[JobNote], Meta(max_length=MAX_ITEMS)] = []
     """The nodes' notes on their data. See `job_notes`."""
-    new_data_rules: bool | UnsetType = UNSET
-    """Set if the job reads and divides its data by the rules of release 0.3.0. It is fixed once the job has begun."""
-    legacy_rule_nodes: Annotated[list[Id], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
-    """The nodes that joined such a job with an older agent. They keep the older rules when they are upgraded."""
 
     def apply_job_file(self, file: JobFile, method: Method) -> None:
         """Set the fields that follow from the job file and its method, such as the roles' properties and the model."""
@@ -587,8 +581,6 @@ class Job(Struct, dict=True):
         sources = [source for source in ENERGY_SOURCES if source in self.energy_j]
         if not sources:
             return Energy()
-        if self.legacy_energy_total:
-            return Energy(value=sum(joules for _, joules in sorted(self.energy_j.items())), source=sources[-1])
 
         def joules_of(*uses: str) -> float:
             return fsum(joules for key, joules in self.energy_breakdown.items() if key.rpartition("/")[2] in uses)

@@ -252,7 +252,7 @@ class JobTable:
         self._check_job = check_job
         self._entries: dict[str, JobEntry] = {}
         self.forgotten: set[str] = set()
-        """The names of removed jobs. They end the workers of old agents, which report no submission time."""
+        """The names of removed jobs. A node reports no submission time for one whose worker it never started."""
         self.unreadable: list[Job] = []
         """Jobs that have failed because this program cannot read their job file. The caller writes their rows."""
         self._load(tables)
@@ -341,11 +341,8 @@ class JobTable:
             job = decode_job(body)
             entry = self._entries[job.id] = JobEntry(job, self._check_job, counters_rows.get(job.id))
             if job.state not in ENDED_STATES:
-                # Rows written by version 0.1 lack `max_incarnations` (the highest start number of each node's worker),
-                # and the fields that follow from the job file.
-                job.record_incarnations()
                 try:
-                    job.apply_job_file(entry.file, entry.method)
+                    job.apply_job_file(entry.file, entry.method)  # stored rows may lack what follows from the file
                 except ConfigError as error:
                     job.state, job.reason = FAILED, f"this version cannot run it: {error}"
                     self.unreadable.append(job)

@@ -71,9 +71,8 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
             f"{train_file} needs {required_arrays}; it has {', '.join(_array_names(train_file)[:8]) or 'none'}",
             f"the npz file needs {required_arrays}",
         )
-    test_names = ("test",) if options.legacy_rules else ("test", *VALIDATION_NAMES)
     if test_file is None:
-        test_name, test = _read_first_part(train_file, test_names, options)
+        test_name, test = _read_first_part(train_file, ("test", *VALIDATION_NAMES), options)
     else:
         test_name, test = _read_first_part(test_file, ("test", "", *VALIDATION_NAMES), options)
         if test is None:

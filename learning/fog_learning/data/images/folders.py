@@ -52,9 +52,7 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     """
     if not path.is_dir():
         return None
-    # By the older rules, `train` and `test` are two classes if they hold their images directly.
-    flat_parts = not (options.labelled or options.legacy_rules)
-    roots, unused_folders = find_part_roots(path, IMAGES, options.legacy_rules, flat_parts)
+    roots, unused_folders = find_part_roots(path, IMAGES, flat_parts=not options.labelled)
     classes_by_part = [files_by_class(root, IMAGES) for root in roots]
     if not options.labelled:  # a job without labels needs no class folders
         classes_by_part = [

@@ -150,8 +150,8 @@ class ImageRowReader:
         if not self._deep_rows or self._options.read_mode == "headers":
             return 16
         bits = 0
-        # A running job keeps its brightness, and one private image must not decide what the node reports.
-        for row in () if self._options.legacy_rules or self._options.private else self._deep_rows:
+        # One private image must not decide what the node reports.
+        for row in () if self._options.private else self._deep_rows:
             with suppress(BadImage), open_image(self._files[row]) as image:  # `_decode_all` reports broken files
                 prepare_decode(image, self._image_input)
                 bits = max(bits, used_bits(image))

@@ -130,8 +130,7 @@ class _SeriesReader:
         self._require("data.windows.time", [windowing.time], self.positions)
         self._require("data.windows.group", [windowing.group], self.positions)
         self.time_partner = find_time_partner(self.source, self.positions, windowing, options)
-        if not options.legacy_rules:  # the job's older agents would reject a description of the model with this field
-            self.windowing = replace_in_struct(windowing, time_partner=self.time_partner)
+        self.windowing = replace_in_struct(windowing, time_partner=self.time_partner)
         self.conventions = options.conventions or TableConventions()
         if self.time_partner and options.format.day_first is None:
             pair = [self.positions[windowing.time], self.positions[self.time_partner]]
@@ -405,7 +404,7 @@ class _SeriesReader:
         _check_finite(table, name, time)
         if self.windowing.resampled:
             check_not_ambiguous_digits(self.location, name, time)
-        time, note = numbers_as_times(time, self.windowing, self.options.legacy_rules)
+        time, note = numbers_as_times(time, self.windowing)
         if note:
             self.notes.append(f"{self.location}: in column {name}, {note}")
         return time

@@ -109,16 +109,13 @@ def join_date_and_clock(one: Column, other: Column) -> Column:
     return Column("time", one.values + other.values, conventions=conventions)
 
 
-def numbers_as_times(time: Column, windowing: Windowing, keeps_digits: bool) -> tuple[Column, str | None]:
-    """Read a time column of plain numbers as timestamps if they are. Return it with a note on what was decided.
-
-    With `keeps_digits`, digits such as 202603140030 stay plain numbers, unless the series is resampled.
-    """
+def numbers_as_times(time: Column, windowing: Windowing) -> tuple[Column, str | None]:
+    """Read a time column of plain numbers as timestamps if they are. Return it with a note on what was decided."""
     if time.kind != "number":
         return time, None
     if parsed := parse_digit_times(time.values):
         seconds, time_format = parsed
-        if not windowing.resampled and (keeps_digits or _is_measured_in_digits(time, seconds, windowing)):
+        if not windowing.resampled and _is_measured_in_digits(time, seconds, windowing):
             return time, (
                 f"the times look like dates, but are taken as plain numbers; "
                 f'set data.format.time_format: "{time_format}" to read them as times, with data.windows.gap in seconds'

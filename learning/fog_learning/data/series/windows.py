@@ -59,7 +59,7 @@ def _folders_with_tables(path: Path, options: LoadOptions) -> list[str]:
 
 
 def find_series_files(name: str, path: Path, options: LoadOptions) -> TrainTestFiles:
-    files = find_table_files(path, LoadOptions(format=options.format, legacy_rules=options.legacy_rules))
+    files = find_table_files(path, LoadOptions(format=options.format))
     if files is None and path.is_dir() and (folders := _folders_with_tables(path, options)):
         remedy = "if each is one node's, name it under `datasets:` in that agent's configuration"
         raise DataError(

@@ -78,7 +78,7 @@ def load_sound_folders(name: str, path: Path, options: LoadOptions) -> Dataset:
     sound = _sound_input(path, options.input_shape)
     roots, unused_folders = [path], list[Path]()
     if path.is_dir():
-        roots, unused_folders = find_part_roots(path, RECORDINGS, legacy_rules=False, flat_parts=True)
+        roots, unused_folders = find_part_roots(path, RECORDINGS, flat_parts=True)
     classes_by_part = [_recordings_by_class(root, options.labelled) for root in roots]
     files = [file for classes in classes_by_part for class_files in classes.values() for file in class_files]
     reader = ClipReader(path if path.is_dir() else path.parent, files, sound, options)

@@ -213,9 +213,7 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
 def table_conventions(columns: Iterable[Column], options: LoadOptions) -> TableConventions:
     """Return what a model must remember of how these columns were read."""
     format = options.format
-    if options.legacy_rules:  # the job's older agents would reject a description of the model with conventions
-        conventions = TableConventions()
-    elif options.private:  # a single row may have decided what was inferred
+    if options.private:  # a single row may have decided what was inferred
         conventions = TableConventions(format.day_first, format.time_format or "")
     else:
         conventions = common_conventions(column.conventions for column in columns)

@@ -74,7 +74,7 @@ def _find_parts(path: Path, options: LoadOptions, list_tables: Callable[[Path], 
     skipped_names = [file.name for file in files if file not in direct_files]
     suffix = table_suffix(direct_files[0]) if direct_files else ""
     entries = [*direct_files, *tables_by_folder]
-    validation = [] if options.legacy_rules else validation_entries(entries)
+    validation = validation_entries(entries)
     if _has_train_and_test(entries):
         direct_files = [file for file in direct_files if file not in validation]
         entries = [entry for entry in entries if entry not in validation]

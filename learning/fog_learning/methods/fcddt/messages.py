@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct, field
+from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Metrics, Ref
@@ -62,6 +62,8 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     """The codec for activations and their gradients. `float32` sends them exactly, in the job's `train.dtype`.
     `float16`, `int8` and codecs such as `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision.
     """
+    blocks: tuple[str, ...] | UnsetType = UNSET
+    """Do not set this yourself. An upgrade records here the blocks by which a running job has cut a custom module."""
 
     @property
     def is_front_frozen(self) -> bool:

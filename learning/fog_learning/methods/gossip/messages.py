@@ -149,4 +149,4 @@ class ModelReply(Struct, frozen=True, tag="Told"):
     last_trained_round: Round = field(name="at")
     """The last round in which the sender trained this model, or 0 if it never has."""
     examples: NonNegativeInt = 0
-    """The sender's example count. It is 0 from an older foglearn release that does not report it."""
+    """The sender's example count. It is 0 in a reply from a checkpoint that lacks it."""

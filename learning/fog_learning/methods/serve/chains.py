@@ -112,10 +112,6 @@ class RouteTable(Struct):
     def is_ready(self, chain: SegmentChain) -> bool:
         return not self._not_ready_reason(chain)
 
-    def takes_requests(self, chain: SegmentChain) -> bool:
-        pong = self.latest_pongs.get(chain.tasks[-1])
-        return pong is not None and pong.takes_requests
-
     def timeout_s(self, chain: SegmentChain, remaining_s: float, rows: int, blocks: BlockLoader) -> float:
         """Return how long to wait for the result of a batch of `rows` rows on this chain.
 

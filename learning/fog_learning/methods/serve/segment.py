@@ -352,7 +352,7 @@ class HelperTask(Machine, kw_only=True):
         self.pong_serial += 1
         return Send(
             recipient,
-            LinkPong(ping_number, self.pong_serial, self.ready_chains.get(recipient, ()), takes_requests=True),
+            LinkPong(ping_number, self.pong_serial, self.ready_chains.get(recipient, ())),
             newest=MAX_QUEUED_PINGS,
         )
 

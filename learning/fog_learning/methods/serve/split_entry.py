@@ -377,7 +377,7 @@ class SplitEntryTask(EntryTask, kw_only=True):
         if not (route.chain.hops and self.plan.sends_only_inputs):
             return False
         has_blocks = bool(self.blocks.releases[route.chain.version].export.borders)
-        return not has_blocks or (self._is_frame(admitted) and self.routes.takes_requests(route.chain))
+        return not has_blocks or self._is_frame(admitted)
 
     def _forward_request(self, route: ChainRoute, now: float) -> list[Command]:
         (admitted,) = self.batch

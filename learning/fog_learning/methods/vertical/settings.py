@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from msgspec import Struct, to_builtins
+from msgspec import UNSET, Struct, UnsetType, to_builtins
 
 from fog_common.compat.backports import Self
 from fog_common.config import unknown_name_message
@@ -115,6 +115,8 @@ class JointSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """The codec for features and their gradients. `float32` sends them exactly, in the job's `train.dtype`. `float16`,
     `int8` and codecs such as `{quantize: 4}` or `{topk: 0.1}` send fewer bytes, but lose precision.
     """
+    blocks: tuple[str, ...] | UnsetType = UNSET
+    """Do not set this yourself. An upgrade records here the blocks by which a running job has cut a custom module."""
 
     @property
     def first_shared_block(self) -> int | str:

@@ -203,11 +203,14 @@ class TrainerEvaluations(Struct, omit_defaults=True):
     """The names of the method's ops (`rate` is the one that evaluates), and their extra params (`numbers`)."""
     adaptation: Adaptation | UnsetType = UNSET
     rounds: int = 0
-    """The number of the job's rounds. It is 0 in the checkpoint of an earlier release."""
+    """The number of the job's rounds."""
     last_round: int = field(default=0, name="last")
     """The job's last round if its evaluation is special (personalised, adapted or private), and otherwise 0."""
     adapted_metrics: Metrics = field(default_factory=dict, name="adapted")
     """The scores of `adaptation`, whose ops run just before that of the last evaluation."""
+
+    def __post_init__(self) -> None:
+        self.rounds = self.rounds or self.last_round  # a stored checkpoint may lack it
 
     @classmethod
     def from_job(cls, job: JobFile, slot: int, ops: TrainerOps | UnsetType = UNSET) -> TrainerEvaluations | UnsetType:
@@ -286,7 +289,7 @@ class TrainerEvaluations(Struct, omit_defaults=True):
         if call.base.version == self.last_round:
             adaptation_commands = adaptation_ops(self.adaptation, refs, ("adapted", *_call_key(call)), params)
         # The final evaluation counts the answers for the report, and differential privacy reserves budget for it.
-        final_params = {FINAL_EVALUATION_PARAM: 1} if call.base.version == (self.rounds or self.last_round) else {}
+        final_params = {FINAL_EVALUATION_PARAM: 1} if call.base.version == self.rounds else {}
         return [
             *adaptation_commands,
             RunOp(ops.rate, refs, ("evaluation", *_call_key(call)), {**params, **final_params}),

@@ -60,7 +60,7 @@ class MemberKeys(Struct, frozen=True, array_like=True):
     """This and `certificate` are empty in a job without end-to-end encryption."""
     new_certificate: CertificateBytes | None = None
     """While the fleet's CA is being replaced, that of the new CA. `certificate` is then that of the old one, so that
-    each member can verify one of the two. A head with an older agent drops this field.
+    each member can verify one of the two.
     """
 
 
@@ -105,7 +105,7 @@ class MaskRequest(Struct, frozen=True, tag=True):
     """The shares that the recipient is to hold, by their owner. It masks its update with exactly these members."""
     scale: EncodingScale
     examples: Annotated[dict[SlotNumber, NonNegativeInt], Meta(max_length=MAX_GROUP_SIZE)] = {}
-    """The number of rows of each of these members. Heads before version 0.3.0 do not send this."""
+    """The number of rows of each of these members. It is empty in a request from a checkpoint of release 0.2."""
 
 
 class MaskedUpdate(Struct, frozen=True, tag=True):

@@ -356,11 +356,8 @@ class MemberInput(Struct):
 
 
 def consensus_bound_of(metrics: Metrics) -> float:
-    """Return the consensus bound in another task's metrics. A head of an earlier release sends only its error."""
-    for name in (CONSENSUS_BOUND, "consensus_error"):
-        if is_number_in_range(metrics.get(name), 0.0):
-            return metrics[name]
-    return 0.0
+    """Return the consensus bound in another task's metrics, or 0 if they have no valid one."""
+    return metrics[CONSENSUS_BOUND] if is_number_in_range(metrics.get(CONSENSUS_BOUND), 0.0) else 0.0
 
 
 class ClusterResult(Struct, frozen=True):

@@ -31,7 +31,7 @@ from fog_learning.serving.inference.declared import declared_input, to_json_valu
 from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES
 
 METADATA_PREFIX: Final = "foglearn."
-"""The prefix of a declaration's key. foglearn 0.2.0 reads the plain key `image`, and would ignore a scale in it."""
+"""The prefix of a declaration's key. The plain key `image` has another form, which a trained model's export writes."""
 MEDIA_KINDS: Final = ("image", "sound")
 BOXES_KEY: Final = METADATA_PREFIX + "boxes"
 """Marks a detector. Its declaration of an image may be incomplete, and `detector_signature.py` reads both."""
@@ -108,12 +108,7 @@ def write_detector_declaration(proto: ModelProto, detector: Detector) -> None:
 
 
 def write_classes(proto: ModelProto, classes: Sequence[str] | Mapping[str, Sequence[str]]) -> None:
-    """Write the class names, given as a list or keyed by their output.
-
-    If the model has only one output its name is left out, because foglearn 0.2.0 reads only a plain list.
-    """
-    if isinstance(classes, Mapping) and list(classes) == [info.name for info in proto.graph.output]:
-        (classes,) = classes.values()
+    """Write the class names, given as a list or keyed by their output."""
     value: dict[str, list[str]] | list[str]
     if isinstance(classes, Mapping):
         value = {output: list(names) for output, names in classes.items()}

@@ -41,12 +41,9 @@ from fog_learning.serving.export.probe import PROBE_ROWS, ProbeSession, random_i
 from fog_learning.serving.export.pushed import check_pushed_file
 from fog_learning.serving.export.result import ERROR_SUBJECT, build_result_model
 from fog_learning.serving.export.screening import screen_model
-from fog_learning.serving.inference.input_review import TRAINING_TABLE_KEY
 
 MAX_NOTES: Final = 10
 """The most notes that are taken from a node's export."""
-NEWER_METADATA_KEYS: Final = frozenset({"image", "conventions", TRAINING_TABLE_KEY})
-"""The metadata that an older node does not write."""
 
 
 def is_result(content: bytes) -> bool:
@@ -117,10 +114,8 @@ def verify_node_export(node_export: Export, store: FileStore, source: bytes, car
     expected = model.proto
     # Only the node has the pretrained model's file, from which the tokenizer comes.
     actual_metadata = [prop for prop in actual.metadata_props if prop.key != "tokenizer" or not measured.signature.text]
-    unwritten_keys = NEWER_METADATA_KEYS - {prop.key for prop in actual.metadata_props}
-    expected_metadata = [prop for prop in expected.metadata_props if prop.key not in unwritten_keys]
     actual_interface = (actual.graph.input, actual.graph.output, actual_metadata)
-    expected_interface = (expected.graph.input, expected.graph.output, expected_metadata)
+    expected_interface = (expected.graph.input, expected.graph.output, list(expected.metadata_props))
     if actual_interface != expected_interface:
         raise ConfigError("the exported file has other inputs, outputs or classes than the version's model")
     if reason := degradation_problem(node_export.precision, node_export.lost, node_export.held_out_rows, "the node"):

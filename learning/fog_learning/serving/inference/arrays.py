@@ -59,7 +59,7 @@ def values_problem(signature: Signature, name: str, array: NDArray[Any]) -> str 
         low, high = declared.value_range
         return (
             f"input {name!r} holds unscaled whole numbers, but the model takes values from {low:.3g} to {high:.3g}; "
-            f"scale them as training did, or send the {signature.media_noun}'s file (with an older fogctl, upgrade it)"
+            f"scale them as training did, or send the {signature.media_noun}'s file"
         )
     missing_numbers = signature.missing_numbers
     if missing_numbers and array.dtype.kind == "f" and (is_marked := np.isin(array, missing_numbers)).any():

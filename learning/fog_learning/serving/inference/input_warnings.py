@@ -17,7 +17,7 @@ from fog_learning.serving.inference.messages import AMBIGUOUS_NUMBER, MIXED_UP_O
 def warning_texts(warnings: Iterable[InputWarning], signature: Signature, by_name: bool) -> list[str]:
     """Return one text for each kind of warning and column. `by_name` says whether the client named its columns.
 
-    The warnings may come from several requests, in the order of their rows. A kind of a later release is left out.
+    The warnings may come from several requests, in the order of their rows.
     """
     groups: dict[tuple[str, str], list[InputWarning]] = {}
     for warning in warnings:

@@ -185,8 +185,6 @@ class LinkPong(Struct, frozen=True, tag="LinkPong", gc=False):
     number: NonNegativeInt
     serial: NonNegativeInt
     ready_chains: ChainKeys = field(default=(), name="ready")
-    takes_requests: bool = False
-    """The segment knows ForwardedRequest. Those of 0.3.0 do not."""
 
 
 SPLIT_MESSAGES: Final = (

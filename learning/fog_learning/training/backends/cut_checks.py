@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from functools import partial
 
 from msgspec import UNSET
@@ -65,12 +64,6 @@ def cut_warnings(job: JobFile, outline: ModuleOutline, slots: int) -> list[str]:
     if any(value.is_sample for value in outline.training.crossing(cuts[0]).values()):
         warnings.append(
             f"a part of each example leaves its node as it is, because forward uses it from {outline.blocks[cuts[0]]} on"
-        )
-    loose_parameters = (outline.training.loose_names - outline.buffer_names) & outline.tensor_names(0, cuts[0])
-    if entries := [match[1] for name in sorted(loose_parameters) if (match := re.match(r"(.+?\.\d+)\.", name))]:
-        warnings.append(
-            f"{entries[0]} runs before the cut too, because this job counts only the top-level blocks "
-            f"({', '.join(outline.blocks)}); to cut inside a list, name one of its entries"
         )
     return warnings
 

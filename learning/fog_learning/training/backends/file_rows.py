@@ -340,8 +340,7 @@ class FileRows(ABC, Generic[Rows]):
                 # `public` here marks a text that reveals nothing of the data, so that it may leave the node.
                 public(
                     f"the columns of data set {self._job.data.name} are not of the kinds with which the job began: "
-                    "either its files have changed, or the coordinator is too old for words, booleans, "
-                    "times and data.missing"
+                    "its files have changed"
                 )
             )
         raw = x if self._columns and self._job_inputs is None else None

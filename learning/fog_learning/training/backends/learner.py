@@ -327,7 +327,6 @@ class LearnerBackend(BackendDefaults):
                 "rounds": job.train.rounds,
                 "device": job.nodes.device,
                 "threads": job.resources.threads,
-                "legacy_rules": job.legacy_rules,
             }
             self._process = LearnerProcess(
                 self._learner_section,

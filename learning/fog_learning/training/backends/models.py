@@ -8,7 +8,7 @@ tensors that training does not change, which every node can rebuild and which th
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from typing import NamedTuple
 
 import torch
@@ -26,7 +26,6 @@ from fog_learning.data.random_streams import stream
 from fog_learning.data.tables.columns import encoding_changes_shape
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.models.block_choice import outline_for_cuts
 from fog_learning.models.build import build_deferred, build_module, keep_segment
 from fog_learning.models.custom_checks import takes_integer_inputs
 from fog_learning.models.frozen import frozen_names, is_bitwise_equal, trainable_names
@@ -34,10 +33,9 @@ from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import nested_blocks
 from fog_learning.models.module_cuts import check_no_tied_weights
 from fog_learning.models.module_outline import ModuleOutline, outline_module
-from fog_learning.models.pretrained.specs import is_full_pretrained_network, with_weight_files
+from fog_learning.models.pretrained.specs import with_weight_files
 from fog_learning.models.sources import branch_spec, source_input_shape
 from fog_learning.training.backends.base_weights import load_weights, merge_stored_weights
-from fog_learning.training.backends.cut_checks import cuts_of
 from fog_learning.training.backends.dense import DenseNetwork
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.frozen import NO_FROZEN_BASE, FrozenBase, frozen_base, may_have_frozen_base
@@ -156,10 +154,8 @@ class Models:
             module, _ = build_deferred(spec, self._job.seed, self._device.dtype)
             check_no_tied_weights(module)
             named = [value for value in tree_leaves(self._job.method) if isinstance(value, str)]
-            if is_full_pretrained_network(spec):
-                outline = outline_module(module, spec.input_shape, nested_blocks(module, named))
-            else:
-                outline = outline_for_cuts(module, spec.input_shape, named, partial(cuts_of, self._job))
+            blocks = tuple(self._job.method.get("blocks", ())) or nested_blocks(module, named)
+            outline = outline_module(module, spec.input_shape, blocks)
             types = {name: (tensor.dtype, tuple(tensor.shape)) for name, tensor in self._describe(module).items()}
             self._cut_module = CutModule(outline, types, takes_integer_inputs(module))
         return self._cut_module

@@ -392,7 +392,6 @@ class LearnerHost(UserCodeHost):
             _resolve_device(setup["device"]),
             request["central"],
             **path_settings,
-            _legacy_rules=setup.get("legacy_rules", False),
         )
         self.current_activity = setup["reference"]
         learner = build_learner(factory, context, setup["arguments"])

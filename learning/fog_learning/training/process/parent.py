@@ -307,7 +307,6 @@ class LearnerProcess(UserCodeProcess):
         device: str = "cpu",
         threads: int = 1,
         secret_seeds: bool = False,
-        legacy_rules: bool = False,
     ) -> None:
         if (
             project is None
@@ -339,7 +338,6 @@ class LearnerProcess(UserCodeProcess):
             "rounds": rounds,
             "device": device,
             "secret_seeds": secret_seeds,
-            "legacy_rules": legacy_rules,
         }
         super().__init__("learner", setup, project, env, threads, section.timeout_s)
 

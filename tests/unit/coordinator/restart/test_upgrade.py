@@ -8,6 +8,7 @@ import msgspec
 
 from fog_common.errors import ConfigError
 from fog_coordinator.jobs.admission import parse_job_spec
+from fog_coordinator.restart.journal_migrations import migrate_rows
 from support.running_jobs import trained_world
 from support.stand_ins import CoordinatorWorld
 
@@ -24,9 +25,10 @@ def restarted(world: CoordinatorWorld) -> CoordinatorWorld:
 def test_a_job_of_an_earlier_version_goes_on():
     world = trained_world()
     row = msgspec.msgpack.decode(world.journal_rows["jobs"]["digits",])
-    world.journal_rows["jobs"]["digits",] = msgspec.msgpack.encode(
-        {key: value for key, value in row.items() if key not in NEW} | {"top": 1}
-    )
+    seats = [seat | {"link": [0, 0, 0]} for seat in row["seats"]]
+    stored = {key: value for key, value in row.items() if key not in NEW} | {"top": 1, "seats": seats}
+    (migrated,) = migrate_rows({"jobs": [(("digits",), msgspec.msgpack.encode(stored))]})
+    world.journal_rows["jobs"]["digits",] = migrated.body
     world.kill("pi-2")
     world.nodes["pi-2"].incarnations.clear()  # its disk is new
     world.run(1.0)

@@ -119,13 +119,11 @@ def test_seconds_since_1970_that_happen_to_spell_hours_stay_numbers(tmp_path: Pa
     assert load(file).windows.period == 1
 
 
-def test_jobs_and_models_that_took_digits_as_numbers_go_on_doing_so(tmp_path: Path):
+def test_digits_stay_numbers_if_the_gap_may_be_in_their_unit(tmp_path: Path):
     file = write_log(tmp_path, "%Y%m%d%H%M", hours=1 / 60, rows=120)
-    running = load(file, legacy_rules=True)
-    assert running.windows.period == 1
-    assert predict(file, running).x.tolist() == running.train_x.tolist()
     with_gap = load(file, Windowing(4, 4, "at", gap=41))
     assert len(with_gap.train_x) == 30
+    assert predict(file, with_gap).x.tolist() == with_gap.train_x.tolist()
     assert any('data.format.time_format: "%Y%m%d%H%M"' in note for note in with_gap.notes)
 
 

@@ -235,10 +235,8 @@ def test_the_statistics_of_recordings_are_those_of_their_loudness(tmp_path, fold
     assert source.columns["loudness (dB)"].values == pytest.approx([10 * np.log10(0.125), -120], abs=0.01)
 
 
-def test_a_job_with_an_older_program_reads_only_the_files_beside_recordings(tmp_path):
+def test_a_table_that_fits_the_model_is_read_in_place_of_the_recordings_beside_it(tmp_path):
     write(tmp_path, {f"{name}/{number}.wav": level(number) for name in "ab" for number in range(5)})
-    with pytest.raises(DataError, match=r"WAV files, which need foglearn 0\.3\.0 or later on the coordinator"):
-        load(tmp_path, legacy_rules=True)
     (tmp_path / "rows.csv").write_text("heat,label\n" + "".join(f"{row * row},{row % 2}\n" for row in range(20)))
-    dataset = load(tmp_path, legacy_rules=True, input_shape=(1,))
+    dataset = load(tmp_path, input_shape=(1,))
     assert (dataset.features, len(dataset.train_y) + len(dataset.test_y)) == (("heat",), 20)

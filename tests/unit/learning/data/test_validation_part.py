@@ -6,10 +6,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.data import DataError, LoadOptions
+from fog_learning.data import DataError
 from fog_learning.data.loading import load_dataset
-
-LEGACY = LoadOptions(legacy_rules=True)
 
 
 def write(folder, rows_by_name):
@@ -31,8 +29,8 @@ def arrays(suffix, rows):
     return {f"x{suffix}": np.arange(2.0 * rows).reshape(rows, 2), f"y{suffix}": np.arange(rows) % 2}
 
 
-def read(folder, options=LoadOptions()):
-    dataset = load_dataset("plant", {"plant": str(folder)}, {}, options)
+def read(folder):
+    dataset = load_dataset("plant", {"plant": str(folder)}, {})
     return (len(dataset.train_y), len(dataset.test_y)), [note for note in dataset.notes if "is not used" in note]
 
 
@@ -56,7 +54,6 @@ def test_one_part_may_be_a_file_and_the_other_a_folder(tmp_path, names):
 def test_validation_arrays_are_the_test_part_unless_there_is_one(tmp_path):
     np.savez(tmp_path / "plant.npz", **arrays("_train", 20), **arrays("_val", 6))
     assert read(tmp_path) == ((20, 6), [])
-    assert read(tmp_path, LEGACY) == ((16, 4), [])
     np.savez(tmp_path / "plant.npz", **arrays("_train", 20), **arrays("_val", 6), **arrays("_test", 8))
     sizes, (note,) = read(tmp_path)
     assert sizes == (20, 8)
@@ -67,12 +64,6 @@ def test_a_validation_file_may_name_its_arrays_after_its_part(tmp_path):
     np.savez(tmp_path / "train.npz", **arrays("_train", 20))
     np.savez(tmp_path / "val.npz", **arrays("_val", 6))
     assert read(tmp_path) == ((20, 6), [])
-
-
-@pytest.mark.parametrize("names", [("train.csv", "val/rows.csv"), ("train", "dev")])
-def test_a_job_of_an_older_release_still_holds_out_a_fifth(tmp_path, names):
-    write(tmp_path, dict(zip(names, (20, 6), strict=True)))
-    assert read(tmp_path, LEGACY)[0] == (16, 4)
 
 
 def test_without_a_training_file_such_a_name_means_nothing(tmp_path):

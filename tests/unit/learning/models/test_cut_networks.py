@@ -134,12 +134,20 @@ def test_a_frozen_front_keeps_its_statistics():
     assert not backend.warnings
 
 
-@pytest.mark.parametrize(("cut", "front"), [(1, 4), ("embed", 4), (2, 2), ("blocks.1", 3)])
-def test_a_cut_that_counted_top_level_blocks_keeps_its_place(cut, front):
-    backend = backend_for("Listed", {"cut": cut})
+@pytest.mark.parametrize(
+    ("method", "front"),
+    [
+        ({"cut": 1}, 1),
+        ({"cut": "embed"}, 1),
+        ({"cut": 2}, 2),
+        ({"cut": "blocks.1"}, 3),
+        ({"cut": 1, "blocks": ["embed", "head"]}, 4),
+    ],
+)
+def test_a_cut_counts_the_entries_of_a_list_unless_an_upgrade_has_recorded_other_blocks(method, front):
+    backend = backend_for("Listed", method)
     assert backend.preflight() == []
     assert len(backend.run("split_init", "trunk", {}, {})[0]["local"]) == 2 * front
-    assert any("blocks.0 runs before the cut too" in warning for warning in backend.warnings) == (front == 4)
 
 
 @pytest.mark.parametrize(

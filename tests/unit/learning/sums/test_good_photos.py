@@ -35,13 +35,6 @@ def test_photos_directly_in_train_and_test_stay_apart(tmp_path):
     assert (len(dataset.train_x), len(dataset.test_x)) == (7, 4)
 
 
-def test_a_job_from_an_earlier_release_still_trains_on_both_of_these_folders(tmp_path):
-    write_photos(tmp_path / "train", 10)
-    write_photos(tmp_path / "test", 5)
-    dataset = load(tmp_path, legacy_rules=True)
-    assert (len(dataset.train_x), len(dataset.test_x)) == (12, 3)
-
-
 @pytest.mark.parametrize("headers_only", [False, True])
 def test_a_node_announces_such_photos_without_a_problem(tmp_path, headers_only):
     write_photos(tmp_path, 10)

@@ -288,8 +288,7 @@ def _check_row_share(state: MemberState, request: MaskRequest, examples: int, li
     assert state.offer is not None
     if request.examples.keys() != request.shares.keys():
         raise OpError(
-            "its policy.secure_aggregation.max_row_share needs the rows of its group, "
-            "and its head does not tell them; upgrade the head's agent"
+            "its policy.secure_aggregation.max_row_share needs the rows of its group, which the request lacks"
         )
     other_rows = [rows for slot, rows in request.examples.items() if slot != state.offer.keys.slot]
     row_fraction = max_row_share(examples, other_rows, share_threshold(len(state.group)))

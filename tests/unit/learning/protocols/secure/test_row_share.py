@@ -43,7 +43,7 @@ def test_a_node_with_a_limit_refuses_a_head_that_does_not_report_row_counts():
             replace(send, message=replace(send.message, examples={})) if isinstance(send.message, MaskRequest) else send
         )
     )
-    assert opened.members == ("1", "2", "3") and "upgrade the head's agent" in opened.declined["0"]
+    assert opened.members == ("1", "2", "3") and "needs the rows of its group" in opened.declined["0"]
 
 
 @pytest.mark.parametrize(

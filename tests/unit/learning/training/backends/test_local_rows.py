@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fog_learning.job.sections import with_legacy_rules
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.learner import Context
 from fog_learning.training.local_loop import SupervisedLearner
@@ -59,11 +58,6 @@ def test_of_200_rows_160_train_and_40_evaluate(tmp_path, write):
     assert train | held_out == set(VALUES[:200])
 
 
-def test_a_job_of_an_older_release_still_holds_out_twice(tmp_path):
-    write_table(tmp_path, values=VALUES[VALUES < 150])
-    assert [*map(len, split(tmp_path, with_legacy_rules(local_job())))] == [96, 24]
-
-
 def test_the_latest_fifth_of_the_windows_evaluates(tmp_path):
     (tmp_path / "log.csv").write_text("heat,label\n" + "".join(f"{row**2},0\n" for row in range(800)))
     job = local_job(data=DATA | {"windows": {"length": 4, "step": 4}}, model=MODEL | {"input_shape": [1, 4]})
@@ -113,10 +107,9 @@ def test_without_evaluation_all_rows_train(tmp_path):
     assert split(tmp_path, local_job(evaluation={"where": "none"})) == (set(VALUES[:200]), set())
 
 
-@pytest.mark.parametrize(("legacy_rules", "count"), [(False, 30), (True, 24)])
-def test_a_supervised_learner_follows_the_rules_of_its_job(tmp_path, legacy_rules, count):
+def test_a_supervised_learner_holds_out_once(tmp_path):
     write_table(tmp_path, values=VALUES[VALUES < 150])
-    context = Context(datasets={"plant": str(tmp_path)}, _legacy_rules=legacy_rules)
+    context = Context(datasets={"plant": str(tmp_path)})
     learner = SupervisedLearner(context, model=MODEL, data=DATA, evaluation={"where": "federated"})
     examples, _ = learner.evaluate(learner.initial_weights())
-    assert examples == count
+    assert examples == 30
