@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import site
 import subprocess
 import sys
 import tempfile
@@ -91,7 +90,7 @@ def run(tree: Path, names: Sequence[str], live: bool = False) -> dict[str, Outco
     project = tomllib.loads((tree / "pyproject.toml").read_text(encoding="utf-8"))
     path = [
         *(str(tree / folder) for folder in project["tool"]["hatch"]["build"]["dev-mode-dirs"]),
-        *site.getsitepackages(),
+        *(folder for folder in sys.path if Path(folder).name in ("site-packages", "dist-packages")),
     ]
     with tempfile.TemporaryDirectory(prefix="foglearn-digests-") as folder:
         environment = {key: value for key, value in os.environ.items() if not key.startswith("FOGLEARN_")}

@@ -22,7 +22,11 @@ def history(method=None, sections=None, **consensus):
 
 
 def test_the_bounds_of_the_members_add_to_the_clusters_own_by_their_weights():
-    numbers = [{"consensus_error": 1.0, CONSENSUS_BOUND: 4.0}, {"consensus_error": 2.0}, {CONSENSUS_BOUND: -5.0}]
+    numbers = [
+        {"consensus_error": 1.0, CONSENSUS_BOUND: 4.0},
+        {"consensus_error": 2.0, CONSENSUS_BOUND: 2.0},
+        {CONSENSUS_BOUND: -5.0},
+    ]
     inputs = [
         MemberInput(Slots.of(slot), examples, each)
         for slot, (examples, each) in enumerate(zip((10, 10, 20), numbers, strict=True))
