@@ -41,6 +41,10 @@ REMOVED_FIELDS = {
     "journal/jobs.new_data_rules",
     "journal/jobs.legacy_rule_nodes[]",
     "journal/jobs.whole_energy",
+    # They described agents of earlier releases.
+    "journal/jobs.serving.memory{}.has_old_agent",
+    "journal/jobs.serving.rollout.tested_nodes{}.counts_copies",
+    "journal/nodes.profile.oldest_peer",
     # The table's MAC tells the same.
     "node/assignment.new_data_rules",
     # A serving job has no checkpoints, so its messages were never stored.

@@ -26,7 +26,7 @@ def deployment_of(job: Job, node: str) -> Deployment | None:
     if serving.split_state is None or assignment is None:
         unsplit = _entry_deployment(serving, node, "" if assignment is None else assignment.task)
         memory = job.node_memory(node)
-        if memory.swaps_in_place and job.can_swap(memory):
+        if memory.swaps_in_place and job.can_swap():
             unsplit = replace(unsplit, swaps_in_place=True)
         max_batch = memory.batch(job.max_batch)
         return replace(unsplit, max_batch=max_batch) if max_batch < job.max_batch else unsplit

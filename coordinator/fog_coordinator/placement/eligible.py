@@ -270,7 +270,7 @@ def version_refusal(node: Node, served: ServedVersion, job: Job) -> Refusal | No
     is_split = job.serving is not None and job.serving.is_cut  # a split model gives each node only the blocks that fit
     if refusal := _scale_refusal(node, served):
         return refusal
-    if node.free_bytes is None or is_split or job.can_swap(memory):
+    if node.free_bytes is None or is_split or job.can_swap():
         return None
     return _refuse_if_too_little(needed_bytes, node.free_bytes)
 

@@ -9,7 +9,7 @@ from fog_common.wire.api.states import PLACED_STATES
 from fog_common.wire.text import format_list
 from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.state.jobs.job import Job
-from fog_coordinator.state.jobs.job_table import JobEntry, JobTable
+from fog_coordinator.state.jobs.job_table import JobEntry
 
 
 def job_training_nodes(entry: JobEntry, models: ModelRegistry) -> tuple[str, ...] | UnsetType:

@@ -14,13 +14,13 @@ from typing import Any, Final
 
 import msgspec
 
-from fog_common.telemetry.metrics import UNKNOWN_USE
+from fog_common.telemetry.metrics import TRAINING_USES, UNKNOWN_USE
 from fog_common.wire.api.states import ENDED_STATES, PAUSED, QUEUED
+from fog_coordinator.restart.serving_migrations import migrate_serving
 from fog_coordinator.state.effects import JournalRow, JournalTables
 from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.usage import SPANS_PER_PAGE, UsageRow, UsageSpan
-from fog_learning.core.registry import METHODS
 from fog_learning.data.known import BUILT_IN_NAMES, find_known_dataset
 
 OLD_DATA_RULES_REASON: Final = (
@@ -43,6 +43,7 @@ def migrate_rows(tables: JournalTables) -> list[JournalRow]:
         stored = _decode_fields(body)
         try:
             job = _job_of_version_1(stored) if "top" in stored else msgspec.convert(stored, Job)
+            job.serving = migrate_serving(job.serving)
             # A job that ended under version 1 keeps that version's total, which includes idle power and preparation.
             if stored.get("whole_energy") or ("top" in stored and job.state in ENDED_STATES):
                 _count_all_energy(job)
@@ -61,7 +62,7 @@ def rows_depend_on_rules(job: Job) -> bool:
 
     The rules concern a node's files. A Flower client reads those itself, but any Learner may be a `SupervisedLearner`.
     """
-    if not job.is_in_progress or "train" not in METHODS[job.method].sections:
+    if not job.is_in_progress or job.serves:
         return False
     if learner := job.spec.get("learner"):
         return not learner.get("flower")
@@ -79,15 +80,16 @@ def _stop(job: Job) -> None:
 
 def _pin_blocks(job: Job) -> None:
     """Keep the blocks by which a job has cut a custom module. They may leave out the entries of a `ModuleList`."""
-    if job.blocks and METHODS[job.method].segments is not None:
+    if job.blocks and job.method in ("fcddt", "fpl", "split"):
         job.spec["method"]["blocks"] = [block.name for block in job.blocks]
 
 
 def _count_all_energy(job: Job) -> None:
-    """Give all joules the use of those that cannot be split, which count in full."""
+    """Give the joules that today's total leaves out the use of those that cannot be split, which count in full."""
     stored, job.energy_breakdown = job.energy_breakdown, {}
     for stored_key, joules in stored.items():
-        key = f"{stored_key.rpartition('/')[0]}/{UNKNOWN_USE}"
+        origin, _, use = stored_key.rpartition("/")
+        key = stored_key if use in TRAINING_USES else f"{origin}/{UNKNOWN_USE}"
         job.energy_breakdown[key] = job.energy_breakdown.get(key, 0.0) + joules
 
 

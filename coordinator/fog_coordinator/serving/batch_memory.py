@@ -41,7 +41,7 @@ def fit_to_node(
         added_bytes = node.added_bytes(job.id, job.serving_need(node.node, memory, candidate))
         return 0 if free_bytes is None else max(0, added_bytes - free_bytes)
 
-    if job.can_swap(memory) and (candidate or len(job.serving.held_versions(node.node)) > 1):
+    if job.can_swap() and (candidate or len(job.serving.held_versions(node.node)) > 1):
         memory = replace(memory, swaps_in_place=missing_bytes(replace(memory, swaps_in_place=False)) > 0)
     while shortage := missing_bytes(memory):
         halved = replace(memory, max_batch=max(1, memory.batch(job.max_batch) // 2))
@@ -73,7 +73,8 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
         return None
     if serving.is_cut:  # its memory follows from the blocks alone
         return None
-    if job.can_swap(current := job.node_memory(node.node)) and len(serving.held_versions(node.node)) > 1:
+    current = job.node_memory(node.node)
+    if job.can_swap() and len(serving.held_versions(node.node)) > 1:
         return None  # the node's part in the rollout was decided with the earlier figure
     export = serving.active.export
     model_file_bytes = export.whole.size_bytes  # the file of the unsplit model
@@ -82,7 +83,7 @@ def corrected_memory(job: Job, node: Node, measured: MeasuredMemory) -> NodeMemo
     # A model that cannot batch requests counts as running one row at a time.
     full_batch_rows = current.batch(job.max_batch) if export.signature.batches else 1
     rows = min(measured.rows, job.max_batch)
-    model_bytes = need_of_all([export], rows).alone_bytes if serving.can_swap(current) else export.session_bytes(rows)
+    model_bytes = need_of_all([export], rows).alone_bytes if serving.can_swap() else export.session_bytes(rows)
     process_bytes = SERVING_WORKER_BYTES + current.source_bytes
     extra_bytes = PEAK_SAFETY_FACTOR * measured.peak_bytes - process_bytes - model_bytes
     change_bytes = extra_bytes - (current.extra_bytes if current.version == measured.version else 0.0)

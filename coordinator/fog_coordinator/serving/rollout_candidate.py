@@ -95,7 +95,7 @@ def _node_refusal(job: Job, node: Node, served: ServedVersion) -> str:
     if (refusal := version_refusal(node, served, job)) is not None:
         return refusal.text
     memory, free_bytes = job.node_memory(node.node), node.free_bytes
-    if free_bytes is None or not job.can_swap(memory):
+    if free_bytes is None or not job.can_swap():
         return ""
     memory = fit_to_node(job, node, memory, free_bytes, served)
     added_bytes = node.added_bytes(job.id, job.serving_need(node.node, memory, served))

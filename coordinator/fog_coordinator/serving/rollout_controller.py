@@ -29,7 +29,7 @@ from fog_coordinator.serving.rollout_text import rollout_line
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.serving_reports import failed_on_helpers, failed_versions, serving_state
 from fog_coordinator.state.jobs.worker_reports import REFUSED, worker_of
-from fog_coordinator.state.nodes.node import STOPPED, Node
+from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.problem_texts import merge_problems, truncate_text
 from fog_coordinator.state.serving.rollout import FORWARD_PHASES, MAX_CRASHES, NodeReport, Rollout
 from fog_coordinator.state.serving.served import ServingJobState
@@ -244,7 +244,7 @@ class RolloutController:
         changed = []
         for node in filter(None, map(fleet_state.node_table.get, filter(job.assignment_index.on_node, names))):
             recorded = job.node_memory(node.node)
-            if job.can_swap(recorded) and len(serving.held_versions(node.node)) > 1:
+            if job.can_swap() and len(serving.held_versions(node.node)) > 1:
                 memory = fit_to_node(job, node, recorded, _spare_bytes(node, training_jobs))
                 if memory != recorded:
                     serving.memory[node.node] = memory
@@ -275,7 +275,7 @@ def node_report(
     if node is None:
         return NodeReport(available=False)
     memory = job.node_memory(node.node)
-    swaps = memory.swaps_in_place and job.can_swap(memory)
+    swaps = memory.swaps_in_place and job.can_swap()
     worker = worker_of(job, node)
     state = serving_state(job, node)
     crashing = node.node in job.worker_crashes and job.worker_crashes[node.node].count >= MAX_CRASHES

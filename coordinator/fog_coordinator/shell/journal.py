@@ -25,7 +25,7 @@ import sqlalchemy as sql
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import OperationalError, SQLAlchemyError
 
-from fog_common.compat.formats import FORMAT, check_format
+from fog_common.compat.formats import JOURNAL_FORMAT, check_format
 from fog_common.errors import ConfigError, FogError
 from fog_common.system.disk_full import is_full
 from fog_common.system.redaction import redact_url_secrets
@@ -206,7 +206,7 @@ class Journal:
         """
         if allow_cached and self._mirror is not None:
             return self._mirror.tables()
-        if self.problem and self._format_version < FORMAT:
+        if self.problem and self._format_version < JOURNAL_FORMAT:
             raise JournalError(self.problem)
         try:
             with self._read_connection() as connection:
@@ -370,18 +370,20 @@ class Journal:
         with self._transaction() as connection:
             self._read_meta(connection)
             _metadata.create_all(connection)
-            if self._format_version < FORMAT:  # formats 1 and 2 are both marked as 1
+            if self._format_version < JOURNAL_FORMAT:  # formats 1 and 2 are both marked as 1
                 _write(connection, journal_migrations.migrate_rows(_load(connection)))
-            _set_meta(connection, "format", str(FORMAT))
+            _set_meta(connection, "format", str(JOURNAL_FORMAT))
             _set_meta(connection, "boots", str(self.start_count))
             _set_meta(connection, "term", str(self.term))
 
     def _read_meta(self, connection: Connection) -> None:
         meta = _load_meta(connection)
         self._losses = {name: meta[name] for name in _LOSS_WARNINGS if name in meta}
-        stored_format = meta.get("format", str(FORMAT))
+        stored_format = meta.get("format", str(JOURNAL_FORMAT))
         self._format_version = check_format(
-            f"the journal {self._display_url}", int(stored_format) if stored_format.isdecimal() else stored_format
+            f"the journal {self._display_url}",
+            int(stored_format) if stored_format.isdecimal() else stored_format,
+            JOURNAL_FORMAT,
         )
         self.start_count = int(meta.get("boots", "0")) + 1
         self.term = int(meta.get("term", "0")) + 1
@@ -472,10 +474,11 @@ def copy_journal(url: str, file: Path | str) -> dict[str, int]:
             else:
                 source_connection.execution_options(isolation_level="REPEATABLE READ")
             format_query = sql.select(_META.c.value).where(_META.c.name == "format")
-            stored_format = source_connection.scalar(format_query) or str(FORMAT)
+            stored_format = source_connection.scalar(format_query) or str(JOURNAL_FORMAT)
             check_format(
                 f"the journal {without_password(url)}",
                 int(stored_format) if stored_format.isdecimal() else stored_format,
+                JOURNAL_FORMAT,
             )
             _metadata.create_all(target_connection)
             target_connection.execute(sql.delete(_META))

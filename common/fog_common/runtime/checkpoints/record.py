@@ -18,7 +18,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct, field
 
-from fog_common.compat.formats import CHECKPOINT_FORMAT, FORMAT, FormatError, check_format
+from fog_common.compat.formats import CHECKPOINT_FORMAT, FormatError, check_format
 from fog_common.errors import WireError
 from fog_common.runtime.checkpoints.closed_rounds import ClosedRounds
 from fog_common.runtime.machine import (
@@ -71,7 +71,7 @@ class Program(Struct, frozen=True):
     """
     collection_policy: CollectionPolicy | None = None
     """How the nodes' personalised models are collected at the end, or None if they are not."""
-    format: int = FORMAT
+    format: int = CHECKPOINT_FORMAT
     """The format version of the job's checkpoints."""
     aggregating_roles: frozenset[str] = frozenset()
     """The roles that receive an update from each of many tasks."""

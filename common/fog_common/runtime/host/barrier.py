@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from fog_common.compat.formats import FORMAT
+from fog_common.compat.formats import CHECKPOINT_FORMAT
 from fog_common.errors import OpError
 from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.runtime.effects import Compute, Persist, SafeLabelNotice, WithdrawCompute
@@ -259,7 +259,7 @@ class CheckpointBarrier:
                 spool=b"",
                 blobs=(),
                 root_safe_label=self._host_state.lockstep_safe_label,
-                format=FORMAT,
+                format=CHECKPOINT_FORMAT,
             )
         task.checkpoint_label = record.label
         if not task.pending_writes:

@@ -379,9 +379,9 @@ class Job(Struct, dict=True):
     def node_memory(self, node: str) -> NodeMemory:
         return NodeMemory() if self.serving is None else self.serving.memory.get(node, NodeMemory())
 
-    def can_swap(self, memory: NodeMemory) -> bool:
+    def can_swap(self) -> bool:
         """Whether a node reserves a second version only in a rollout. A declared `memory_mb` has to include it."""
-        return self.serving is not None and self.serving.can_swap(memory) and not self.spec["resources"]["memory_mb"]
+        return self.serving is not None and self.serving.can_swap() and not self.spec["resources"]["memory_mb"]
 
     @property
     def report(self) -> ModelReport | None:

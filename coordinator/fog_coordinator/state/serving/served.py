@@ -125,7 +125,7 @@ class ServingJobState(Struct):
             memory.adopted_shared if served.is_built_in is UNSET else served.is_built_in for served in versions
         )
 
-    def can_swap(self, memory: NodeMemory) -> bool:
+    def can_swap(self) -> bool:
         """Whether a node could swap in place. One that cannot always keeps room for a second version."""
         return self.split_state is None
 
@@ -139,7 +139,7 @@ class ServingJobState(Struct):
     def model_need(self, versions: Sequence[ServedVersion], memory: NodeMemory, max_batch: int) -> MemoryNeed:
         """Return the memory for the sessions on a node that holds `versions` of a model that is not cut."""
         rows, extra_bytes = memory.batch(max_batch), int(memory.extra_bytes)
-        if not self.can_swap(memory):
+        if not self.can_swap():
             return MemoryNeed(
                 max(
                     two_sessions_bytes(served.export, rows, extra_bytes if served.version == memory.version else 0)

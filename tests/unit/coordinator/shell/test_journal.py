@@ -87,7 +87,7 @@ def test_a_journal_that_cannot_be_opened_says_where(url: str):
         Journal(url)
 
 
-@pytest.mark.parametrize("format_version", ["4", "next"])
+@pytest.mark.parametrize("format_version", ["5", "next"])
 def test_a_journal_of_an_unknown_version_is_refused_and_left_as_it_is(tmp_path: Path, format_version: str):
     Journal.in_folder(tmp_path).close()
     with closing(sqlite3.connect(tmp_path / "journal.sqlite")) as connection:
@@ -95,7 +95,7 @@ def test_a_journal_of_an_unknown_version_is_refused_and_left_as_it_is(tmp_path: 
         before = list(connection.iterdump())
         with pytest.raises(
             FormatError,
-            match=f"journal.sqlite has format version '?{format_version}'?, and this foglearn reads versions 1 to 3",
+            match=f"journal.sqlite has format version '?{format_version}'?, and this foglearn reads versions 1 to 4",
         ):
             Journal.in_folder(tmp_path)
         assert list(connection.iterdump()) == before
@@ -109,4 +109,4 @@ def test_an_older_journal_is_marked_and_keeps_the_rows_that_cannot_be_converted(
         connection.executescript("UPDATE meta SET value = '1' WHERE name = 'format'")
         with closing(Journal.in_folder(tmp_path)) as journal:
             assert journal.load()["jobs"] == rows
-        assert connection.execute("SELECT value FROM meta WHERE name = 'format'").fetchall() == [("3",)]
+        assert connection.execute("SELECT value FROM meta WHERE name = 'format'").fetchall() == [("4",)]
