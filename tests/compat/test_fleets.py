@@ -82,7 +82,7 @@ MOVED = {
     "rounds": (".bytes:", ".joules:"),
 }
 """Fields of the journal of version 1 that fog_coordinator.restart.journal_migrations accounts for."""
-CONVERTED = (".new_data_rules:", ".whole_energy:")
+CONVERTED = (".oldest_peer:", ".new_data_rules:", ".whole_energy:")
 """Those of any version."""
 
 

@@ -90,7 +90,8 @@ def rows_of(file, query):
 def lost_in(body, decode):
     """List what a record in JSON or msgpack loses if it is decoded and encoded again."""
     codec = msgspec.json if body.startswith(b"{") else msgspec.msgpack
-    return lost_fields(codec.decode(body), codec.decode(codec.encode(decode(body))))
+    lost = lost_fields(codec.decode(body), codec.decode(codec.encode(decode(body))))
+    return [place for place in lost if ".oldest_peer:" not in place]  # the protocol number has replaced it
 
 
 def decoder_of(name):

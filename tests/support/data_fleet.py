@@ -51,7 +51,7 @@ class DataFleet:
             datasets=names,
             ledgers=[SimpleNamespace(data=recorded.source if recorded else name, budget=budget) for name in names],
             profile=SimpleNamespace(contents=contents, recordings=names if recorded else (), privacy="real"),
-            **{"revoked": False, "draining": False, "note": ""} | defaults | facts,
+            **{"revoked": False, "draining": False, "note": "", "exclusion_reason": None} | defaults | facts,
         )
         return self
 

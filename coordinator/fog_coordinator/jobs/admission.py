@@ -319,8 +319,8 @@ def exclusion_reasons(job: Job, node_table: NodeTable) -> str | None:
     def exclusion_reason(name: str) -> str | None:
         if (node := node_table.get(name)) is None:
             return node_table.records.exclusion_reason(name)
-        if node.exclusion_reason:
-            return node.exclusion_reason
+        if node.no_work_reason:
+            return node.no_work_reason
         refusal = certificate_refusal(node, job)
         return refusal.text if refusal else None
 

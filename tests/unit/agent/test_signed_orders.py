@@ -39,7 +39,7 @@ def sign(identities, node, query=START, kind="coordinator", recipient="pi-1"):
 def test_only_listing_needs_no_signature(identities):
     node = start_node(identities)
     query = sign(identities, node)
-    assert "upgrade the coordinator" in node.manager.answer(START).refusal
+    assert "takes only signed orders" in node.manager.answer(START).refusal
     assert not node.setups
     assert node.manager.answer(query) == node.manager.answer(query)
     assert all(node.order(action, "day", is_admin=True).challenge for action in ("stop", "delete"))

@@ -337,7 +337,7 @@ def test_a_long_table_with_numbers_and_words_needs_no_question(tmp_path):
 def test_nodes_that_cannot_train_are_left_out_with_the_reason(tmp_path):
     file = parts(tmp_path / "parts.csv")
     fleet = DataFleet().add("ok", file).add("away", file, state="offline")
-    fleet.add("old", file, note="gets nothing to run: it needs an upgrade")
+    fleet.add("old", file, exclusion_reason="it needs an upgrade")
     fleet.add("private", file, budget=8).add("other", table(tmp_path / "b/parts.csv", width=noise(0), weight=noise(1)))
     chosen = choose_job(fleet.add("cloud", file, tier="cloud"), "parts", label="verdict")
     assert chosen.nodes == ("ok",) and valid(chosen)["data"]["local"]

@@ -29,7 +29,9 @@ def test_the_trunks_node_exports_if_the_board_is_weaker_and_no_data_is_needed(
     tasks = [SimpleNamespace(node="pi", role="front", slot=0), SimpleNamespace(node="server", role="trunk", slot=-1)]
     status = SimpleNamespace(version=version.ref, method="fcddt", tasks=tasks)
     nodes = [
-        SimpleNamespace(node=name, state="online", note="", torch=has_torch, memory_bytes=megabytes * 10**6)
+        SimpleNamespace(
+            node=name, state="online", exclusion_reason=None, torch=has_torch, memory_bytes=megabytes * 10**6
+        )
         for name, has_torch, megabytes in (("pi", board_has_torch, board_mb), ("server", True, 8000))
     ]
     monkeypatch.setattr(exporting, "brief_status", lambda client, job: status)

@@ -25,7 +25,7 @@ from support.cli import run
 from support.data_stats import write_table
 
 STATES = ("idle", "jam", "run")
-NEEDS_UPGRADE = {"note": "gets nothing to run: it needs an upgrade"}
+NEEDS_UPGRADE = {"exclusion_reason": "it needs an upgrade"}
 WINDOWS = {"windows": {"length": 30}}
 
 

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from fog_common.wire.control.messages import Announce, Profile, decode, encode
 from fog_common.wire.facts import LOOPBACK_LINK, Link, LinkMatrix, NodeFacts, NodeLink
+from fog_common.wire.protocol import PROTOCOL
 
 DEFAULT_LINK = NodeLink(rtt_s=0.002, bandwidth_bytes_s=1e7)
 DIRECT = Link(0.0005, 5e7)
@@ -26,13 +27,15 @@ def links(entries: Mapping[tuple[str, str], Link] = {}, **nodes: NodeLink) -> Li
 # -- on the wire ---------------------------------------------------------------------------
 
 
-def test_a_profile_is_the_facts_with_the_names_that_agents_of_earlier_versions_send():
+def test_a_profile_is_the_facts_with_the_names_that_journals_have_stored():
     body: dict[str, Any] = {
         "tier": "edge", "site": "hall", "cores": 4, "memory_bytes": 8, "memory_free_bytes": 4, "disk_free_bytes": 2, "arch": "aarch64", "python": "3.12",
         "version": "0.1", "torch": True, "flops": 1e9, "battery": 0.5, "op_s": 1e-3, "rtt_s": 0.01, "bandwidth_bytes_s": 1e6, "idle_w": 3.0, "core_w": 1.5,
         "byte_j": 1e-8, "datasets": ["machines"], "energy_source": "modelled", "labels": {"room": "2"},
     }  # fmt: skip
-    payload = msgspec.msgpack.encode({"type": "Announce", "node": "pi-1", "nonce": "n", "profile": body})
+    payload = msgspec.msgpack.encode(
+        {"type": "Announce", "node": "pi-1", "nonce": "n", "profile": body, "protocol": PROTOCOL}
+    )
     message = decode(payload)
     assert isinstance(message, Announce) and isinstance(message.profile, NodeFacts)
     read = msgspec.to_builtins(message.profile)

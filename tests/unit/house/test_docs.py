@@ -29,6 +29,7 @@ FOLDERS: Final = (
     "learning",
     "sim",
     "systemd",
+    "testkit",
     "tests",
     "tools",
 )

@@ -180,7 +180,7 @@ class Announce(Struct, frozen=True, tag="Announce"):
     """The most recent notices of ended jobs that the agent has received."""
     revoked_operators: RevokedOperators | UnsetType = UNSET
     """The list that the agent has stored."""
-    protocol: int = PROTOCOL
+    protocol: NonNegativeInt = PROTOCOL
 
 
 class TaskState(Struct, frozen=True):
@@ -506,7 +506,7 @@ class Desired(Struct, frozen=True, tag="Desired"):
     """The kind of link, normal or metered, that an operator has set."""
     revoked_operators: RevokedOperators | UnsetType = UNSET
     """It is unset if no operator is revoked, and once the node has confirmed a Desired with this list."""
-    protocol: int = PROTOCOL
+    protocol: NonNegativeInt = PROTOCOL
 
 
 class Probe(Struct, frozen=True, tag="Probe"):
@@ -533,7 +533,7 @@ class Request(Struct, frozen=True, tag="Request"):
     arguments: Builtins = {}
     proof: RequestProof | None = None
     """The operator's signature."""
-    protocol: int = PROTOCOL
+    protocol: NonNegativeInt = PROTOCOL
 
 
 class Reply(Struct, frozen=True, tag="Reply"):
@@ -550,7 +550,7 @@ class Reply(Struct, frozen=True, tag="Reply"):
     exit_code: NonNegativeInt = 0
     error: Text = ""
     envelope: SealedEnvelope | None = field(default=None, name="parcel")
-    protocol: int = PROTOCOL
+    protocol: NonNegativeInt = PROTOCOL
 
 
 # -- messages in parts ---------------------------------------------------------------------

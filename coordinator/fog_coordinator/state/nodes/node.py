@@ -32,7 +32,7 @@ from fog_common.wire.protocol import PROTOCOL
 from fog_common.wire.security.privacy import PrivacyLedgerStates
 from fog_common.wire.serving.shared_memory import MemoryNeed, joint_bytes
 from fog_common.wire.text import printable
-from fog_common.wire.types import MAX_ITEMS, Finite, NonNegativeFloat
+from fog_common.wire.types import MAX_ITEMS, Finite, NonNegativeFloat, NonNegativeInt
 from fog_coordinator.state.counters import CounterTotals, EnergyReading
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.nodes.outages import OutageTracker
@@ -65,7 +65,7 @@ class NodeRow(Struct, frozen=True):
     last_message_at: Finite = field(default=0.0, name="spoke_at")
     removed_jobs: Annotated[dict[Id, NonNegativeFloat], Meta(max_length=MAX_ITEMS)] = field(default={}, name="removed")
     metered: bool = False
-    protocol: int = 0
+    protocol: NonNegativeInt = 0
 
 
 class Node(Struct):

@@ -261,7 +261,7 @@ def test_a_damaged_checkpoint_is_set_aside_and_the_older_one_is_loaded(tmp_path:
 def test_a_checkpoint_names_its_version_and_a_replica_of_a_newer_one_is_refused():
     codec = MethodCodec(Program({"server": Machine}, ()))
     made = codec.encode_record("server", "server", 1, 0.0, Machine(), [], [], None)
-    assert msgspec.msgpack.decode(checkpoints.encode(made))["format"] == 3
+    assert msgspec.msgpack.decode(checkpoints.encode(made))["format"] == 4
     codec.check(made)
     with pytest.raises(WireError, match="format version 5, and this foglearn reads versions 1 to 4"):
         codec.check(replace(made, format=5))

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
-from fog_agent.worker.hosting import program_of
 from fog_common.runtime.machine import Blob, Handle, OpCompleted, Ref, RunOp
 from fog_learning.compression.channel import CompressedClientChannel, CompressedServerChannel
 from fog_learning.compression.messages import ModelDelivery
@@ -91,19 +88,3 @@ def test_a_client_follows_changes_and_falls_back_to_the_full_model_once():
     client.record_delivery(full, None)
     assert op(changed) == "follow_changes"
     assert not client.on_fetch_failed(changed)
-
-
-@pytest.mark.parametrize(
-    ("method", "more", "version"),
-    [
-        ("fedavg", {}, 3),
-        ("fog", {}, 3),
-        ("fedavg", TERNARY, 3),
-        ("fog", TERNARY, 4),
-        ("fedavg", {**TERNARY, "rounds": {"mode": "async", "buffer": 2}}, 4),
-    ],
-)
-def test_only_jobs_whose_stored_state_has_changed_write_the_newer_format(
-    method: str, more: dict[str, Any], version: int
-):
-    assert program_of(job(method, **more)).format == version
