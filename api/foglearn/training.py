@@ -256,7 +256,7 @@ def _add_unknown(draft: Draft, given: Mapping[str, Any]) -> None:
 def _hide_class_counts(survey: Survey, draft: Draft) -> None:
     """Change the job so that it runs where a policy withholds class counts, which the sums of `ridge` would show."""
     cause = "A node's policy withholds the size of its classes"
-    if len(survey.holdings) >= MIN_MASKING_NODES and all(holding.can_mask for holding in survey.holdings):
+    if len(survey.holdings) >= MIN_MASKING_NODES:
         draft.other_sections["privacy"] = {"secure_aggregation": True}
         draft.details.append(f"{cause}, so the nodes use secure aggregation.")
     elif all(holding.has_torch for holding in survey.holdings):

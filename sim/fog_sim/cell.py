@@ -17,7 +17,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_sim.links import CellModel, LinkModel
 from fog_sim.position_traces import Track
@@ -91,10 +91,10 @@ class Band:
 class BlockAllowance(Struct):
     """The bytes that a node may still send on a dedicated resource block, and the rate on that block."""
 
-    remaining_bytes: int = field(name="left")
+    remaining_bytes: int
     bytes_s: float
     """The rate in bytes per second."""
-    carried_bytes: int = field(default=0, name="carried")
+    carried_bytes: int = 0
 
     def take(self, size: int) -> int:
         """Charge a frame to the allowance, and return how many of its bytes fit."""

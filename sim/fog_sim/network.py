@@ -17,7 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, LinkStats, Received, Will
@@ -74,7 +74,7 @@ class Packet(Struct, frozen=True, gc=False):
     """The topic level that gives the kind of traffic: `d2d` within a site, `to` across sites, `cast` for broadcasts,
     `node` for nodes' online status and `ctl` for users' requests.
     """
-    stays_in_site: bool = field(name="stays")
+    stays_in_site: bool
     """The message does not leave the sender's site."""
 
 

@@ -15,7 +15,7 @@ FILES = {
         "unit/learning/models/test_call_interception.py",
         "unit/learning/models/test_cut_networks.py",
         "unit/learning/models/test_imported.py",
-        "unit/learning/research/vertical/test_custom_modules.py",
+        "unit/learning/methods/vertical/test_custom_modules.py",
         "integration/learning/test_cut_pretrained.py",
     ),
     "training": (

@@ -6,7 +6,7 @@ coordinator over MQTT, and its workers, of which each job has one process.
 
 from __future__ import annotations
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.wire.control.logs import LogQuery
 from fog_common.wire.control.messages import ControlMessage, DesiredJob, Presence, Probe
@@ -25,7 +25,7 @@ class SaveIncarnation(Struct, frozen=True, tag=True):
     incarnation: int
     submitted_at: float = 0.0
     """When the job was submitted, which tells apart jobs of the same name."""
-    required: bool = field(default=True, name="needed")
+    required: bool = True
     """Whether the write must succeed for the worker to start."""
 
 
@@ -69,7 +69,7 @@ class StartWorker(Struct, frozen=True, tag=True):
 
     job: str
     incarnation: int
-    torch_free: bool = field(default=False, name="light")
+    torch_free: bool = False
     """Whether the worker can run without importing torch."""
     may_share: bool = False
     """Whether it may run in the shared process."""

@@ -61,8 +61,6 @@ class Holding(Struct, frozen=True, kw_only=True):
     recorded: RecordedDataset | None = None
     has_torch: bool = True
     has_onnx: bool = True
-    can_mask: bool = False
-    """Whether it can take part in secure aggregation."""
     budget: float | None = None
     """The limit on ε, if the data set has a privacy budget there."""
 

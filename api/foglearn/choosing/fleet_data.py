@@ -135,6 +135,5 @@ def _holding(name: str, node: NodeSummary, details: NodeDetails | None, recorded
         recorded=recorded,
         has_torch=node.torch,
         has_onnx=node.onnx,
-        can_mask=bool(details.profile.privacy),
         budget=min(budgets, default=None),
     )

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fog_common.errors import ConfigError, WireError
-from fog_common.identity.pem_files import read_certificate_der, read_certificates_der
+from fog_common.identity.pem_files import read_certificate_der
 from fog_common.system.credentials import read_credential
 
 PrivateKey = ec.EllipticCurvePrivateKey
@@ -72,11 +72,6 @@ def _parse_key(text: str, path: str, config_key: str) -> PrivateKey:
 def read_certificate(path: str, config_key: str) -> x509.Certificate:
     """Read a certificate. If the file holds none, raise a ConfigError that names `config_key`."""
     return parse_certificate(read_certificate_der(path, config_key), path, config_key)
-
-
-def read_certificates(path: str, config_key: str) -> list[x509.Certificate]:
-    """Read all certificates of a file, like `read_certificate`."""
-    return [parse_certificate(der, path, config_key) for der in read_certificates_der(path, config_key)]
 
 
 def certificate_der(certificate: x509.Certificate) -> bytes:

@@ -16,7 +16,7 @@ from typing import Final, Literal
 
 import msgspec
 from blake3 import blake3
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.access_control import Right
@@ -113,16 +113,16 @@ class TaskNeeds(Struct, frozen=True):
     """Requirements of a task on its node."""
 
     role: str
-    binding: TaskBinding = field(name="bound")
-    memory_bytes: int = field(default=0, name="need")
+    binding: TaskBinding
+    memory_bytes: int = 0
     """The memory that it needs, or 0 if that is unknown or checked elsewhere."""
-    constraints: NodeConstraints | None = field(default=None, name="where")
+    constraints: NodeConstraints | None = None
     """The constraints on its node, if any: from `placement` for a free or tree task, from `nodes.select` for a slot
     without data, which can move.
     """
     task: str = ""
     """The task's id if it is placed already, so that its memory is not counted twice."""
-    promised_bytes: int = field(default=0, name="promised")
+    promised_bytes: int = 0
     """Memory that is still free on the node, but that the workers of other jobs are about to take."""
 
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 import msgspec
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.errors import WireError
 from fog_common.runtime.effects import Result
@@ -30,7 +30,7 @@ class ResultFiles(Struct, frozen=True):
     model: StoredFile | None = None
     exports: tuple[Export, ...] = ()
     """The exports as the node describes them. They have not been checked yet."""
-    personalised: dict[int, Blob | MissingModelReason] = field(default={}, name="own")
+    personalised: dict[int, Blob | MissingModelReason] = {}
     """For each slot (a node's numbered part of the data), the personalised model or the reason why there is none."""
 
     @property

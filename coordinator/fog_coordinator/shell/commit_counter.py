@@ -1,7 +1,6 @@
 """Counts the commits to a journal in PostgreSQL, so that a coordinator notices when the database has lost some.
 
-That happens after a failover to a replica that was lagging. The count has a table of its own, which backups omit and
-earlier releases ignore. Their commits are not counted, so they can never look like a loss.
+That happens after a failover to a replica that was lagging. The count has a table of its own, which backups omit.
 """
 
 from __future__ import annotations

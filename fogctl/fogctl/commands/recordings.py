@@ -82,9 +82,7 @@ def record(
     with session.client() as client:
         report = _ask(client, request)
         if on and report.skipped:
-            session.out.note(
-                f"not on {format_list(report.skipped)}: no source {source}, or an agent that needs an upgrade"
-            )
+            session.out.note(f"not on {format_list(report.skipped)}: no source {source}")
         _raise_unless_all_did_it(report, "recording has started")
         if not wait and request.duration_s > MAX_UNCHECKED_S:
             report = _report_after_measuring(session, client, name, report)

@@ -13,7 +13,7 @@ from math import prod
 from typing import Final
 
 import msgspec
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_agent.shared.captured_rows import MAX_ID_CHARS
@@ -51,7 +51,7 @@ class JsonFormat(Struct, frozen=True, gc=False):
     """The JSON format of one request and its reply."""
 
     id: str = ""
-    parsed: ParsedRequest | None = field(default=None, name="posted")
+    parsed: ParsedRequest | None = None
     """The request without its inputs, or None if only its id has been read."""
     flat: bool = False
     """Whether the request's topic asks for the flat form of events. The request itself may then be binary too."""

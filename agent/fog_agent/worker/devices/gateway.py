@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.devices.formats import RequestFormat, detect_format
@@ -41,7 +41,7 @@ MAX_PENDING_PER_DEVICE: Final = 8
 
 class _PendingRequest(Struct, frozen=True, gc=False):
     user: str
-    format: RequestFormat = field(name="form")
+    format: RequestFormat
     signature: Signature
 
 

@@ -21,7 +21,7 @@ from math import prod
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
-from msgspec import Meta, Raw, Struct, field
+from msgspec import Meta, Raw, Struct
 
 from fog_agent.worker.http.json_tensors import binary_values, from_json, json_values, nan_as_null, struct_code
 from fog_agent.worker.http.plain_readings import PlainReadings, parse_plain_readings, reading_inputs
@@ -183,7 +183,7 @@ class ParsedRequest(Struct, frozen=True, gc=False):
     binary: bool
     deadline_s: float
     """The request's deadline in seconds, or 0 to use the default of the serving job."""
-    has_named_columns: bool = field(default=False, name="by_name")
+    has_named_columns: bool = False
     """Whether the request gave its columns by name, and `inputs` were joined from them."""
     flat: bool = False
     """Whether the answer is wanted in the flat form of events."""

@@ -6,8 +6,7 @@ meanwhile. Otherwise it is *offline*.
 
 The node's daemon, its *agent*, announces a *profile* of its hardware and software, which includes its *tier* (such as
 `edge` or `cloud`) and its *site* (its local network). An operator's *record* of the node overrides those two. `Desired`
-is the message that tells a node what to run. Where a field has `name=`, that is the older name under which it is
-encoded.
+is the message that tells a node what to run.
 """
 
 from __future__ import annotations
@@ -80,93 +79,93 @@ class Node(Struct):
     """
     record: NodeRecord | None = None
     """The tier, site and rights (such as to aggregate updates) that an operator has given the node, if any."""
-    operator_labels: dict[str, str] = field(default={}, name="given_labels")
+    operator_labels: dict[str, str] = {}
     """Labels that operators have set."""
-    certificate_holder: CertificateHolder | None = field(default=None, name="holder")
+    certificate_holder: CertificateHolder | None = None
     """The holder of the certificate that the node has announced.
 
     It is None unless the coordinator's CA has issued the certificate to this node, for the key that was enrolled last.
     """
     renew_at: float = 0.0
     """The earliest time at which the node is sent another certificate."""
-    announced_location: tuple[str, str] = field(default=("", ""), name="announced")
+    announced_location: tuple[str, str] = ("", "")
     """The (tier, site) that the agent has announced. Both are empty until it has done so to this coordinator
     process.
     """
-    exclusion_reason: str | None = field(default=None, name="shut")
+    exclusion_reason: str | None = None
     """Why the node gets nothing to run, with the remedy, as text for an operator. It is None if it may run tasks."""
     drain: bool = False
     """Whether an operator has drained the node, so that its tasks leave it. This lasts until the drain is undone."""
-    said_goodbye: bool = field(default=False, name="goodbye")
+    said_goodbye: bool = False
     """Whether the agent wants to leave. This lasts until it announces itself on another connection."""
     leaving_since: float = 0.0
     """The time of the drain or goodbye, or 0 if it is unknown."""
     nonce: str = ""
     nonces: tuple[str, ...] = ()
     """The nonces of the last few connections, each once, with the newest last."""
-    duplicate_id_at: float | None = field(default=None, name="doubled_at")
+    duplicate_id_at: float | None = None
     """When an earlier connection last replaced a newer one, which happens only if two machines have this id."""
     state: str = UNKNOWN
     since: float = 0.0
     """The time at which the node entered its state."""
-    reason: str = field(default="", name="why")
+    reason: str = ""
     """Why the node is offline."""
     gone_at: float = 0.0
     """For an offline node, the time of its last sign of life."""
-    silent_since: float = field(default=0.0, name="heard_at")
+    silent_since: float = 0.0
     """The time of the last message or, if that is later, the moment from which the coordinator could receive one."""
-    last_message_at: float = field(default=0.0, name="spoke_at")
+    last_message_at: float = 0.0
     """The time of the last message from the node itself, or 0 if none is known."""
-    persisted_message_at: float = field(default=0.0, name="kept_at")
+    persisted_message_at: float = 0.0
     """`last_message_at` as the journal has it."""
-    persisted_totals: dict[str, float] = field(default={}, name="kept")
+    persisted_totals: dict[str, float] = {}
     """The sums of `totals` as the journal has them."""
-    last_heartbeat_at: float = field(default=0.0, name="reported_at")
+    last_heartbeat_at: float = 0.0
     """The time of the last heartbeat."""
     uptime_s: float = 0.0
     clock_offset_s: float | None = None
     """The node's wall clock minus the coordinator's time at the last heartbeat, or None if it was not reported."""
-    restart_score: float = field(default=0.0, name="returns")
+    restart_score: float = 0.0
     """How often tasks have restarted here. It decays by one every `RESTART_DECAY_S`."""
-    last_restart_at: float = field(default=0.0, name="returned_at")
-    awaits_heartbeat: bool = field(default=True, name="held")
+    last_restart_at: float = 0.0
+    awaits_heartbeat: bool = True
     """Whether this connection has yet to send a heartbeat, so that `workers` are those of an earlier one."""
     workers: dict[str, WorkerState] = {}
     """The state of each job's worker process on the node, from the last heartbeat."""
-    reserved_bytes: dict[str, int] = field(default={}, name="reserved")
+    reserved_bytes: dict[str, int] = {}
     """What each serving job on this node would need alone."""
     shared_parts: dict[str, dict[str, int]] = {}
     """By job, the parts of `reserved_bytes` that count only once in the node's shared process."""
-    confirmed_desired_number: int = field(default=0, name="desired_heard")
+    confirmed_desired_number: int = 0
     """The number of the last Desired that the node has applied."""
-    desired_number: int = field(default=0, name="number")
+    desired_number: int = 0
     """The number of the last Desired that was sent, or 0 if none was since the coordinator started."""
-    last_desired_content: tuple[object, ...] | None = field(default=None, name="told")
+    last_desired_content: tuple[object, ...] | None = None
     """A summary of the last Desired, with which the next one is compared."""
-    removed_jobs: dict[str, float] = field(default={}, name="removed")
+    removed_jobs: dict[str, float] = {}
     """The submission times of the removed jobs whose files the node must delete, until it has confirmed that."""
     namesakes: frozenset[str] = frozenset()
     """The ids of known jobs under which the node has a different job, one that was lost with the journal."""
-    desired_sent_at: float = field(default=0.0, name="told_at")
+    desired_sent_at: float = 0.0
     """The time at which the last Desired was sent."""
-    unsent_reason: str | None = field(default=None, name="unsent")
+    unsent_reason: str | None = None
     """Why the last Desired could not be sent, or None if it was sent."""
     gauges: dict[str, float] = {}
     counters: dict[str, float] = {}
     energy_j: dict[str, float] = {}
     """Joules by how they were obtained: measured, fitted (by a sensor, with a correction) or modelled."""
-    energy_reading: EnergyReading | None = field(default=None, name="reading")
+    energy_reading: EnergyReading | None = None
     """The reading of the last heartbeat. See `fog_coordinator.telemetry.energy`."""
     totals: CounterTotals = field(default_factory=CounterTotals)
     """The totals of the counters of all of the node's successive agents."""
-    privacy_ledgers: PrivacyLedgerStates = field(default=(), name="ledgers")
+    privacy_ledgers: PrivacyLedgerStates = ()
     """The differential privacy budget that the node has spent on its data sets."""
     metered: bool = False
     """Whether an operator has declared the node's link metered."""
     link: LinkReport | None = None
     """The last heartbeat's report on the connection to the broker, or None if the agent sends none."""
     outages: OutageTracker = field(default_factory=OutageTracker)
-    slow_heartbeats: bool = field(default=False, name="slow")
+    slow_heartbeats: bool = False
     """Whether the last heartbeat has announced a long pause before the next one."""
     keyframe: bytes = b""
     """The last full heartbeat, to which the node's heartbeat deltas refer."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.wire.control.link_report import LinkReport
 from fog_common.wire.control.messages import WorkerState
@@ -18,9 +18,9 @@ MAX_REMEMBERED_OUTAGES: Final = 10
 class OutageTracker(Struct):
     """Whose fault a node's last outage was, and whether the node makes progress between its outages."""
 
-    node_at_fault: bool = field(default=False, name="own")
+    node_at_fault: bool = False
     """Whether the coordinator was connected throughout the last outage, so that the node's link was at fault."""
-    stalled_connections: int = field(default=0, name="fruitless")
+    stalled_connections: int = 0
     _reconnections: int = 0
     _ended_at: tuple[float, ...] = ()
     """When the last outages ended for which the node's link was at fault."""

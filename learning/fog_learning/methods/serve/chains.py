@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from fog_common.runtime.machine import Ref
 from fog_common.wire.serving.deployment import Export
@@ -46,7 +46,7 @@ class ChainRoute(Struct, frozen=True, gc=False):
     flops: float
     score_bytes: int
     """The size of the model's output for one row. `flops` is also per row."""
-    max_rows: int = field(name="most_rows")
+    max_rows: int
     """How many rows fit into every message along the chain, including the result. For a model without cut points,
     how many go into one run.
     """
@@ -66,32 +66,32 @@ def _route(chain: SegmentChain, export: Export, loaded: LoadedSpan) -> ChainRout
 class ChainHealth(Struct):
     """The recent latency of one chain, and its backoff after failures."""
 
-    slow_latency_s: float = field(default=INITIAL_LATENCY_S, name="usual_s")
+    slow_latency_s: float = INITIAL_LATENCY_S
     """A decaying maximum of the round-trip times of recent batches."""
-    fast_latency_s: float = field(default=INITIAL_LATENCY_S, name="quick_s")
+    fast_latency_s: float = INITIAL_LATENCY_S
     """The corresponding minimum, which at most doubles with each batch."""
-    backoff_s: float = field(default=0.0, name="rest_s")
+    backoff_s: float = 0.0
     """The length of the last backoff, or 0 if a batch has succeeded since."""
-    backoff_until: float = field(default=0.0, name="rests_until")
-    backoff_reason: str = field(default="", name="why")
+    backoff_until: float = 0.0
+    backoff_reason: str = ""
 
 
 class RouteTable(Struct):
     """What an entry task knows about its helpers and chains, and the routes that it has chosen from that."""
 
-    live_helpers: set[str] = field(default=set(), name="live")
+    live_helpers: set[str] = set()
     """The helper tasks that are running."""
-    latest_pongs: dict[str, LinkPong] = field(default={}, name="said")
+    latest_pongs: dict[str, LinkPong] = {}
     """Each helper's newest LinkPong (its reply to a ping), which lists the chains that it is ready for."""
-    health: dict[int, ChainHealth] = field(default={}, name="records")
+    health: dict[int, ChainHealth] = {}
     """The health of each chain, by the chain's key."""
     best: dict[int, ChainRoute] = {}
     """For each version, the route that its requests take."""
-    local_only: dict[int, ChainRoute] = field(default={}, name="alone")
+    local_only: dict[int, ChainRoute] = {}
     """For each version, the route that needs no helper, if there is one."""
-    problems: dict[int, str] = field(default={}, name="troubles")
+    problems: dict[int, str] = {}
     """For each version that does not use its preferred chain, the reason."""
-    awaited_helpers: list[str] = field(default=[], name="awaited")
+    awaited_helpers: list[str] = []
     """The live helpers that have not yet reported ready for a better chain than the one in use."""
 
     def record_pong(self, task: str, pong: LinkPong) -> bool:

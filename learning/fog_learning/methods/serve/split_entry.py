@@ -89,18 +89,18 @@ MAX_KEPT_OUTPUT_BYTES: Final = 64 << 10
 class InFlightBatch(Struct, gc=False):
     """A batch that has been sent along a chain, and whose result has not come back."""
 
-    route: ChainRoute = field(name="way")
+    route: ChainRoute
     requests: list[AdmittedRequest]
-    local_outcomes: list[RowOutcomes] = field(name="own")
+    local_outcomes: list[RowOutcomes]
     """For each request, which of its rows have already finished on this node, and their scores.
 
     It is empty for a ForwardedRequest.
     """
     rows: int
     size_bytes: int
-    started_at: float = field(name="began")
-    sent_at: float = field(name="left")
-    timeout_at: float = field(name="silent_at")
+    started_at: float
+    sent_at: float
+    timeout_at: float
 
 
 class SplitEntryTask(EntryTask, kw_only=True):
@@ -129,21 +129,21 @@ class SplitEntryTask(EntryTask, kw_only=True):
     """
 
     prober: LinkProber
-    last_batch_id: int = field(name="flight")
+    last_batch_id: int
     """The id of the last batch that was sent.
 
     Each instance of the task starts at a different id, because a ChainResult for an earlier instance may still arrive.
     """
-    blocks: BlockLoader = field(default_factory=BlockLoader, name="parts")
-    routes: RouteTable = field(default_factory=RouteTable, name="ways")
-    route: ChainRoute | None = field(default=None, name="way")
+    blocks: BlockLoader = field(default_factory=BlockLoader)
+    routes: RouteTable = field(default_factory=RouteTable)
+    route: ChainRoute | None = None
     """The route of the batch that is running locally."""
-    in_flight: dict[int, InFlightBatch] = field(default_factory=dict, name="flights")
-    unroutable_since: dict[int, float] = field(default_factory=dict, name="stranded")
+    in_flight: dict[int, InFlightBatch] = field(default_factory=dict)
+    unroutable_since: dict[int, float] = field(default_factory=dict)
     """For each version that has no route, the time since when."""
-    probe_due_since: float | None = field(default=None, name="probe_since")
+    probe_due_since: float | None = None
     """The time since when a link probe has been waiting for the batches in flight, or None."""
-    readiness_polled_at: float = field(default=-RETRY_INTERVAL_S, name="asked_at")
+    readiness_polled_at: float = -RETRY_INTERVAL_S
     byte_inputs: bool | None = None
     """Whether the last inspected inputs were integers from 0 to 255, which travel as one byte each. None if unknown."""
     frame_answers: dict[tuple[int, str], InferTensors] = field(default_factory=dict)
