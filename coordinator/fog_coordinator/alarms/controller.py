@@ -219,7 +219,8 @@ class AlarmController:
                 nodes = filter(None, map(self._nodes.get, unknown_nodes))
                 is_over = all(node.protocol == PROTOCOL or node.state == OFFLINE for node in nodes)
             elif record.kind == "unreachable":
-                is_over = record.node not in unknown_nodes if record.node else self.states.is_connected
+                is_back = record.node not in unknown_nodes or record.node in self._nodes.needing_upgrade
+                is_over = is_back if record.node else self.states.is_connected
             elif record.kind == "unwatched":
                 is_over = not its_states or not WATCHED_STATES.isdisjoint(its_states)
             else:

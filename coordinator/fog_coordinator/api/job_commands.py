@@ -19,10 +19,11 @@ from fog_common.wire.api.requests import SubmitJob
 from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED, PAUSED
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.security.privacy import ZERO_RDP
+from fog_common.wire.text import format_list
 from fog_coordinator.api import job_status
 from fog_coordinator.api.models import check_owner
 from fog_coordinator.core import Core
-from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE
+from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE, uninformed_nodes
 from fog_coordinator.jobs.version_pinning import inherited_base, inherited_inputs, pin_versions, unpinned_spec
 from fog_coordinator.planning import planner
 from fog_coordinator.registry.lineage import inherited_account
@@ -157,6 +158,8 @@ def stop(core: Core, now: float, job: Job) -> JobStateReply:
             f"{job.id} is {job.state.replace('_', ' ')} and has no model yet; `fogctl job cancel {job.id}` ends it"
         )
     if not job.stop_reason:  # a repeated stop is the same stop
+        if not job.serves:
+            _require_upgraded(core, job)
         core.stop(now, job)
     return JobStateReply(job=job.id, state=job.state)
 
@@ -166,6 +169,8 @@ def cancel(core: Core, now: float, job: Job, keep_model: bool) -> JobStateReply:
     if job.state in {FINISHED, FAILED}:
         raise Refused(f"{job.id} is {job.state} already; nothing to cancel")
     if job.state not in ENDED_STATES:  # a repeated cancel is the same cancel
+        if keep_model and job.is_in_progress and not job.serves:
+            _require_upgraded(core, job)
         core.cancel(now, job, keep_model)
     return JobStateReply(job=job.id, state=job.state)
 
@@ -175,6 +180,8 @@ def pause(core: Core, now: float, user: str, job: Job) -> JobStateReply:
         raise Refused(f"{job.id} is {job.state} already; nothing to pause")
     if job.stop_reason:
         raise Refused(f"{job.id} is about to end ({job.stop_reason}); nothing to pause")
+    if job.serves:
+        _require_upgraded(core, job)
     if job.state != PAUSED or job.reason == PAUSED_FOR_UPGRADE:  # or it would resume by itself
         core.pause(now, job, user)
     return JobStateReply(job=job.id, state=job.state)
@@ -184,8 +191,18 @@ def resume(core: Core, now: float, user: str, job: Job) -> JobStateReply:
     if job.state in ENDED_STATES:
         raise Refused(f"{job.id} is {job.state} already; nothing to resume")
     if job.state == PAUSED:
+        if not job.serves:
+            _require_upgraded(core, job)
         core.resume(now, job, f"resumed by {user}")
     return JobStateReply(job=job.id, state=job.state)
+
+
+def _require_upgraded(core: Core, job: Job) -> None:
+    if nodes := uninformed_nodes(job, core.node_table):
+        raise Refused(
+            f"{job.id} needs the upgrade of {format_list(nodes)} for that (`fogctl docs upgrade`); "
+            f"`fogctl job cancel {job.id} --discard` ends the job without its model"
+        )
 
 
 def remove(core: Core, now: float, job: Job, discard_digest: str) -> None:

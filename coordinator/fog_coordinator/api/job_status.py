@@ -38,6 +38,7 @@ from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import ENDED_STATES, FAILED, OFFLINE, PAUSED, PLACED_STATES, QUEUED, RUNNING, WAITING
 from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER_BY_USE
 from fog_common.wire.control.messages import WorkerState
+from fog_common.wire.text import format_list
 from fog_coordinator.alarms.consent import consent_warnings
 from fog_coordinator.api import plans
 from fog_coordinator.api.contributions import contribution_report
@@ -61,6 +62,7 @@ from fog_coordinator.api.usage import RoundSums, usage_by_round
 from fog_coordinator.api.waits import JobWait, job_waits, root_state
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import budgets
+from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE, outdated_nodes, uninformed_nodes
 from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
 from fog_coordinator.registry.model_report import job_report
@@ -198,6 +200,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         transfers=transfers(core, job),
         warnings=(
             *warning_lines(job),
+            *_upgrade_warnings(core, job),
             *unread_source_warnings(job, core.node_table),
             *unseen_node_warnings(job, core.models),
             *consent_warnings(job, core.node_table),
@@ -239,6 +242,11 @@ def _online_standby_nodes(core: Core, job: Job) -> tuple[str, ...]:
     if job.state not in PLACED_STATES:
         return ()
     return tuple(name for name in job.standby_nodes if (node := core.node_table.get(name)) and node.online)
+
+
+def _upgrade_warnings(core: Core, job: Job) -> list[str]:
+    nodes = uninformed_nodes(job, core.node_table) if job.serves else []
+    return [f"{format_list(nodes)}: until its upgrade, it serves as before, whatever has changed"] if nodes else []
 
 
 def _bytes_by_use(entry: JobEntry, records: Sequence[RoundRecord]) -> BytesByUse:
@@ -309,10 +317,13 @@ def status_line(core: Core, now: float, job: Job) -> str:
             return f"{job.state}{rounds}, {reason_suffix}"  # cancelled after 3 of 9 rounds, by its user
         return f"{job.state}{rounds}: {reason}" if reason else f"{job.state}{rounds}"
     if job.state == PAUSED:
-        return (
-            f"{job.reason} after {current_round(core, job)} of {job.rounds} rounds; "
-            f"`fogctl job resume {job.id}` resumes it"
-        )
+        advice = f"`fogctl job resume {job.id}` resumes it"
+        if job.reason == PAUSED_FOR_UPGRADE:
+            nodes = format_list([node.node for node in outdated_nodes(job, core.node_table)])
+            advice = f"it waits for {nodes}" + (
+                "" if uninformed_nodes(job, core.node_table) else f", or until {advice}"
+            )
+        return f"{job.reason} after {current_round(core, job)} of {job.rounds} rounds; {advice}"
     current_waits = job_waits(core, now, job)
     if job.state in {WAITING, QUEUED}:
         return current_waits[0].text

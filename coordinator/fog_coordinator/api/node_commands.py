@@ -31,6 +31,8 @@ def drain(core: Core, now: float, request: DrainNode) -> NodeDrained:
     node = require_node(core, request.node)
     others = [require_node(core, name) for name in request.others or ()]
     should_drain = not request.undo
+    if should_drain and (outdated := next((each for each in (node, *others) if each.needs_upgrade), None)):
+        raise Refused(f"{outdated.node} cannot hand over its work: it {outdated.upgrade_advice}")
     for changed_node in (node, *others):
         if changed_node.drain != should_drain:
             core.drain(now, changed_node, request.undo)

@@ -90,7 +90,8 @@ def add_serving(samples: Samples, entry: JobEntry, node_table: NodeTable, report
     served_versions = {
         node: state.active_version for node, state in states.items() if state is not None and state.active_version
     }
-    add("fog_serving_answering_nodes", len(served_versions))
+    if served_versions or not any(map(job.involves, node_table.needing_upgrade)):  # or else it is unknown
+        add("fog_serving_answering_nodes", len(served_versions))
     for node, version in served_versions.items():
         add("fog_serving_version", version, node, serving.model)
         state = states[node]
@@ -252,7 +253,7 @@ class MetricsExporter:
         carbon = dict(self._removed_node_carbon)
         for node in nodes:
             labels = (node.node, node.profile.site)
-            up_samples.append((labels, float(node.online and node.node in reporting_nodes)))
+            up_samples.append((labels, float(node.needs_upgrade or (node.online and node.node in reporting_nodes))))
             if node.stopped or node.revoked:
                 samples.setdefault("fog_node_stopped", []).append((labels, 1.0))
             if node.last_message_at:

@@ -60,6 +60,7 @@ _STATE_BY_REFUSAL: Final[dict[str, ServingNodeState]] = {
     "offline": "offline",
     "unheard": "offline",
     "leaving": "draining",
+    "outdated": "unknown",
 }
 """The state to show for a node that is absent: it was never seen, is offline, has sent no heartbeat yet, or drains."""
 
@@ -137,7 +138,8 @@ def serving_line(job: Job, info: ServingInfo) -> str:
     remarks += _source_remarks(info)
     if job.serving is not None and (rollout := job.serving.rollout) is not None and not rollout.settled:
         remarks.append(rollout_line(info.model, rollout))
-    return "; ".join([*(versions[:4] or [f"no node answers with {info.model}:{info.version}"]), *remarks, requests])
+    answers = "is known to answer" if any(node_info.state == "unknown" for node_info in info.nodes) else "answers"
+    return "; ".join([*(versions[:4] or [f"no node {answers} with {info.model}:{info.version}"]), *remarks, requests])
 
 
 def _drift_remarks(info: ServingInfo) -> list[str]:

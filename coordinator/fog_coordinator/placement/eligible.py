@@ -72,6 +72,7 @@ def describe_constraints(constraints: NodeConstraints) -> str:
 
 
 RefusalKind = Literal[
+    "outdated",
     "unseen",
     "offline",
     "leaving",
@@ -90,7 +91,7 @@ RefusalKind = Literal[
 ]
 """The cause of a refusal.
 
-"unheard" is a known node that has not reported yet, "record" concerns its rights, certificate or protocol, "scale" a
+"unheard" is a known node that has not reported yet, "record" concerns its rights or certificate, "scale" a
 missing input normalisation, "source" a camera, a sensor or a broker for events, and "refused" its worker's own refusal.
 """
 TaskBinding = Literal["slot", "free", "tree"]
@@ -166,7 +167,7 @@ def absence_refusal(node: Node | None) -> Refusal | None:
     if node.state == OFFLINE:
         return Refusal("offline", f"offline: {node.reason}")
     if node.needs_upgrade:
-        return Refusal("record", f"it {node.upgrade_advice}")
+        return Refusal("outdated", f"it {node.upgrade_advice}")
     if node.leaving:
         return Refusal("leaving", "draining")
     return None if node.state == ONLINE else NOT_SEEN_YET

@@ -15,7 +15,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from fog_common.wire.api.states import UNKNOWN
+from fog_common.wire.api.states import OFFLINE
 from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.placement.eligible import is_available
@@ -170,7 +170,8 @@ class SplitController:
         assignments = (assignment, *map(job.assignment_of, helper_tasks))
         nodes = [self._fleet_state.node_table.get(member.node) for member in assignments if member is not None]
         return is_available(nodes[0]) and not any(
-            node is None or node.state == UNKNOWN or (node.online and node.awaits_heartbeat) for node in nodes
+            node is None or (node.state != OFFLINE and node.awaits_heartbeat and not node.needs_upgrade)
+            for node in nodes
         )
 
     def _drop_unused_helpers(

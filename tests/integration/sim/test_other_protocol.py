@@ -9,6 +9,7 @@ from fog_agent.daemon.effects import SendControl
 from fog_agent.daemon.messaging import AgentMessaging
 from fog_common.wire import topics
 from fog_common.wire.api.requests import ListNodes, ReadAttention
+from fog_common.wire.api.states import WAITING
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Desired, Heartbeat, HeartbeatDelta, Identify
 from fog_common.wire.protocol import PROTOCOL
@@ -44,9 +45,9 @@ class Upgrade:
         patch.setattr(AgentMessaging, "_receive", record)
         world.inject_fault("kill_coordinator")
 
-    def node(self, name):
+    def node(self, name, down_s=1):
         del self.protocols[name]
-        self.world.inject_fault("kill_agent", name, 1)
+        self.world.inject_fault("kill_agent", name, down_s)
 
 
 def test_old_nodes_stay_listed_share_one_message_and_deliver_their_alarms_after_the_upgrade(monkeypatch, tmp_path):
@@ -61,6 +62,11 @@ def test_old_nodes_stay_listed_share_one_message_and_deliver_their_alarms_after_
     assert [(rows[name].state, rows[name].note) for name in upgrade.protocols] == [("online", ADVICE)] * 2
     assert world.states() == dict.fromkeys("abc", "unknown")
     assert world.told == ["Alarm 1: the nodes that wait for an upgrade"]
+    assert world.status("s")["line"].startswith("no node is known to answer")
+    assert "serves as before" in world.status("s")["warnings"][0]
+    assert ADVICE in world.expect_refusal("node.drain", node="node-1")
+    assert "needs the upgrade of node-1" in world.expect_refusal("job.pause", job="s")
+    assert {item.kind for item in world.attention()} == {"alarm", "machine", "node"}
     (item,) = (item for item in world.attention() if item.kind == "node")
     assert (item.nodes, item.command) == (("node-1", "node-2"), "fogctl docs upgrade") and ADVICE in item.text
     assert {type(message) for message in upgrade.received} == {Identify}
@@ -79,6 +85,17 @@ def test_old_nodes_stay_listed_share_one_message_and_deliver_their_alarms_after_
     assert [alarm.ended_at is None for alarm in world.alarms()] == [False, False]
 
 
+def test_each_outage_of_an_old_node_is_told(monkeypatch, tmp_path):
+    world = WatchedWorld(monkeypatch, tmp_path)
+    Upgrade(monkeypatch, world, "node-1", "node-2")
+    world.wait(120)
+    for _ in range(2):
+        world.inject_fault("kill_agent", "node-1", 100)
+        world.wait(600)
+    outages = [alarm for alarm in world.alarms() if alarm.node == "node-1"]
+    assert [(alarm.kind, alarm.ended_at is None) for alarm in outages] == [("unreachable", False)] * 2
+
+
 def test_no_neighbour_takes_over_from_an_old_node_until_it_fails(monkeypatch, tmp_path):
     world = TakeoverWorld(monkeypatch, tmp_path)
     before = world.holders()
@@ -95,8 +112,10 @@ def test_training_waits_for_all_its_nodes_and_ends_with_the_same_weights(monkeyp
     for name in ("node-1", "node-2"):
         world.wait(200)
         status = world.status("a")
-        assert status["state"] == "paused" and "until all of its nodes are upgraded" in status["line"]
-        upgrade.node(name)
+        assert status["state"] == "paused" and status["line"].endswith("node-2")
+        for command in ("job.stop", "job.resume"):
+            assert "needs the upgrade of" in world.expect_refusal(command, job="a")
+        upgrade.node(name, down_s=180)
     assert world.run_to_finish()["digest"] == expected
 
 
@@ -117,6 +136,6 @@ def test_a_new_job_leaves_out_a_node_of_a_later_protocol(monkeypatch):
     world.wait(60)
     named = world.submit(spec("b", nodes={"select": {"names": ["node-1"]}}), 0.0)
     world.wait(60)
-    assert world.status(named)["state"] == "waiting" and "upgrade the coordinator" in world.status(named)["line"]
+    assert world.status(named)["state"] == WAITING and "upgrade the coordinator" in world.status(named)["line"]
     assert any("upgrade the coordinator" in item.text for item in world.coordinator.ask(ReadAttention()).items)
     assert not any(isinstance(message, Desired) for message in upgrade.received)

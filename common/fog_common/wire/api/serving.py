@@ -14,10 +14,11 @@ from fog_common.wire.serving.deployment import EarlyExit, Signature
 from fog_common.wire.serving.monitoring import CaptureState, DriftState
 from fog_common.wire.serving.sources import SourceState
 
-ServingNodeState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline"]
+ServingNodeState = Literal["answering", "helping", "starting", "refused", "failed", "draining", "offline", "unknown"]
 """`helping` means that the node computes blocks for other nodes, or is ready to. `refused` means that the coordinator
 or the node has refused the job. `failed` means that the node cannot fetch or load the model, or that its worker has
-exited. `draining` means that the node is being taken out of service.
+exited. `draining` means that the node is being taken out of service. `unknown` means that it speaks another
+protocol, and serves what it was last told.
 """
 
 
