@@ -21,7 +21,16 @@ from fog_common.system.inbox import get_within
 from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.fragments import ControlCodec
-from fog_common.wire.control.messages import ControlMessage, Desired, DesiredJob, Heartbeat, Placement, WorkerState
+from fog_common.wire.control.heartbeat_delta import expand_heartbeat
+from fog_common.wire.control.messages import (
+    ControlMessage,
+    Desired,
+    DesiredJob,
+    Heartbeat,
+    HeartbeatDelta,
+    Placement,
+    WorkerState,
+)
 
 FLEET = "main"
 SITE = "home"
@@ -48,7 +57,8 @@ class FakeCoordinator:
 
     def __init__(self, broker: BrokerConfig) -> None:
         self._events: queue.SimpleQueue[BusEvent] = queue.SimpleQueue()
-        self.bus = MqttBus(broker, "coordinator", self._events.put)
+        self.bus = MqttBus(broker, "coordinator", self._on_event)
+        self._keyframes: dict[str, bytes] = {}
         self.codec = ControlCodec("coordinator-1")
         self.desired_number = 0
 
@@ -66,6 +76,16 @@ class FakeCoordinator:
 
     def __exit__(self, *_: object) -> None:
         self.bus.close()
+
+    def _on_event(self, event: BusEvent) -> None:
+        """Expand compressed heartbeats, as the coordinator does."""
+        message = _decode_message(event)
+        if isinstance(message, Heartbeat):
+            self._keyframes[event.topic] = bytes(event.payload)
+        elif isinstance(message, HeartbeatDelta) and message.data:
+            heartbeat = expand_heartbeat(message, self._keyframes.get(event.topic, b""))
+            event = Received(event.topic, messages.encode(heartbeat or message))
+        self._events.put(event)
 
     def wait_for_event(
         self, predicate: Callable[[BusEvent], bool], description: str, timeout_s: float = TIMEOUT_S
