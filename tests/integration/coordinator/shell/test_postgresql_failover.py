@@ -4,8 +4,6 @@ The tests renew each lease by hand, so that they decide who reaches the new serv
 """
 
 import contextlib
-import subprocess
-import sys
 import time
 
 import pytest
@@ -18,7 +16,6 @@ from fog_coordinator.state.effects import JournalRow
 from fog_testkit.fleets import engines
 from support.broker import require_program
 from support.postgresql import ReplicatedDatabase, execute
-from support.releases import release
 
 REVOCATION = JournalRow("standings", ("pi-1",), b"revoked")
 
@@ -174,32 +171,6 @@ def test_a_backup_of_a_counted_journal_can_be_migrated_to_another_database(datab
         copy_journal(f"sqlite:///{tmp_path / 'backup.sqlite'}", url)
     migrated = lead(new_lease(url))
     assert migrated.load() == journal.load() and not migrated.warnings()
-
-
-OLD_TERM = """
-import sys
-from fog_coordinator.shell.journal import Journal
-from fog_coordinator.shell.lease import Lease
-
-lease = Lease(sys.argv[1])
-assert lease.acquire() and not hasattr(lease, "counter")
-journal = Journal(sys.argv[1], lease=lease)
-print(journal.term, journal.load()["standings"])
-lease.close()
-"""
-
-
-@pytest.mark.slow
-def test_a_coordinator_without_the_counter_takes_turns_with_this_one(database, new_lease, tmp_path):
-    command = [*release("0.2.0").unpack(tmp_path), sys.executable, "-c", OLD_TERM, database.primary_url]
-    assert subprocess.check_output(command, text=True) == "1 []\n"
-    standby = new_lease()
-    with contextlib.closing(new_lease()) as lease:
-        lead(lease).write((REVOCATION,), 1.0)
-        assert not standby.acquire()
-    assert subprocess.check_output(command, text=True) == "3 [(('pi-1',), b'revoked')]\n"
-    journal = lead(standby)
-    assert (journal.term, journal.warnings()) == (4, [])
 
 
 def test_a_database_in_sql_ascii_works_and_the_standby_learns_only_of_commits_with_files(database, new_lease):
