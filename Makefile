@@ -1,7 +1,7 @@
 # `make help` lists the targets.
 # All work in a fresh clone. `make demo` installs only what the demo needs into .venv; `make setup` and the other targets add the rest.
 #
-#   make setup PYTHON=python3.12                 another interpreter (3.11 or newer)
+#   make setup PYTHON=python3.12                 another interpreter than that of .python-version (3.11 or newer)
 #   make setup PIP_ARGS="--extra-index-url …"    further arguments for pip, e.g. PyTorch's CPU index (see README)
 
 SHELL := /bin/bash
@@ -13,14 +13,15 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 # a full installation serves the demo too
 DEMO_READY := $(or $(wildcard $(READY)),$(VENV)/.demo-ready)
-# the system's own Python comes first, because one that was built without optimisation, as by pyenv, is much slower
-SYSTEM_PYTHON := $(shell /usr/bin/python3.11 -c 'import ensurepip' >/dev/null 2>&1 && echo /usr/bin/python3.11)
-PYTHON ?= $(shell for p in $(SYSTEM_PYTHON) python3.11 python3.12 python3.13 python3; do \
-	"$$p" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo "$$p"; break; }; done)
+# onnxruntime and ortools have no build for Python 3.15 yet, so .python-version says 3.14; a board may have only an older one
+PYTHON ?= $(shell for p in python$(file < .python-version) python3.13 python3.12 /usr/bin/python3 python3.11; do \
+	"$$p" -c 'import sys, ensurepip; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' >/dev/null 2>&1 && { echo "$$p"; break; }; done)
 PIP_ARGS ?=
 # for `make test-python310`; without one, micromamba fetches it
 PYTHON310 ?= $(shell python3.10 -c 'import ensurepip' >/dev/null 2>&1 && echo python3.10)
-# for `make test-python313` and `make test-newest`; likewise
+# for `make test-python311`, `make test-floors` and `make packages`; likewise
+PYTHON311 ?= $(shell /usr/bin/python3.11 -c 'import ensurepip' >/dev/null 2>&1 && echo /usr/bin/python3.11)
+# for `make test-python313`; likewise
 PYTHON313 ?= $(shell python3.13 -c 'import ensurepip' >/dev/null 2>&1 && echo python3.13)
 LIVE := tests/contract tests/broker tests/e2e
 # `make test TESTS=PATH` runs the tests there, also the costly ones
@@ -48,13 +49,13 @@ NO_SKIPS := $(if $(CI),-p support.no_skips)
 # the steps of `make chaos`
 CHAOS := chaos-simulated chaos-split chaos-live chaos-team chaos-serving chaos-restart test-slow test-slow-live
 # what `make release-check` runs, the short ones first
-TIERS ?= demo site test test-rest test-flower test-python310 test-python313 test-openvino test-models test-floors test-newest \
+TIERS ?= demo site test test-rest test-flower test-python310 test-python311 test-python313 test-openvino test-models test-floors test-newest \
 	test-python310-torch test-home-assistant test-cluster test-packages arm attacks $(CHAOS)
 
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources bench-node bench-takeover soak-node test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens screenshot bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python311 test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources bench-node bench-takeover soak-node test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens screenshot bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -71,12 +72,13 @@ help:
 	@echo "make test-home-assistant  install Home Assistant into build/home-assistant (micromamba, 830 MB), and check the entities that it discovers"
 	@echo "make test-flower  install Flower into build/flower, and run its clients as Learners"
 	@echo "make test-python310  run Learners and Strategies on Python 3.10 with numpy 1.26, in build/python310 (PYTHON310=PATH, or micromamba)"
+	@echo "make test-python311  the same as the next one, on Python 3.11 (PYTHON311=PATH, or micromamba)"
 	@echo "make test-python313  install the last commit unpinned and without torch on Python 3.13, and run the sensor demo and cameras (PYTHON313=PATH, or micromamba)"
 	@echo "make test-python310-torch  the same with torch 2.8 for the CPU: TorchLearner, DP-SGD, export and Flower (micromamba, 400 MB)"
 	@echo "make test-openvino  install ONNX Runtime's OpenVINO build into build/openvino, and serve through it"
 	@echo "make test-models  the tests that download pretrained models (DINOv2, ResNet-50 and DistilBERT, 460 MB)"
 	@echo "make test-floors  install the oldest versions that pyproject.toml allows into build/floors; train, serve and export with them"
-	@echo "make test-newest  install each role's extras alone, in their newest versions and on Python 3.13, into build/newest; do each role's job with them, and test the cutter on the newest torch"
+	@echo "make test-newest  install each role's extras alone, in their newest versions, into build/newest; do each role's job with them, and test the cutter on the newest torch"
 	@echo "make digests BASE=COMMIT  run small seeded jobs of every method with this tree and that commit, and compare the weights"
 	@echo "make screens record the screens of fogctl anew in tests/golden/screens, after a change of what it prints"
 	@echo "make screenshot  make the README's picture anew from the sensor demo (apt install chromium)"
@@ -108,7 +110,7 @@ $(READY): EXTRA := dev
 $(READY): PIP_FLAGS := --no-compile
 $(VENV)/.demo-ready: EXTRA := demo
 $(READY) $(VENV)/.demo-ready: pyproject.toml constraints.txt
-	@test -n "$(PYTHON)" || { echo "foglearn needs Python 3.11 or newer and found none; install it or say: make setup PYTHON=/path/to/python3" >&2; exit 2; }
+	@test -n "$(PYTHON)" || { echo "foglearn needs Python 3.14, or 3.11 to 3.13, and found none; install it or say: make setup PYTHON=/path/to/python3" >&2; exit 2; }
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.maxsize < 2**32)' || { echo "foglearn needs a 64-bit Python; $(PYTHON) is 32-bit" >&2; exit 2; }
 	@test -x $(BIN)/python || "$(PYTHON)" -m venv $(VENV) || { rm -rf $(VENV); echo "could not create $(VENV); on Debian: apt install python3-venv" >&2; exit 2; }
 	$(BIN)/python -m pip install --quiet $(PIP_FLAGS) -c constraints.txt $(PIP_ARGS) -e '.[$(EXTRA)]'
@@ -180,7 +182,7 @@ build/mediamtx/.ready: tests/sources/conda.txt
 	@touch $@
 
 build/node-red/.ready: tests/sources/npm.txt
-	@command -v npm >/dev/null || { echo "this target installs Node-RED, and needs Node.js 18.5 or newer: apt install nodejs npm" >&2; exit 2; }
+	@command -v npm >/dev/null || { echo "this target installs Node-RED, and needs Node.js 26 and npm" >&2; exit 2; }
 	rm -rf $(@D)
 	npm install --prefix $(@D) --loglevel error --ignore-scripts --no-audit --no-fund --no-update-notifier $$(cat $<)
 	@touch $@
@@ -246,19 +248,19 @@ test-python310-torch: $(READY) build/python310-torch/.ready
 	FOGLEARN_PYTHON=$(CURDIR)/build/python310-torch/bin/python $(BIN)/python -m pytest --tier chaos --cold tests/python310 \
 		$(addprefix tests/integration/learning/,training/backends/test_private_code.py serving/export/test_learners.py) $(ARGS)
 
-# Raspberry Pi OS 13 has Python 3.13, for which pip finds newer libraries than for 3.11
-build/python313/.ready:
-	@test -n "$(PYTHON313)" || command -v micromamba >/dev/null || { echo "this target needs Python 3.13: say PYTHON313=/path/to/python3.13, or put micromamba on the PATH" >&2; exit 2; }
+# Raspberry Pi OS 12 and 13 have Python 3.11 and 3.13
+build/python311/.ready build/python313/.ready: build/python3%/.ready:
+	@test -n "$(PYTHON3$*)" || command -v micromamba >/dev/null || { echo "this target needs Python 3.$*: say PYTHON3$*=/path/to/python3.$*, or put micromamba on the PATH" >&2; exit 2; }
 	rm -rf $(@D)
-	$(if $(PYTHON313),"$(PYTHON313)" -m venv $(@D),$(CONDA_CREATE) $(CURDIR)/$(@D) python=3.13 pip)
+	$(if $(PYTHON3$*),"$(PYTHON3$*)" -m venv $(@D),$(CONDA_CREATE) $(CURDIR)/$(@D) python=3.$* pip)
 	@touch $@
 
-test-python313: build/python313/.ready
+test-python311 test-python313: test-python3%: build/python3%/.ready
 	@test "$$(git rev-parse --is-shallow-repository)" = false || { echo "pip can make git fork without end in a shallow clone: git fetch --unshallow" >&2; exit 2; }
-	build/python313/bin/python -m venv --clear build/node313
-	build/node313/bin/python -m pip install --quiet --no-compile $(PIP_ARGS) $$(grep -E '^(pytest|hypothesis)==' constraints.txt) \
+	build/python3$*/bin/python -m venv --clear build/node3$*
+	build/node3$*/bin/python -m pip install --quiet --no-compile $(PIP_ARGS) $$(grep -E '^(pytest|hypothesis)==' constraints.txt) \
 		"foglearn[sensor-demo,video] @ git+file://localhost$(CURDIR)@$$(git rev-parse HEAD)"
-	build/node313/bin/python -m pytest --tier chaos $(NO_SKIPS) tests/e2e/test_sensor_demo.py::test_the_sensor_demo_leads_from_a_recording_to_an_alarm \
+	build/node3$*/bin/python -m pytest --tier chaos $(NO_SKIPS) tests/e2e/test_sensor_demo.py::test_the_sensor_demo_leads_from_a_recording_to_an_alarm \
 		tests/unit/agent/sources/test_video_frames.py tests/integration/agent/sources/test_camera.py tests/integration/agent/sources/test_http_camera.py $(ARGS)
 
 # this build replaces the module onnxruntime, so it gets a folder of its own, which comes first on the path
@@ -272,11 +274,11 @@ test-openvino: $(READY) build/openvino/.ready
 test-models: $(READY)
 	HF_HUB_DISABLE_TELEMETRY=1 $(BIN)/python -m pytest --tier chaos --cold tests/models $(ARGS)
 
-test-floors:
-	"$(or $(PYTHON),python3)" tests/floors/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
+test-floors: build/python311/.ready
+	build/python311/bin/python tests/floors/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
 
-test-newest: build/python313/.ready
-	build/python313/bin/python tests/newest/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
+test-newest:
+	"$(or $(PYTHON),python3)" tests/newest/run.py --pip-args="$(PIP_ARGS)" -- $(ARGS)
 
 digests: $(READY)
 	$(BIN)/python -m bench.digests $(if $(BASE),--base "$(BASE)") $(ARGS)
@@ -336,8 +338,9 @@ attacks: $(READY)
 	$(BIN)/python -m bench.attacks $(ARGS)
 
 # pip and the standard library are all that the build needs
+# pip picks dependencies for the Python that runs it, and the oldest one needs the most
 build/pip/bin/pip:
-	"$(or $(PYTHON),python3)" -m venv build/pip
+	"$(or $(PYTHON311),$(PYTHON),python3)" -m venv build/pip
 
 packages: build/pip/bin/pip
 	build/pip/bin/python deploy/debian/build.py --arch "$(ARCH)" --python $(PY) $(if $(TORCH),--torch $(TORCH)) --pip-args="$(PIP_ARGS)"

@@ -1,4 +1,4 @@
-FROM python:3.11.13-slim-bookworm
+FROM python:3.14.8-slim-bookworm
 COPY . /src
 RUN pip install --no-cache-dir -c /src/constraints.txt "/src[cluster,export,notify]" \
  && rm -rf /src \

@@ -30,7 +30,12 @@ ROOT: Final = HERE.parents[1]
 PYPROJECT: Final = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 PROJECT: Final = PYPROJECT["project"]
 VERSION: Final[str] = runpy.run_path(str(ROOT / PYPROJECT["tool"]["hatch"]["version"]["path"]))["VERSION"]
-PINS: Final = (ROOT / "constraints.txt").read_text(encoding="utf-8").split()
+PINS: Final = [
+    line.partition(";")[0]
+    for line in (ROOT / "constraints.txt").read_text(encoding="utf-8").split()
+    if "python_version>=" not in line
+]
+"""Where a library has two, the one for Python 3.11, which installs on every board."""
 VENV: Final = "usr/lib/foglearn"
 LOCAL: Final = "/usr/local/lib/foglearn"
 """Folder of the administrator's own Python packages, which the environment also sees."""

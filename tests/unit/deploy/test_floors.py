@@ -38,11 +38,15 @@ def test_the_embedded_broker_gets_only_the_series_of_amqtt_whose_private_methods
 
 
 def test_the_tested_versions_install_on_the_python_of_debian_12() -> None:
-    tested = versions((ROOT / "constraints.txt").read_text().split())
+    pins = [Requirement(line) for line in (ROOT / "constraints.txt").read_text().split()]
+    for_debian = versions(
+        [str(pin) for pin in pins if not pin.marker or pin.marker.evaluate({"python_version": "3.11"})]
+    )
+    assert for_debian.keys() == versions([str(pin) for pin in pins]).keys()
     required_pythons = {
         library.name: SpecifierSet(library.metadata.get("Requires-Python", ""))
         for library in metadata.distributions()
-        if canonicalize_name(library.name) in tested
+        if for_debian.get(canonicalize_name(library.name)) == Version(library.version)
     }
     assert "msgspec" in required_pythons
     assert {name: pythons for name, pythons in required_pythons.items() if DEBIAN_12_PYTHON not in pythons} == {}
