@@ -243,7 +243,7 @@ def run_simulation(
 
         def make_backend(*arguments: Any, **options: Any) -> tuple[Backend, costs.OpCosts]:
             """Open the backend, which performs the job's tensor computations, and return it with their costs."""
-            run_options = {"allow_models": setting.allow_models, "try_export": try_export}
+            run_options: dict[str, Any] = {"allow_models": setting.allow_models, "try_export": try_export}
             if setting.datasets:
                 run_options["paths"] = setting.datasets
             backend, op_costs = costs.torch_backend(*arguments, **(options | parent_options | run_options))

@@ -52,7 +52,7 @@ def send_raw(url: str, content: bytes) -> socket.socket:
 
 def request_head(*lines: str, path: str = INFER_PATH) -> bytes:
     """Return the request line of a POST with these header lines, and no body."""
-    return "\r\n".join([f"POST {path} HTTP/1.1", *lines, "", ""]).encode()
+    return "\r\n".join([f"POST {path} HTTP/1.1", "Host: localhost", *lines, "", ""]).encode()
 
 
 def read_response(connection: socket.socket) -> tuple[int, Any]:

@@ -171,7 +171,7 @@ def file_frames(container: InputContainer, on_damage: Callable[[], None]) -> Ite
     offset_s = 0.0
     for packet in container.demux(stream):
         for frame in decode_packet(packet, on_damage):
-            if seconds is not None and frame.pts is not None and frame.time + offset_s > seconds:
+            if seconds is not None and frame.time is not None and frame.time + offset_s > seconds:
                 seconds = frame.time + offset_s
             else:
                 seconds = 0.0 if seconds is None else seconds + default_step_s

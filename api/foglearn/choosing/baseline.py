@@ -18,7 +18,8 @@ _KEYS_OF_OTHERS: Final = ("train_limit", "test_limit", "partition", "scale")
 
 def wants_baseline(given: Mapping[str, Any]) -> bool | None:
     """Judge the user's own keys. Whoever names a key of `kmeans` or of its threshold keeps that model."""
-    model, data = (given[key] if isinstance(given.get(key), dict) else {} for key in ("model", "data"))
+    sections: list[Any] = [given[key] if isinstance(given.get(key), dict) else {} for key in ("model", "data")]
+    model, data = sections
     if model.get("name") == BASELINE:
         return True
     has_other_keys = (

@@ -28,8 +28,8 @@ def skip_needless_conversions(parameters: list[Any]) -> list[Any]:
 
 
 def _process_value(parameter: Any, ctx: Any, value: Any) -> Any:
-    if value is None and (ctx.resilient_parsing or not parameter.required):
-        value = () if parameter.multiple or parameter.nargs == -1 else None
-    elif type(value) is not parameter.type_descriptor.annotation or (isinstance(value, str) and not value.isascii()):
+    may_be_absent = value is None and (ctx.resilient_parsing or not parameter.required)
+    has_type = type(value) is parameter.type_descriptor.annotation and (not isinstance(value, str) or value.isascii())
+    if not (may_be_absent or has_type):
         return type(parameter).process_value(parameter, ctx, value)
     return parameter.callback(ctx, parameter, value) if parameter.callback else value

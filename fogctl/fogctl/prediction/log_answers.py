@@ -87,7 +87,7 @@ def log_answers(
     if problems and not answers:
         raise ConfigError(f"{problems[0]}; add them to the log, or name their columns so")
     summary = summarise_windows(columns, len(answers), signature.windows.length)
-    result = {
+    result: dict[str, Any] = {
         "model": model.route.model,
         "version": asker.version,
         "nodes": sorted(asker.nodes),

@@ -221,7 +221,7 @@ def _mix_block(recording: Recording, data: bytes, frames: int) -> Array:
     else:  # place each sample in the upper bytes of an int32, which keeps its sign
         padded_bytes = np.zeros((count, 4), np.uint8)
         padded_bytes[:, 4 - width :] = np.frombuffer(data, np.uint8, count * width).reshape(count, width)
-        values = padded_bytes.view("<i4").astype(np.float32) / 2**31
+        values = padded_bytes.view("<i4").ravel().astype(np.float32) / 2**31
     mono: Array = values.reshape(frames, recording.channels).mean(1, dtype=np.float32)
     return mono
 

@@ -42,8 +42,8 @@ def assign_cells(objects: Array, rows: int, columns: int) -> Targets:
     boxes = objects[:, :4] * np.array([columns, rows] * 2, np.float32)
     middles = (boxes[:, :2] + boxes[:, 2:]) / 2
     spreads = np.maximum(SPREAD * (boxes[:, 2:] - boxes[:, :2]), MIN_SPREAD_CELLS)
-    heat = np.zeros((rows, columns), np.float32)
-    owners = np.zeros((rows, columns), np.int64)
+    heat: Array = np.zeros((rows, columns), np.float32)
+    owners: Array = np.zeros((rows, columns), np.int64)
     across, down = (_bells(count, middles[:, axis], spreads[:, axis]) for axis, count in enumerate((columns, rows)))
     # Small objects come last, and so win a cell that is the centre of two.
     for index in np.argsort(-spreads.prod(1), kind="stable"):

@@ -133,7 +133,8 @@ class VectorisedParallelEnv:
             self._terminated[env_index] = all(terminated)
             self._truncated[env_index] = all(ended) and not all(terminated)
         # The three rewards are the team's, each agent's individual one, and each agent's part of the team's.
-        return Stepped(observed, agent_rewards.sum(1), agent_rewards, agent_rewards, self._terminated, self._truncated)
+        team_rewards = np.asarray(agent_rewards.sum(1))
+        return Stepped(observed, team_rewards, agent_rewards, agent_rewards, self._terminated, self._truncated)
 
     def _space_sizes(self, agent: int) -> tuple[tuple[int, ...], int]:
         """Return the shape of an agent's observation, and its number of actions."""

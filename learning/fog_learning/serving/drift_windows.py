@@ -137,7 +137,7 @@ class WindowSummary:
         margins = np.maximum(margins, np.maximum(self._least_margins, 1 / MAX_MAGNITUDE))
         levels, spreads = slice(self._numeric_count), slice(self._numeric_count, 2 * self._numeric_count)
         margins[:, spreads] = np.maximum(margins[:, spreads], SPREAD_PER_LEVEL * margins[:, levels])
-        return margins
+        return np.asarray(margins)
 
     def _add(
         self,

@@ -59,7 +59,7 @@ class CentreSums:
         if is_sent.any() and len(self._rare_examples) < self._min_examples:
             sent = np.flatnonzero(is_sent)
             for centre in np.flatnonzero((self._counts > 0) & ~is_sent):
-                mean = linear_outputs(self._weights, self._sums[centre] / self._counts[centre])
+                mean = linear_outputs(self._weights, np.asarray(self._sums[centre] / self._counts[centre]))
                 nearest = sent[squared_distances(mean, self._weights[CENTRES][sent]).argmin()]
                 counts[nearest] += self._counts[centre]
                 sums[nearest] += self._sums[centre]

@@ -231,7 +231,8 @@ def test_the_loaded_module_of_a_learner_takes_files_and_tensors():
     enable_file_inputs(module, SimpleNamespace(image=PLAIN, example_input=lambda: torch.zeros(2, 3, 16, 16)))
     assert np.array_equal(module([photo()]), REAL)
     assert np.array_equal(module(torch.from_numpy(NOISE)), NOISE)
-    assert np.array_equal(torch.jit.script(module)(torch.from_numpy(NOISE)), NOISE)
+    if hasattr(torch.jit, "script"):  # torch 2.16 has none
+        assert np.array_equal(torch.jit.script(module)(torch.from_numpy(NOISE)), NOISE)
     with pytest.raises(ValueError, match="image 2 is truncated"):
         module([photo(), photo()[:-100]])
 

@@ -140,7 +140,7 @@ ODD = [
     lambda: Step(remembering),
     lambda: Step(lambda step, x: remembering(step, x, after=2)),
     lambda: Step(lambda step, x: vars(step).update(attention=x.softmax(1)) or step.layer(x)),
-    lambda: torch.jit.script(nn.Linear(WIDTH, WIDTH)),
+    *[lambda: torch.jit.script(nn.Linear(WIDTH, WIDTH))] * hasattr(torch.jit, "script"),  # torch 2.16 has none
     lambda: Step(replacing_a_buffer, total=False),
     lambda: Step(replacing_a_buffer, total=True),
     lambda: Step(lambda step, x: writing(step.total, step, x), total=False),

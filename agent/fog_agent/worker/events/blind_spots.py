@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
@@ -90,4 +90,5 @@ class KnownMachines:
             )
         elif health.state == "live" and "too_many_series" in health.faults:
             problem = f"only {MAX_MACHINES} of its machines are watched; divide them among several sources"
-        return SensorHealth(**asdict(health) | {"machines": machines, "problem": printable(problem, MAX_PROBLEM_CHARS)})
+        changes: dict[str, Any] = {"machines": machines, "problem": printable(problem, MAX_PROBLEM_CHARS)}
+        return SensorHealth(**asdict(health) | changes)

@@ -206,8 +206,9 @@ class Feed:
         if not self._reports_counts:  # it tells when something moves
             health = replace(health, skipped=UNSET)
         counts = self._counts if self._reports_counts and health.state == "live" else None
+        changes: dict[str, Any] = {"machines": len(health.machines) if isinstance(health, SensorHealth) else UNSET}
         return SourceState(
-            **asdict(health) | {"machines": len(health.machines) if isinstance(health, SensorHealth) else UNSET},
+            **asdict(health) | changes,
             name=self._name,
             kind=self._kind,
             answers=self._throughput.answers,

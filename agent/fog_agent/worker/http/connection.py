@@ -124,7 +124,7 @@ class HttpConnection(HttpToolsProtocol):
         self.waiting_since = time.monotonic()
         super().pause_writing()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         self._header_bytes += len(data)
         super().data_received(data)
         while self._head_to_reparse:

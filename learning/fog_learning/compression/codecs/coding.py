@@ -92,7 +92,10 @@ def decode(
         scheme_of(content, shapes, allowed)  # raises unless the scheme is allowed
     values = _read_body(reader, shapes, codec, parameter, last_change)
     reader.require_end()
-    if values.itemsize > np.dtype(dtype).itemsize and np.abs(values).max(initial=0) > np.finfo(np.dtype(dtype)).max:
+    if (
+        values.itemsize > np.dtype(dtype).itemsize
+        and np.abs(values).max(initial=0) > np.finfo(np.dtype(dtype).name).max
+    ):
         raise WireError(f"compressed values: a value is too large for {np.dtype(dtype)}")
     return values.astype(dtype, copy=codec == "none")  # uncompressed values still point into `content`
 

@@ -82,7 +82,7 @@ def read_positions(reader: FieldReader, size: int, max_count: int) -> Array:
     # The gaps are summed as floats, because hostile ones could overflow an integer sum.
     if gaps.sum(dtype=np.float64) + count > size:
         raise WireError(f"compressed values: a position lies beyond the {size} values")
-    return np.cumsum(gaps + 1) - 1
+    return np.asarray(np.cumsum(gaps + 1) - 1)
 
 
 def _positions_of_ones(bits: Array, count: int) -> Array:
@@ -100,7 +100,7 @@ def _read_varint_gaps(reader: FieldReader, count: int, size: int) -> Array:
         raise WireError("compressed values: a gap is too long or has no end")
     starts = ends - widths + 1
     shifts = 7 * (np.arange(len(content)) - np.repeat(starts, widths))
-    return np.add.reduceat((content & 127).astype(np.int64) << shifts, starts)
+    return np.asarray(np.add.reduceat((content & 127).astype(np.int64) << shifts, starts))
 
 
 def _read_rice_gaps(reader: FieldReader, count: int, size: int, low_bits: int) -> Array:

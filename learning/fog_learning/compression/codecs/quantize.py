@@ -79,7 +79,7 @@ def dequantize_rows(codes: Array, scales: Array, bits: int, out: Array | None = 
         values[:] = codes
         values -= (1 << (bits - 1)) - 1
         values *= scales
-        return values
+        return np.asarray(values)
     # The floats are assembled from their bits. A code's bit 0 is the sign, and its bit 1 selects one of two scales.
     value_bits: Array = values.view(np.uint32)
     scale_bits: Array = scales.view(np.uint32)

@@ -70,7 +70,7 @@ def write_signs(negative: Array, scale: float) -> bytes:
 
 def read_signs(reader: FieldReader, count: int) -> Array:
     scale = reader.read_magnitude()
-    return (1 - 2 * reader.read_bit_fields(count, 1).astype(np.float32)) * scale
+    return np.asarray((1 - 2 * reader.read_bit_fields(count, 1).astype(np.float32)) * scale)
 
 
 def write_topk(values: Array, count: int) -> bytes:

@@ -24,7 +24,7 @@ def arrival_counts(rows: int, arrivals: Arrivals, seed: int, slot: int) -> Rows:
     if arrivals.rate == "uniform":  # between 0 and about twice the mean
         counts = np.floor(rng.random_sample(arrivals.intervals) * (2.0 * mean + 1.0))
     elif arrivals.rate == "poisson":
-        counts = rng.poisson(mean, arrivals.intervals)
+        counts = rng.poisson(mean, arrivals.intervals).astype(float)
     else:  # a steady rate; 1e-9 keeps a floating-point error from rounding a whole number down
         counts = np.diff(np.floor(np.arange(arrivals.intervals + 1) * mean + 1e-9))
     return np.diff(np.minimum(np.cumsum(counts), rows), prepend=0).astype(np.int64)

@@ -33,7 +33,7 @@ def baseline_feed(signature: Signature, arrays: Mapping[str, Array]) -> dict[str
                 history[numbers == number] = window_features(without_spikes(windows[numbers == number, :, -rows:]))
     short = np.ascontiguousarray(windows[:, :, -spec.shape[2] :])
     for row in np.flatnonzero(numbers).tolist() if baselines.optional else ():
-        absent = {*np.flatnonzero(np.isnan(short[row, :, -1])).tolist()} - {*baselines.machine(numbers[row]).lacks}
+        absent = {*np.flatnonzero(np.isnan(short[row, :, -1])).tolist()} - {*baselines.machine(int(numbers[row])).lacks}
         if absent:
             name = printable(signature.features[min(absent)], 128)
             raise DataError(f"row {row + 1}: its machine was learned with {name!r}, so that column needs numbers")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import tempfile
 from typing import Any, Final
 
 import onnxruntime
@@ -34,7 +35,7 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
     if provider == "openvino":  # it optimises the graph itself, and does not know all of the runtime's fused operators
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
-    with open(os.memfd_create("log"), "w+", errors="replace") as log:
+    with tempfile.TemporaryFile("w+", errors="replace") as log:
         os.dup2(log.fileno(), 2)  # only the runtime's log says why a provider did not start
         onnxruntime.set_default_logger_severity(LOG_LEVEL_ERROR)
         try:

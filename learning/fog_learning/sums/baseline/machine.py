@@ -243,7 +243,7 @@ def _scales(points: Points) -> tuple[Array, Array]:
         levels, spreads = np.hsplit(features, 2)
         mean = np.average(levels, 0, points.weights)
         deviations = np.sqrt(np.average((levels - mean) ** 2 + spreads**4, 0, points.weights))
-        return np.where(deviations > 1e-12 * abs(mean), deviations, 0)
+        return np.asarray(np.where(deviations > 1e-12 * abs(mean), deviations, 0))
 
     # A glitch must not count, unless nothing else has changed.
     deviations = np.where((of_bulk := deviations_in(bulk)) > 0, of_bulk, deviations_in(features))

@@ -10,8 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fog_common.errors import TooLarge, WireError
+from fog_common import config
+from fog_common.errors import ConfigError, TooLarge, WireError
 from fog_common.wire import topics
+from fog_common.wire.api.requests import Ping
 from fog_common.wire.control import messages
 from fog_common.wire.control.logs import LogChunk, LogQuery
 from fog_common.wire.control.messages import (
@@ -99,7 +101,9 @@ def test_oversize_is_refused_before_it_is_read() -> None:
 def test_deep_nesting_is_refused(opening: bytes) -> None:
     head = packed({"type": "Request", "id": "r", "verb": "v"})
     body = b"\x84" + head[1:] + packed("arguments") + b"\x81" + packed("x") + opening * 100_000 + b"\xc0"
-    assert reason(body) == "malformed"
+    # From Python 3.14 on, it depends on the size of the stack whether the decoder or the arguments' check refuses it.
+    with pytest.raises((WireError, ConfigError), match=r"control message|nested deeper"):
+        config.convert(messages.decode(body).arguments, Ping)
 
 
 @settings(max_examples=example_count(500))

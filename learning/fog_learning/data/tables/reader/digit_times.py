@@ -54,7 +54,7 @@ def parse_digit_times(numbers: Array) -> tuple[Array, str] | None:
     year = padded // 10**10
     month, day, hour, minute, second = (padded // 10**place % 100 for place in (8, 6, 4, 2, 0))
     months = ((year - 1970) * 12 + month - 1).astype("datetime64[M]")
-    dates = months.astype("datetime64[D]") + (day - 1)
+    dates = months.astype("datetime64[D]") + (day - 1).astype("timedelta64[D]")
     clock_s = hour * 3600 + minute * 60 + second
     is_date = (month >= 1) & (month <= 12) & (dates.astype("datetime64[M]") == months)
     is_clock = (clock_s <= 86_400) & (minute < 60) & (second < 60)  # some loggers end a day at 24:00

@@ -130,7 +130,7 @@ def solve_row_plan(
     capacity = np.maximum(np.ceil(float(params["load"]) * rows.sum() * speed / speed.sum()), 1)
     if params["how"] == "theorem3":
         capacity = np.full(len(nodes), np.inf)
-    mean_compute_cost = float((compute_cost * rows).sum() / max(1, rows.sum()))
+    mean_compute_cost = float((compute_cost * rows).sum() / max(1.0, float(rows.sum())))
     problem = movement_problem(
         np.tile(rows, (intervals, 1)),
         links,

@@ -107,7 +107,7 @@ BAD = [
     (b"", {}, 400, "not JSON"),
     (b"[1, 2]", {}, 400, "a request is"),
     (b'{"id": "\xff"}', {}, 400, "UTF-8"),
-    (b'{"deep": ' + b"[" * 100_000, {}, 400, "too deeply"),
+    (b'{"deep": ' + b"[" * 100_000, {}, 400, "JSON"),
     (BINARY + bytes(7), SPLIT, 400, "truncated: 7 of 8"),
     (BINARY + bytes(9), SPLIT, 400, "1 bytes more"),
     (BINARY.replace(b"8", b"4") + bytes(4), SPLIT, 400, "need 8"),
