@@ -1,6 +1,6 @@
 """foglearn as pip installs it, from the wheel and from a git URL, in an environment that cannot see the checkout.
 
-The libraries are those of the tests' environment. tests/newest has the README's stories on Python 3.13.
+The libraries are those of the tests' environment. tests/newest has the README's stories with the newest libraries.
 """
 
 from __future__ import annotations

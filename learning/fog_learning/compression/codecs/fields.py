@@ -172,4 +172,5 @@ class FieldReader:
         return _require_valid_scales(bfloat16_to_float32(self.read_array("<u2", count)))
 
     def read_magnitude(self) -> np.float32:
-        return np.float32(_require_valid_scales(self.read_floats("<f4", 1)).item())
+        magnitude: np.float32 = np.float32(_require_valid_scales(self.read_floats("<f4", 1))[0])
+        return magnitude

@@ -28,6 +28,7 @@ from fog_common.wire.control.messages import (
     Request,
 )
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery, StatsRequest
+from fog_common.wire.protocol import PROTOCOL
 from support.few import example_count
 
 
@@ -99,8 +100,8 @@ def test_oversize_is_refused_before_it_is_read() -> None:
 
 @pytest.mark.parametrize("opening", [b"\x91", b"\x81\xa1a"])
 def test_deep_nesting_is_refused(opening: bytes) -> None:
-    head = packed({"type": "Request", "id": "r", "verb": "v"})
-    body = b"\x84" + head[1:] + packed("arguments") + b"\x81" + packed("x") + opening * 100_000 + b"\xc0"
+    head = packed({"type": "Request", "id": "r", "verb": "v", "protocol": PROTOCOL})
+    body = b"\x85" + head[1:] + packed("arguments") + b"\x81" + packed("x") + opening * 100_000 + b"\xc0"
     # From Python 3.14 on, it depends on the size of the stack whether the decoder or the arguments' check refuses it.
     with pytest.raises((WireError, ConfigError), match=r"control message|nested deeper"):
         config.convert(messages.decode(body).arguments, Ping)
