@@ -23,6 +23,15 @@ class Grid:
     def get_node_ids(self):
         return list(self.contexts)
 
+    def push_messages(self, messages):
+        for number, message in enumerate(messages):
+            message.metadata.__dict__["_message_id"] = str(number)
+        self.replies = self.send_and_receive(messages)
+        return [reply.metadata.reply_to_message_id for reply in self.replies]
+
+    def pull_messages(self, ids):
+        return self.replies
+
     def send_and_receive(self, messages, timeout=None):
         return [self.app(message, self.contexts[message.metadata.dst_node_id]) for message in messages]
 

@@ -6,6 +6,7 @@ By default the agents run `fake_worker.py` in place of real workers, so nothing 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import queue
 import subprocess
@@ -36,6 +37,7 @@ FLEET = "main"
 SITE = "home"
 FAKE_WORKER = [sys.executable, str(Path(__file__).with_name("fake_worker.py"))]
 TIMEOUT_S = 60.0
+PIDFD_OPEN = 434
 
 
 def desired_job(name: str, view: int = 1, floor: int = 0, **spec: Any) -> DesiredJob:
@@ -206,10 +208,9 @@ def is_alive(pid: int) -> bool:
 
 def wait_for_exit(pid: int, timeout_s: float = TIMEOUT_S) -> bool:
     """Wait for a process that need not be our child, and return whether it ended in time."""
-    try:
-        fd = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
+    fd = ctypes.CDLL(None).syscall(PIDFD_OPEN, pid, 0)  # conda-forge's Python has no os.pidfd_open
+    if fd < 0:
+        return not is_alive(pid)
     import select
 
     try:

@@ -18,7 +18,7 @@ def write_log(file: Path, rows: int = 800) -> Path:
     file.parent.mkdir(parents=True, exist_ok=True)
     lines = []
     for second in range(rows):
-        time = np.datetime64("2026-03-01T00:00:00") + second
+        time = np.datetime64("2026-03-01T00:00:00") + np.timedelta64(second, "s")
         valve = second % 7 == 0
         for pump, rate, first_count, state in (("p1", 0.3, 0, "calm"), ("p2", 1.7, 1000, "worn")):
             flow = 500 + 20 * np.sin(second * rate)

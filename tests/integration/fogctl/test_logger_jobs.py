@@ -45,7 +45,7 @@ def history(minutes, fire_from=None):
     rng = np.random.default_rng(minutes)
     lines = ["entity_id,state,last_changed"]
     for minute in range(minutes):
-        time = np.datetime64("2026-03-14T00:00:00") + 60 * minute
+        time = np.datetime64("2026-03-14T00:00:00") + np.timedelta64(minute, "m")
         temperature = 300 if fire_from and minute >= fire_from else rng.normal(21, 0.5)
         lines += [f"sensor.temperature,{temperature:.2f},{time}Z", f"sensor.power,{rng.normal(1500, 100):.0f},{time}Z"]
     return "\n".join(lines) + "\n"

@@ -141,7 +141,7 @@ def test_the_contract_names_whole_packages_and_follows_imports() -> None:
     }
     assert whole | {"fog_agent.daemon.core", "fog_agent.worker.core"} <= set(PURE["source_modules"])
     assert not PURE.get("allow_indirect_imports")
-    assert PURE["ignore_imports"] == ["fog_learning.**.ops -> **", "fog_learning.**.ops.* -> **"]
+    assert PURE["ignored_imports"] == ["fog_learning.**.ops -> **", "fog_learning.**.ops.* -> **"]
     assert not [name for name in pure_closure() if is_ops(name)], "a machine names an op, and never imports it"
     assert {"torch", "numpy", "socket", "threading", "time"} <= set(PURE["forbidden_modules"])
 

@@ -119,6 +119,7 @@ def _adapt_pdb(console: _RemoteConsole) -> None:
 
     class Debugger(pdb.Pdb):
         def __init__(self, *arguments: Any, **options: Any) -> None:
+            options.pop("mode", None)  # with `inline`, Python 3.14 asks before it quits, and ends only this process
             super().__init__(*arguments, **{"stdin": console, "stdout": console, "nosigint": True, **options})
 
         def set_trace(self, frame: FrameType | None = None, **options: Any) -> None:

@@ -446,7 +446,7 @@ class _Child:
             if not chunk:
                 break
             text += chunk
-        return text.decode(errors="replace").partition("\n\nExtension modules")[0]
+        return re.split(r"\n\n(?:Extension modules|Current thread's C stack)", text.decode(errors="replace"))[0]
 
 
 def _call_text(call: str, values: Mapping[str, Any]) -> str:
