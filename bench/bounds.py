@@ -62,7 +62,7 @@ BOUNDS: Final[dict[str, Bound]] = {
     "secure_rss_mb": unbounded("as serve_rss_mb, with TLS and sealing"),
     # -- fleet
     "wire_ratio": at_most(1.05, "bytes that the broker received / ideal payload"),
-    "daemon_rss_mb": at_most(40.0, "memory of an idle daemon, MB"),
+    "daemon_rss_mb": at_most(46.0, "memory of an idle daemon on Python 3.14, MB"),
     "worker_rss_mb": unbounded("memory of a worker, MB (shared pages included)"),
     # -- workers
     # Python and the libraries take about half. The rest is heap for the sum, the model and the updates that arrive

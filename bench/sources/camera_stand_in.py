@@ -68,8 +68,8 @@ def write_clip(
                 frame, format=pixel_format, dst_colorspace=colorspace, dst_color_range=color_range, threads=1
             )
             if index == 0:
-                codec = stream.codec_context
-                codec.width, codec.height, codec.pix_fmt = frame.width, frame.height, pixel_format
+                encoder = stream.codec_context
+                encoder.width, encoder.height, encoder.pix_fmt = frame.width, frame.height, pixel_format
                 stream.codec_context.colorspace = frame.colorspace
                 stream.codec_context.color_range = frame.color_range
                 stream.codec_context.gop_size = max(1, round(fps))

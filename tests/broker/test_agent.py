@@ -19,7 +19,7 @@ from fog_common.wire import topics
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, DesiredJob, Goodbye, Heartbeat, Placement, Presence
 from foglearn.fleet.broker import Broker
-from support.agents import FLEET, AgentProcess, FakeCoordinator, desired_job, is_alive, wait_for_exit
+from support.agents import FLEET, MAX_DAEMON_BYTES, AgentProcess, FakeCoordinator, desired_job, is_alive, wait_for_exit
 
 
 def test_an_agent_announces_its_profile_presence_and_heartbeat(tmp_path, address, coordinator):
@@ -292,7 +292,7 @@ def test_an_idle_daemon_is_light_and_imports_neither_numpy_nor_torch(tmp_path, a
         coordinator.wait_for_worker("digits", lambda state: state.phase == "ready")
         coordinator.send_desired("pi-1")
         coordinator.receive(Heartbeat, lambda beat: not beat.workers)
-        assert resident_bytes(agent.pid) < 40e6
+        assert resident_bytes(agent.pid) < MAX_DAEMON_BYTES
         agent.terminate()
         assert agent.wait() == 0
     roots = {name.partition(".")[0] for name in json.loads(listed.read_text())}

@@ -22,7 +22,7 @@ from fog_common.telemetry.metrics import METRICS, SERVING_METRICS
 from fog_common.wire import topics
 from fog_common.wire.control.messages import Announce, Heartbeat
 from foglearn.fleet.broker import Broker
-from support.agents import AgentProcess, FakeCoordinator, desired_job
+from support.agents import MAX_DAEMON_BYTES, AgentProcess, FakeCoordinator, desired_job
 from support.broker import Inbox
 from support.few import tiered_cases
 from support.prometheus import promtool, run_shipped_config
@@ -281,7 +281,7 @@ def test_an_agent_serves_its_own_metrics_and_stays_light(broker: Broker, tmp_pat
         assert all(
             name == "fog_build_info" or name.startswith(("fog_node_", "fog_link_", "fog_worker_")) for name in families
         )
-        assert resident_bytes(agent.pid) < 40e6
+        assert resident_bytes(agent.pid) < MAX_DAEMON_BYTES
 
 
 def test_an_agent_whose_metrics_port_is_in_use_exits_with_an_error(broker: Broker, tmp_path: Path):

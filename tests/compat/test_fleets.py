@@ -251,7 +251,9 @@ def assert_same_status(recording, status):
             "error": ANY,
         }
     if moved := recorded.get("rows_moved"):  # `sum` rounds less from Python 3.12 on
-        recorded["rows_moved"] = moved | {"planned": {key: pytest.approx(cost) for key, cost in moved["planned"].items()}}
+        recorded["rows_moved"] = moved | {
+            "planned": {key: pytest.approx(cost) for key, cost in moved["planned"].items()}
+        }
     assert lost_fields(recorded, status) == []
 
 

@@ -38,6 +38,8 @@ SITE = "home"
 FAKE_WORKER = [sys.executable, str(Path(__file__).with_name("fake_worker.py"))]
 TIMEOUT_S = 60.0
 PIDFD_OPEN = 434
+MAX_DAEMON_BYTES = 46e6 if sys.version_info >= (3, 14) else 40e6
+"""For the same modules, Python 3.14 takes 6 MB more than 3.11."""
 
 
 def desired_job(name: str, view: int = 1, floor: int = 0, **spec: Any) -> DesiredJob:

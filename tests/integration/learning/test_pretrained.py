@@ -327,6 +327,7 @@ def test_the_hub_is_asked_once_and_never_for_a_pickle(home, tmp_path, monkeypatc
             "ENDPOINT": url,
             "HUGGINGFACE_CO_URL_TEMPLATE": template,
             "HF_HUB_CACHE": str(tmp_path / "hub"),
+            "HF_HUB_ETAG_TIMEOUT": constants.DEFAULT_ETAG_TIMEOUT,  # whatever the environment says
         }.items():
             monkeypatch.setattr(constants, name, value)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
