@@ -250,7 +250,7 @@ def assert_same_status(recording, status):
             "measured": dict.fromkeys(recorded["plan"]["measured"], ANY),
             "error": ANY,
         }
-    if moved := recorded.get("rows_moved"):  # `sum` rounds less from Python 3.12 on
+    if (moved := recorded.get("rows_moved")) and moved["planned"]:  # `sum` rounds less from Python 3.12 on
         recorded["rows_moved"] = moved | {
             "planned": {key: pytest.approx(cost) for key, cost in moved["planned"].items()}
         }
