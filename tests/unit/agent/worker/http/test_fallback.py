@@ -73,13 +73,13 @@ def test_the_fallback_server_bounds_headers_bodies_and_connections(without: With
     without(httptools_impl, "pipeline")
     with echo_server(max_body_mb=1) as served:
         assert status_of(send_raw(served.url, b"GET /" + b"a" * 20_000)) == 400
-        assert read_response(send_raw(served.url, request_head("Host: localhost", "Content-Length: 2000000")))[0] == 413
+        assert read_response(send_raw(served.url, request_head("Content-Length: 2000000")))[0] == 413
     with echo_server(max_connections=1) as served:
         busy, reply = (
-            send_raw(served.url, request_head("Host: localhost", f"Content-Length: {len(HOLD)}") + HOLD),
+            send_raw(served.url, request_head(f"Content-Length: {len(HOLD)}") + HOLD),
             served.held_replies.get(timeout=60),
         )
-        assert status_of(send_raw(served.url, request_head("Host: localhost"))) == 503
+        assert status_of(send_raw(served.url, request_head())) == 503
         reply()
         assert read_response(busy)[0] == 200
 
