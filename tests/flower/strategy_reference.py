@@ -8,6 +8,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import reference
 from flwr.app import Context, RecordDict
 from flwr.common import Code, FitRes, Status, ndarrays_to_parameters, parameters_to_ndarrays
 
@@ -21,27 +22,15 @@ from updates import examples, first_weights, trained  # noqa: E402
 from fog_learning.training.flower.strategy import describe_strategy  # noqa: E402
 
 
-class Grid:
+class Grid(reference.Grid):
+    """Delivers only the messages for training."""
+
     def __init__(self, nodes):
-        self.contexts = {
-            slot + 2: Context(1, slot + 2, {"partition-id": slot}, RecordDict(), {}) for slot in range(nodes)
-        }
-
-    def get_node_ids(self):
-        return list(self.contexts)
-
-    def push_messages(self, messages):
-        for number, message in enumerate(messages):
-            message.metadata.__dict__["_message_id"] = str(number)
-        self.replies = self.send_and_receive(messages)
-        return [reply.metadata.reply_to_message_id for reply in self.replies]
-
-    def pull_messages(self, ids):
-        return self.replies
+        contexts = {slot + 2: Context(1, slot + 2, {"partition-id": slot}, RecordDict(), {}) for slot in range(nodes)}
+        super().__init__(any_client.app, contexts)
 
     def send_and_receive(self, messages, timeout=None):
-        training = [message for message in messages if message.metadata.message_type == "train"]
-        return [any_client.app(message, self.contexts[message.metadata.dst_node_id]) for message in training]
+        return super().send_and_receive([message for message in messages if message.metadata.message_type == "train"])
 
 
 def run(strategy, nodes, rounds):
