@@ -138,3 +138,7 @@ class ListeningSource(Source, Protocol):
     def heard(self) -> Collection[str]:
         """Return those of them from which a message has come."""
         ...
+
+    def forget(self, machines: Collection[str]) -> None:
+        """Drop all that is held or stored of these machines. Only new readings bring one back, and no retained ones."""
+        ...

@@ -135,7 +135,7 @@ class Sensor:
             self._process_inbox()
             with self._changed:
                 earlier, self._standby.machines = {*self._standby.machines}, machines
-                self._state.forget(earlier.symmetric_difference(machines))
+                self._state.drop_windows(earlier.symmetric_difference(machines))
                 for name in earlier.difference(machines):
                     self._inbox += self._standby.take(name, time.monotonic(), time.time())
             self._update_status(time.monotonic())
@@ -143,6 +143,17 @@ class Sensor:
     def heard(self) -> Collection[str]:
         with self._changed:
             return {*self._standby.heard}
+
+    def forget(self, machines: Collection[str]) -> None:
+        with self._working:
+            self._process_inbox()
+            self._state.forget(machines)
+            with self._changed:
+                for name in machines:
+                    self._standby.take(name, time.monotonic(), time.time())
+            if self._store is not None:
+                self._store.forget(machines)
+            self._update_status(time.monotonic())
 
     def wake(self) -> None:
         with self._changed:

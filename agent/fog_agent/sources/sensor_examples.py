@@ -220,8 +220,12 @@ class ExampleMaker:
         for watch in self._watches.values():
             watch.restart()
 
-    def forget(self, machines: Collection[str]) -> None:
+    def drop_windows(self, machines: Collection[str]) -> None:
         self._watches = {name: each for name, each in self._watches.items() if {"", name}.isdisjoint(machines)}
+
+    def forget(self, machines: Collection[str]) -> None:
+        self._snapshots = {name: each for name, each in self._snapshots.items() if name not in machines}
+        self._columns_by_topic = {key: each for key, each in self._columns_by_topic.items() if key[1] not in machines}
 
     def is_live(self, now: float) -> bool:
         return any(watch.is_live(now) for watch in self._watches.values())
@@ -262,7 +266,8 @@ class ExampleMaker:
             if watch.is_live(now)
             else MachineHealth("silent" if watch.inputs.count else "connecting", watch.problem(now))
             for name, watch in self._watches.items()
-            if name and (self._names_machines or watch.inputs.count or watch.readings.count >= MIN_MACHINE_READINGS)
+            if name
+            and (watch.inputs.count or watch.readings.count >= (1 if self._names_machines else MIN_MACHINE_READINGS))
         }
 
     def _unpack(self, reading: RawReading) -> tuple[str, Fields, bool]:

@@ -142,6 +142,10 @@ class MessageReader:
         for (topic, machine), values in self._latest.items():
             yield RawReading(topic, 0.0, 0.0, values, retained=True, machine=machine)
 
+    def forget(self, machines: Collection[str]) -> None:
+        for key in [key for key in self._latest if key[1] in machines]:
+            self._latest_count -= len(self._latest.pop(key))
+
     def offline_device(self, topic: str) -> str | None:
         """Return the device under whose topic this one lies, if that device is offline."""
         return next((device for device in self.offline_devices if f"{topic}/".startswith(f"{device}/")), None)

@@ -116,11 +116,19 @@ class SensorState:
         if self._maker is not None:
             self._maker.restart()
 
+    def drop_windows(self, machines: Collection[str]) -> None:
+        """The empty name stands for all machines."""
+        if self._maker is not None:
+            self._maker.drop_windows(machines)
+        self._has_delivered &= "" not in machines
+
     def forget(self, machines: Collection[str]) -> None:
-        """Drop the windows of these machines. The empty name stands for all."""
+        """Drop the windows of these machines, their latest values, and their inputs that wait."""
+        self.drop_windows(machines)
+        self._reader.forget(machines)
         if self._maker is not None:
             self._maker.forget(machines)
-        self._has_delivered &= "" not in machines
+        self._pending = deque(each for each in self._pending if each.series not in machines)
 
     def take_readings(self) -> list[Reading]:
         readings, self._readings = self._readings, []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import zlib
+from collections.abc import Collection
 from math import ceil, inf
 from pathlib import Path
 from typing import Final
@@ -65,6 +66,14 @@ class SensorStore:
         elif now >= self._expires_at or (now >= self._save_at and state.messages != self._saved_messages):
             self._save(state, now, wall_time)
 
+    def forget(self, machines: Collection[str]) -> None:
+        on_disk = _decode(self._file.read())
+        for stored in filter(None, (self._stored, on_disk)):
+            for name in machines:
+                stored.sensor.machines.pop(name, None)
+        if on_disk is not None:
+            self._write(on_disk)
+
     def close(self, state: SensorState, now: float, wall_time: float) -> None:
         if self._began_at is not None and state.messages:
             self._save(state, now, wall_time)
@@ -93,11 +102,14 @@ class SensorStore:
             self._set_size(0)
             self._save_at, self._expires_at = _next_save(now, 0.0), inf
             return
-        content = msgspec.msgpack.encode(_Stored(self._boot_id, wall_time - now, snapshot))
-        self._file.write(_checksum(content) + content)
-        self._set_size(BLOCK_BYTES * ceil(len(content) / BLOCK_BYTES))
+        self._write(_Stored(self._boot_id, wall_time - now, snapshot))
         self._save_at = _next_save(now, min(each.window_s for each in snapshot.machines.values()))
         self._expires_at = max(self._save_at, now + max(each.lifetime_s for each in snapshot.machines.values()))
+
+    def _write(self, stored: _Stored) -> None:
+        content = msgspec.msgpack.encode(stored)
+        self._file.write(_checksum(content) + content)
+        self._set_size(BLOCK_BYTES * ceil(len(content) / BLOCK_BYTES))
 
     def _set_size(self, size: int) -> None:
         with _sizes_lock:

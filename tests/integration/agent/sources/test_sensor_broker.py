@@ -88,6 +88,43 @@ def test_a_flood_drops_the_oldest_messages_and_no_window_spans_the_hole(broker, 
         assert (sensor.health().dropped, sensor.health().faults["flood"]) == (20, 1)
 
 
+def test_a_forgotten_machine_leaves_nothing_behind_and_its_retained_reading_does_not_bring_it_back(broker, tmp_path):
+    model, file = signature_of("flow", windows=Windowing(3, 1, "time", period=600.0)), tmp_path / "job/sources/pump"
+    config = SourceConfig(mqtt=SensorTopics("plant", "p/{machine}"))
+    brokers = {"plant": SiteBroker(broker.host, broker.port)}
+
+    @contextmanager
+    def opened():
+        with closing(open_source("pump", config, brokers, file=file)) as sensor:
+            sensor.start()
+            wait_until(lambda: not sensor.examples(model, 0.02, 9) and sensor.health().faults)
+            yield sensor
+
+    def send(sensor, *machines):
+        received = sensor.health().received
+        for machine in machines:
+            publisher.publish(f"p/{machine}", {"flow": 1})
+        wait_until(lambda: sensor.health().received == received + len(machines))
+
+    with publishing(broker.port) as publisher:
+        publisher.publish("p/scrapped", {"flow": 1}, retain=True)
+        with opened() as sensor:
+            send(sensor, *["scrapped", "kept"] * 3)
+        with opened() as sensor:
+            assert b"scrapped" in file.read_bytes()
+            send(sensor, "scrapped", "kept")
+            sensor.forget(["scrapped"])
+            assert b"scrapped" not in file.read_bytes() and b"kept" in file.read_bytes()
+            assert [example.details["machine"] for example in sensor.examples(model, 0, 9)] == ["kept"]
+            assert list(sensor.health().machines) == ["kept"]
+        with opened() as sensor:
+            send(sensor, "kept")
+            sensor.examples(model, 0, 9)
+            assert list(sensor.health().machines) == ["kept"]
+            send(sensor, *["scrapped"] * 3)
+            assert [example.details["machine"] for example in sensor.examples(model, 0, 9)] == ["scrapped"]
+
+
 def test_close_wakes_a_waiting_thread(broker):
     with listening(broker) as (sensor, _), ThreadPoolExecutor() as pool:
         waiting = pool.submit(sensor.read, 120)

@@ -193,7 +193,7 @@ def test_the_model_sees_a_standstill_of_a_sensor_that_has_changed_steadily(last_
 def test_a_source_that_has_handed_its_machine_over_misses_no_quantity():
     sensor = FakeSensor(signature_of("a", "b", windows=RESAMPLED))
     send_rows(sensor, range(5))
-    sensor.state.forget({""})
+    sensor.state.drop_windows({""})
     assert sensor.problem == "waiting for the next reading"
 
 
