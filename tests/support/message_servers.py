@@ -28,7 +28,7 @@ class MessageServer(ThreadingTCPServer):
         super().__init__(("127.0.0.1", 0), handler)
         self.host = f"127.0.0.1:{self.server_address[1]}"
         self.received: SimpleQueue[Any] = SimpleQueue()
-        self.status = 200
+        self.status, self.ntfy_code = 200, 1
         self.smtp_replies = {"EHLO": "250-here\r\n250 AUTH PLAIN", "AUTH": "235 ok", "DATA": "354 go on"}
         self.answers = Event()
         """While it is clear, HTTP requests hang."""
@@ -49,7 +49,7 @@ class Http(BaseHTTPRequestHandler):
             self.send_response(status, self.path)  # servers quote what they were sent
             self.send_header("Location", "/login")
             self.end_headers()
-            self.wfile.write(json.dumps({"error": str(post), "code": status * 100 + 1}).encode())
+            self.wfile.write(json.dumps({"error": str(post), "code": status * 100 + self.server.ntfy_code}).encode())
 
     def log_message(self, *_: Any) -> None:
         pass

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
+from math import inf
 from typing import Final
 
 import msgspec
@@ -17,9 +19,17 @@ TABLE: Final = "notices"
 BURST: Final = 5
 SUMMARY_EVERY_S: Final = 60.0
 """After a burst, an address gets one message in this time."""
+LONG_BURST: Final = 40
+SHARE_OF_DAY_S: Final = 450.0
+"""After a long burst, it gets one in this time. So any day has at most 235, where ntfy.sh takes 250."""
 MAX_WAITING: Final = 2000
 FIRST_RETRY_S: Final = 2.0
 MAX_RETRY_S: Final = 120.0
+LOGIN_RETRY_S: Final = 3600.0
+"""Servers block a whole site after a few refused logins."""
+REPEAT_AFTER_S: Final = (120.0, 1800.0, 8 * 3600.0)
+"""The pauses of a notice that was sent without an answer, and so may have arrived."""
+_UNANSWERED: Final = re.compile(r"answer in time|timeout", re.IGNORECASE)
 
 
 class WaitingNotice(Struct, frozen=True):
@@ -39,6 +49,40 @@ class _Outbox(Struct):
     retry_s: float = FIRST_RETRY_S
     problem: str = ""
     is_flooded: bool = False
+    used_until: float = -inf
+    """Each message that may have arrived moves this on by its share of the day."""
+    last_alarm_at: float = -inf
+    last_seen: int = 0
+    urgent: int = 0
+    """The number of an alarm that came after a share of the day without any. No limit holds it back."""
+    unanswered: dict[int, int] = {}
+    """By notice, how often the server has not answered."""
+    held_until: dict[int, float] = {}
+
+    def note_new_alarms(self, now: float) -> None:
+        for number, notice in self.waiting.items():
+            if number > self.last_seen and notice.kind == "alarm":
+                if now >= self.last_alarm_at + SHARE_OF_DAY_S:
+                    self.urgent = number
+                self.last_seen, self.last_alarm_at = number, now
+
+    def count_message(self, now: float) -> None:
+        self.used_until = max(self.used_until, now) + SHARE_OF_DAY_S
+
+    def on_success(self, now: float) -> None:
+        self.count_message(now)
+        self.retry_at, self.retry_s, self.held_until = 0.0, FIRST_RETRY_S, {}
+
+    def on_failure(self, now: float, problem: str) -> None:
+        # A proxy may refuse for a moment, so an HTTP server must do so twice.
+        is_login = "password" in problem or (problem == self.problem and re.search("HTTP 40[13]", problem))
+        self.retry_at = now + (LOGIN_RETRY_S if is_login else self.retry_s)
+        self.retry_s = min(2 * self.retry_s, MAX_RETRY_S)
+        if _UNANSWERED.search(problem):
+            self.count_message(now)
+            for number in self.waiting.keys() & self.sending:
+                count = self.unanswered[number] = self.unanswered.get(number, 0) + 1
+                self.held_until[number] = now + REPEAT_AFTER_S[min(count, len(REPEAT_AFTER_S)) - 1]
 
 
 class Notifier:
@@ -69,30 +113,37 @@ class Notifier:
         for address, outbox in self._outboxes.items():
             if address not in self.addresses:
                 self._remove(outbox, list(outbox.waiting))
-            if not outbox.waiting or outbox.sending or now < outbox.retry_at:
+            outbox.note_new_alarms(now)
+            if outbox.sending or now < outbox.retry_at:
                 continue
-            if not outbox.problem and not self._rate_limit.try_acquire(now, address):
-                outbox.is_flooded = True
+            if not (numbers := tuple(each for each in outbox.waiting if outbox.held_until.get(each, now) <= now)):
                 continue
-            numbers = tuple(outbox.waiting)
-            outbox.sending = numbers if outbox.is_flooded or len(numbers) >= BURST else numbers[:1]
+            is_within_limits = outbox.used_until < now + LONG_BURST * SHARE_OF_DAY_S and (
+                bool(outbox.problem) or self._rate_limit.try_acquire(now, address)
+            )
+            outbox.is_flooded |= not is_within_limits
+            if not is_within_limits and (outbox.urgent not in numbers or outbox.urgent in outbox.unanswered):
+                continue
+            is_summary = outbox.is_flooded or outbox.problem or len(numbers) >= BURST
+            outbox.sending = numbers if is_summary else numbers[:1]
             outbox.message_id = f"{self._nonce}-{outbox.sending[-1]}"
             self._effects.emit(Notify(outbox.message_id, address, tuple(outbox.waiting[n] for n in outbox.sending)))
 
     def on_outcome(self, now: float, message: Notify, problem: str) -> None:
         """`problem` is empty if the address has taken the message, and holds no part of the address."""
+        outbox = self._outboxes.setdefault(message.address, _Outbox())
         if (test := self._tests.get(message.id)) is not None:
             name = self.addresses[message.address]
             test[message.address] = Delivery(address=name, state="failed" if problem else "sent", problem=problem)
-        outbox = self._outboxes.get(message.address)
-        if outbox is None or not outbox.sending or outbox.message_id != message.id:
-            return
-        if problem:
-            outbox.retry_at, outbox.retry_s = now + outbox.retry_s, min(2 * outbox.retry_s, MAX_RETRY_S)
-        else:
-            self._remove(outbox, outbox.sending)
-            outbox.retry_s, outbox.is_flooded = FIRST_RETRY_S, False
-        outbox.sending, outbox.problem = (), problem
+            if not problem:
+                outbox.on_success(now)
+        elif outbox.sending and outbox.message_id == message.id:
+            if problem:
+                outbox.on_failure(now, problem)
+            else:
+                self._remove(outbox, outbox.sending)
+                outbox.on_success(now)
+            outbox.sending, outbox.problem, outbox.is_flooded = (), problem, False
         self.send_due(now)
 
     def test(self, now: float, time: float, user: str, token: str) -> Deliveries:
@@ -123,5 +174,7 @@ class Notifier:
 
     def _remove(self, outbox: _Outbox, numbers: Iterable[int]) -> None:
         for number in numbers:
+            outbox.unanswered.pop(number, None)
+            outbox.held_until.pop(number, None)
             if outbox.waiting.pop(number, None) is not None:
                 self._effects.write(JournalRow(TABLE, (number,), None))

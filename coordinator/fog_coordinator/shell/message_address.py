@@ -16,12 +16,13 @@ import ssl
 import sys
 from collections.abc import Sequence
 from contextvars import ContextVar
+from traceback import walk_tb
 from typing import Any, Final
 
 import apprise
 
 from fog_common.errors import ConfigError
-from fog_coordinator.shell.message_text import title_and_body
+from fog_coordinator.shell.message_text import timeout_reason, title_and_body
 from fog_coordinator.state.effects import Notice
 
 SOCKET_TIMEOUT_S: Final = 15.0
@@ -31,7 +32,6 @@ _REASONS: Final = {
     ssl.SSLCertVerificationError: "the server's certificate is not trusted",
     ssl.SSLError: "TLS has failed; check the scheme and the port",
     socket.gaierror: "the host's name cannot be resolved",
-    TimeoutError: "the server does not answer in time",
     http.client.RemoteDisconnected: "the server has closed the connection",
     smtplib.SMTPServerDisconnected: "the mail server has closed the connection",
     smtplib.SMTPAuthenticationError: "the mail server refuses the user or the password",
@@ -39,6 +39,9 @@ _REASONS: Final = {
     smtplib.SMTPRecipientsRefused: "the mail server refuses the recipient",
     smtplib.SMTPNotSupportedError: "the mail server offers no STARTTLS or no login",
 }
+_OVER_QUOTA: Final = "the server answers HTTP 429 with ntfy's code 42908: its daily quota of messages is used up"
+_RISING_PRIORITIES: Final = ("gotify", "growl", "join", "prowl", "pushover")
+"""The services whose priority is a number that rises with the urgency."""
 _reason: ContextVar[str] = ContextVar("reason")
 
 
@@ -47,18 +50,23 @@ class _ReasonHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         # ntfy appends two digits of its own.
-        if record.levelno >= logging.WARNING and (status := re.search(r"error=(\d{3})\d*\.?$", record.getMessage())):
-            _reason.set(f"the server answers HTTP {status[1]} {http.client.responses.get(int(status[1]), '')}".strip())
+        if record.levelno >= logging.WARNING and (status := re.search(r"error=(\d{3})(\d*)\.?$", record.getMessage())):
+            text = f"the server answers HTTP {status[1]} {http.client.responses.get(int(status[1]), '')}".strip()
+            _reason.set(_OVER_QUOTA if status.groups() == ("429", "08") else text)
         elif isinstance(error := sys.exception(), OSError):
             _reason.set(_describe(error) or f"the connection has failed ({type(error).__name__})")
 
 
-def _describe(error: BaseException | None) -> str:
+def _describe(error: BaseException | None, *effects: BaseException) -> str:
     """Describe the innermost cause that is known, if there is one."""
     if error is None:
         return ""
-    known = (text for kind, text in _REASONS.items() if isinstance(error, kind))
-    if reason := _describe(error.__cause__ or error.__context__) or next(known, ""):
+    if reason := _describe(error.__cause__ or error.__context__, error, *effects):
+        return reason
+    if isinstance(error, TimeoutError):
+        return timeout_reason(entry for each in (error, *effects) for entry in walk_tb(each.__traceback__))
+    is_passing = isinstance(error, smtplib.SMTPAuthenticationError) and error.smtp_code < 500
+    if not is_passing and (reason := next((text for kind, text in _REASONS.items() if isinstance(error, kind)), "")):
         return reason
     if isinstance(error, smtplib.SMTPResponseException):
         return f"the mail server answers {error.smtp_code}"
@@ -82,10 +90,21 @@ class MessageAddress:
 
     def send(self, notices: Sequence[Notice]) -> str:
         """Send one message, and return why that has failed, or "". It blocks, and any thread may call it."""
+        # requests has a list of CAs of its own, and takes only one file or folder in its place.
+        system = ssl.get_default_verify_paths()
+        for store in (*filter(None, (system.cafile, system.capath)), True):
+            if (problem := self._send(notices, store)) != _REASONS[ssl.SSLCertVerificationError]:
+                break
+        return problem
+
+    def _send(self, notices: Sequence[Notice], ca_store: str | bool) -> str:
         kinds = {notice.kind for notice in notices}
         severity = "failure" if "alarm" in kinds else "success" if "end" in kinds else "info"
         try:
             plugin = self._plugin()
+            plugin.verify_certificate = plugin.verify_certificate and ca_store
+            if kinds == {"end"}:
+                self._limit_priority(plugin)
             if not re.search(r"[?&][cr]to=", self._url):
                 plugin.socket_connect_timeout = plugin.socket_read_timeout = SOCKET_TIMEOUT_S
             title, body = title_and_body(notices)
@@ -94,6 +113,13 @@ class MessageAddress:
         except Exception as error:
             return _describe(error) or f"Apprise has failed with {type(error).__name__}"
         return "" if is_sent else _reason.get()
+
+    def _limit_priority(self, plugin: Any) -> None:
+        """An end wakes nobody."""
+        if self.service == "ntfy" and plugin.priority in ("high", "max"):
+            plugin.priority = "default"
+        elif self.service in _RISING_PRIORITIES:
+            plugin.priority = min(plugin.priority, plugin.template_args["priority"]["default"])
 
     def _plugin(self) -> Any:
         # Phones would fetch Apprise's icons from a public host. A redirect turns a POST into a GET, which succeeds

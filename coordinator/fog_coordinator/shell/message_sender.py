@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
 from threading import Semaphore, Thread
+from traceback import walk_stack
 from typing import Final
 
 from msgspec import Struct
 
 from fog_common.cli.extras import require_extra
+from fog_coordinator.shell.message_text import timeout_reason
 from fog_coordinator.state.effects import Notice, Notify
 
 log = logging.getLogger(__name__)
@@ -84,11 +87,13 @@ class _Worker(Thread):
             return "earlier attempts still wait for the server"
         outcome: Future[str] = Future()
         outcome.add_done_callback(lambda _: self._free_attempts.release())
+        thread = Thread(target=lambda: outcome.set_result(self._send(notices)), name=self.name, daemon=True)
         try:
-            Thread(target=lambda: outcome.set_result(self._send(notices)), name=self.name, daemon=True).start()
+            thread.start()
         except RuntimeError:
             outcome.set_result("the coordinator cannot start a thread")
         try:
             return outcome.result(DEADLINE_S)
         except TimeoutError:
-            return "the server does not answer in time"
+            frame = sys._current_frames().get(thread.ident or 0)
+            return timeout_reason(walk_stack(frame)) if frame else outcome.result()

@@ -1,9 +1,10 @@
-"""Words the message for one notice, and the summary of several."""
+"""Words the message for one notice, the summary of several, and why one has timed out."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from types import FrameType
 from typing import Final
 
 from fog_common.wire.text import printable
@@ -32,6 +33,12 @@ def title_and_body(notices: Sequence[Notice]) -> tuple[str, str]:
     ends = sum(notice.kind == "end" for notice in notices)
     counts = {"new": len(notices) - ends, "ended": ends}
     return "Alarms: " + ", ".join(f"{count} {what}" for what, count in counts.items() if count), "\n".join(lines)
+
+
+def timeout_reason(stack: Iterable[tuple[FrameType, int]]) -> str:
+    """Only the stack tells whether the message can have arrived, which decides how soon it is sent again."""
+    is_unsent = any(frame.f_code.co_name in ("create_connection", "connect", "starttls", "login") for frame, _ in stack)
+    return "the server cannot be reached" if is_unsent else "the server does not answer in time"
 
 
 def _plain(text: str, max_chars: int) -> str:

@@ -1,6 +1,7 @@
 """Alarms reach HTTP and SMTP servers, as plain text, and no output shows a token."""
 
 import logging
+import shutil
 import socket
 import ssl
 import subprocess
@@ -122,6 +123,35 @@ def test_ntfy_gets_the_token_and_no_icon_from_a_public_host(http):
     assert body["message"].startswith("13 × the threshold")
 
 
+@pytest.mark.parametrize(
+    ("given", "kinds", "sent"),
+    [("high", ["end"], None), ("5", ["end"] * 2, None), ("low", ["end"], "low"), ("max", ["end", "alarm"], "max")],
+)
+def test_an_end_has_the_normal_priority_at_most(http, given, kinds, sent):
+    assert send(f"ntfy://HOST/pumps?priority={given}", http, *(alarm(kind=kind) for kind in kinds)) == ""
+    assert http.take().headers["X-Priority"] == sent
+
+
+def test_an_end_has_the_normal_priority_where_that_is_a_number(http):
+    assert [send(f"gotify://HOST/{TOKEN}?priority=high", http, alarm(kind=kind)) for kind in ("alarm", "end")] == [
+        ""
+    ] * 2
+    assert [http.take().body["priority"] for _ in range(2)] == [8, 5]
+
+
+def test_ntfys_daily_quota_is_named(http):
+    http.status, http.ntfy_code = 429, 8
+    assert "42908: its daily quota" in send(f"ntfy://HOST/{TOKEN}", http)
+
+
+def test_a_timeout_before_the_message_is_told_from_one_after_it():
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        server = Mock(host=f"127.0.0.1:{mute.getsockname()[1]}")
+        for url in (f"{MAIL}&cto=0.05", "jsons://HOST/hook?cto=0.05"):
+            assert send(url, server) == "the server cannot be reached"
+        assert send("json://HOST/hook?rto=0.05", server) == "the server does not answer in time"
+
+
 @pytest.mark.parametrize(("kind", "severity"), [("alarm", "failure"), ("end", "success"), ("test", "info")])
 def test_a_webhook_can_tell_an_alarm_from_its_end(http, kind, severity):
     assert send(f"json://HOST/{TOKEN}", http, alarm(kind=kind)) == ""
@@ -138,7 +168,9 @@ def test_names_stay_text_in_an_email(smtp, options):
     assert "‹at›ada" in mail.get_body().get_content()
 
 
-def test_names_stay_text_in_teams_whose_certificate_is_checked(tmp_path, monkeypatch):
+@pytest.mark.filterwarnings("ignore:Unverified HTTPS")
+@pytest.mark.parametrize("store", ["SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE"])
+def test_names_stay_text_in_teams_whose_certificate_is_checked(tmp_path, monkeypatch, store):
     command = (
         "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=a -addext subjectAltName=IP:127.0.0.1"
     )
@@ -148,7 +180,10 @@ def test_names_stay_text_in_teams_whose_certificate_is_checked(tmp_path, monkeyp
     with message_server(tls=tls) as server:
         url = f"workflows://HOST/abc/{TOKEN}"
         assert send(url, server) == "the server's certificate is not trusted"
-        monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(tmp_path / "cert"))
+        assert send(f"ntfys://HOST/{TOKEN}?verify=no", server) == "" and server.take()
+        trusted = shutil.copy(tmp_path / "cert", tmp_path / "site.pem")
+        subprocess.run(["openssl", "rehash", tmp_path], check=True, capture_output=True)
+        monkeypatch.setenv(store, str(tmp_path if store == "SSL_CERT_DIR" else trusted))
         assert send(url, server, alarm(machine=MARKUP)) == ""
         card = server.take().body["attachments"][0]["content"]
     assert "entities" not in card["msteams"]
@@ -164,7 +199,13 @@ def test_an_http_status_is_the_reason(http, scheme, status):
 
 @pytest.mark.parametrize(
     ("command", "code", "reason"),
-    [("AUTH", 535, "password"), ("MAIL", 550, "sender"), ("RCPT", 550, "recipient"), ("DATA", 451, "answers 451")],
+    [
+        ("AUTH", 535, "password"),
+        ("AUTH", 454, "answers 454"),
+        ("MAIL", 550, "sender"),
+        ("RCPT", 550, "recipient"),
+        ("DATA", 451, "answers 451"),
+    ],
 )
 def test_a_mail_servers_refusal_is_the_reason(smtp, command, code, reason):
     smtp.smtp_replies[command] = f"{code} {TOKEN}"
@@ -256,9 +297,9 @@ def test_attempts_that_hang_are_given_up_and_bounded(http, monkeypatch):
     monkeypatch.setattr(message_sender, "DEADLINE_S", 0)
     http.answers.clear()
     sender, outcomes = MessageSender([f"json://{http.host}"]), SimpleQueue()
-    for reason in ("does not answer", "does not answer", "earlier attempts"):
+    for reason in ("the server", "the server", "earlier attempts"):
         sender.submit(Notify("1", "json-1", (alarm(),)), outcomes.put)
-        assert reason in outcomes.get(timeout=60).problem
+        assert outcomes.get(timeout=60).problem.startswith(reason)
     http.answers.set()
     assert http.take() and http.take()
 
