@@ -27,6 +27,14 @@ MAX_STATE_CHARS: Final = 255
 """Home Assistant's limit for the state of an entity."""
 _MAX_NAME_CHARS: Final = 64
 _IF_ALIVE: Final = "{{ 'online' if value_json.alive else 'offline' }}"
+_UNLESS_PROVISIONAL: Final = "{% if value_json.get('provisional') %}None"
+_IS_NORMAL: Final = (
+    "not (value_json.get('anomaly', true) or value_json.unsettled or value_json.get('partial')"
+    " or value_json.get('learned') == false)"
+)
+_FLAGS: Final = ", ".join(
+    f"'{name}': value_json.get('{name}', false)" for name in ("silenced", "provisional", "partial")
+)
 
 
 class _Entity(NamedTuple):
@@ -43,8 +51,8 @@ _ANOMALY: Final = _Entity(
     "anomaly",
     "Anomaly",
     (
-        "{% if value_json.get('anomaly') %}ON"
-        "{% elif 'anomaly' in value_json and not value_json.unsettled %}OFF"
+        _UNLESS_PROVISIONAL + "{% elif value_json.get('anomaly') %}ON"
+        "{% elif " + _IS_NORMAL + " %}OFF"
         "{% else %}None{% endif %}"
     ),
     {"device_class": "problem"},
@@ -54,9 +62,9 @@ _CAUSE: Final = _Entity(
     "cause",
     "Cause",
     (
-        "{% if value_json.get('cause') %}{{ value_json.cause" + f"[:{MAX_STATE_CHARS}]" + " }}"
-        "{% elif value_json.get('anomaly', true) or value_json.unsettled %}None"
-        "{% else %}-{% endif %}"
+        _UNLESS_PROVISIONAL + "{% elif value_json.get('cause') %}{{ value_json.cause" + f"[:{MAX_STATE_CHARS}]" + " }}"
+        "{% elif " + _IS_NORMAL + " %}-"
+        "{% else %}None{% endif %}"
     ),
     {},
 )
@@ -170,7 +178,7 @@ def _config(topics: Topics, entity: _Entity, will_topic: str) -> dict[str, Any]:
     }
     if entity in (_ANOMALY, _CLASS):
         config["json_attributes_topic"] = topics.status
-        config["json_attributes_template"] = "{{ {'silenced': value_json.get('silenced', false)} | tojson }}"
+        config["json_attributes_template"] = "{{ {" + _FLAGS + "} | tojson }}"
     if entity is _RUNNING:  # it stays available, to say why the others are not
         config["json_attributes_topic"] = topics.status
         config["json_attributes_template"] = "{{ {'reason': value_json.reason} | tojson }}"

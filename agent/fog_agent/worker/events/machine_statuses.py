@@ -9,7 +9,7 @@ from math import inf
 from fog_agent.sources.base import MachineHealth
 from fog_agent.worker.events.changes import model_outputs, verdict
 from fog_agent.worker.events.messages import Answer, Topics
-from fog_agent.worker.events.status import REPEAT_STATUS_S, Condition, status_payload
+from fog_agent.worker.events.status import REPEAT_STATUS_S, Condition, caveats, status_payload
 from fog_agent.worker.ticks import next_tick
 
 
@@ -69,7 +69,7 @@ class MachineStatuses:
             has_own_state = source.is_alive or (source.state in ("connecting", "silent") and health.state != "live")
             condition = Condition(*health, source.version) if has_own_state else source
             state = answer and (model_outputs(answer) if verdict(answer) is None else verdict(answer))
-            essentials = (condition.without_numbers, state, name in unsettled, catching_up)
+            essentials = (condition.without_numbers, state, answer and caveats(answer), name in unsettled, catching_up)
             if status.awaits_puback or (essentials == status.published and now < status.repeat_at):
                 continue
             status.published, status.repeat_at = essentials, next_tick(now, REPEAT_STATUS_S)

@@ -33,6 +33,7 @@ from fog_agent.worker.events.status import (
     STANDBY,
     STARTING,
     STOPPED,
+    caveats,
     condition_of,
     status_payload,
 )
@@ -162,6 +163,8 @@ class EventPublisher:
         self._outputs: dict[str, Any] = {}
         """A recent answer."""
         self._is_unsettled = False
+        self._caveats: dict[str, dict[str, bool]] = {}
+        """By series, for those that have any."""
         self._discovery: dict[str, bytes] = {}
         """The messages for Home Assistant. An empty one removes an entity that an earlier version had."""
         self._discovered: object = None
@@ -310,7 +313,7 @@ class EventPublisher:
     @property
     def _status_essentials(self) -> object:
         """What is published at once when it changes. A score changes with each answer, so it waits for a repetition."""
-        changes = (self._filter.changes, self._parts)
+        changes = (self._filter.changes, self._parts, self._caveats, len(self._machines.health))
         return self._condition.without_numbers, changes, self._is_unsettled, self._is_catching_up
 
     @property
@@ -393,7 +396,9 @@ class EventPublisher:
     def _follow_answers(self) -> None:
         """Look at what would be too costly to follow with each answer."""
         self._is_unsettled = self._has_unsettled()
-        if current := self._current():
+        current = self._current()
+        self._caveats = {name: found for name, answer in current.items() if (found := caveats(answer))}
+        if current:
             newest = list(current.values())[-1]
             outputs = model_outputs(newest)
             if verdict(newest) is None and outputs != self._outputs:

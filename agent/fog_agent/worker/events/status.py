@@ -17,6 +17,7 @@ REPEAT_STATUS_S: Final = 10.0
 """An unchanged status is repeated this often. That shows that the node still works, and it replaces the last will of an
 earlier connection, which the broker may publish long after this one has begun.
 """
+_CAVEATS: Final = {"provisional": True, "partial": True, "learned": False}
 
 
 class Condition(NamedTuple):
@@ -71,6 +72,7 @@ def status_payload(
     `current` has the answer of each series. It is left out unless all is alive, so that an old "normal" never shows.
     """
     absent = {name: health for name, health in (machines or {}).items() if health.state != "live"}
+    has_unseen = bool(machines and (absent or condition.reason or len(current or ()) < len(machines)))
     envelope = {
         "alive": condition.is_alive,
         "state": condition.state,
@@ -78,7 +80,7 @@ def status_payload(
         "time": None if now is None else iso_time(now),
         **topics.names,
         "version": condition.version,
-        "unsettled": unsettled or (condition.is_alive and bool(absent or (machines and condition.reason))),
+        "unsettled": unsettled or (condition.is_alive and has_unseen),
         "catching_up": catching_up,
         "queued": queued,
         "dropped": dropped,
@@ -90,15 +92,23 @@ def status_payload(
     is_one_of_them = bool(topics.series) or [topics.machine] == list(current)
     if "series" in fields and not is_one_of_them and len(current) + len(absent) <= MAX_LISTED_SERIES:
         fields["all_series"] = {
-            name: {"alive": True, "time": iso_time(answer.time), **model_outputs(answer)}
+            name: {"alive": True, "time": iso_time(answer.time), **model_outputs(answer), **caveats(answer)}
             for name, answer in current.items()
         } | {name: {"alive": False, "state": health.state} for name, health in absent.items()}
     return bounded_json(envelope, fields)
 
 
+def caveats(answer: Answer) -> dict[str, bool]:
+    """Return the fields for which an answer is not to be taken as normal."""
+    return {name: value for name, value in _CAVEATS.items() if answer.fields.get(name) is value}
+
+
 def _answer_fields(current: Mapping[str, Answer]) -> dict[str, Any]:
-    """Return the fields of the newest answer. Among several series, one with an anomaly goes first."""
-    answers = list(current.values())
-    anomalies = [answer for answer in answers if verdict(answer) is True]
-    shown = (anomalies or answers)[-1]
+    """Return the fields of the worst answer, and among equals those of the newest."""
+    shown = max(reversed(current.values()), key=_gravity)
     return {"answer_time": iso_time(shown.time), **shown.fields}
+
+
+def _gravity(answer: Answer) -> tuple[bool, bool, bool]:
+    is_anomaly, doubts = verdict(answer) is True, caveats(answer)
+    return is_anomaly and "provisional" not in doubts, is_anomaly, bool(doubts)

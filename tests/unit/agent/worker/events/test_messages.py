@@ -85,9 +85,8 @@ def entity_states(signature: Signature, fields: dict, condition: Condition = ALI
             if key.endswith("_template")
         }
         if "json_attributes_template" in texts:
-            attributes = (
-                {"reason": condition.reason} if config["name"] == "Running" else {"silenced": "silenced" in fields}
-            )
+            flags = {name: name in fields for name in ("silenced", "provisional", "partial")}
+            attributes = {"reason": condition.reason} if config["name"] == "Running" else flags
             assert json.loads(texts["json_attributes_template"]) == attributes
         is_available = texts.get("availability_template", "online") == "online"
         states[config["name"]] = texts["value_template"] if is_available else "unavailable"
