@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import isfinite
+from typing import Final
 
 import numpy as np
 from msgspec import Struct
@@ -16,6 +17,9 @@ from numpy.typing import NDArray
 from fog_common.wire.data.evidence import MAX_POINTS, MAX_QUANTITIES, Evidence, QuantityCurve
 
 Point = NDArray[np.float32]
+MAX_POINTS_PER_STEP: Final = 3
+JUMP_SHARE: Final = 0.25
+"""A reading jumps if it leaves the range of the last two points by more than this share of that range."""
 
 
 class Trace(Struct, array_like=True):
@@ -28,12 +32,26 @@ class Trace(Struct, array_like=True):
         if len(self.times) != len(self.points) or any(len(each) != 8 + 8 * len(self.names) for each in self.points):
             raise ValueError("the points do not fit the quantities")
 
-    def add(self, at: float, point: Point) -> None:
-        if self.times and at < self.times[-1] + self.step_s:
+    def add(self, at: float, point: Point, *, keeps_jumps: bool = False) -> None:
+        """With `keeps_jumps`, a sudden change begins a point of its own, so that it is not drawn up to a step early."""
+        if self.times and at < self.times[-1] + self.step_s and not (keeps_jumps and self._is_jump(at, point)):
             self.points[-1] = np.fmax(np.frombuffer(self.points[-1], np.float32), point).tobytes()
         else:
             self.times.append(at)
             self.points.append(point.tobytes())
+
+    def _is_jump(self, at: float, point: Point) -> bool:
+        """Whether the score crosses the threshold or a reading jumps, and this step has room for another point."""
+        if len(self.times) >= MAX_POINTS_PER_STEP and at < self.times[-MAX_POINTS_PER_STEP] + self.step_s:
+            return False
+        latest = np.frombuffer(b"".join(self.points[-2:]), np.float32).reshape(-1, len(point))
+        if (latest[-1, 0] > latest[-1, 1]) != (point[0] > point[1]):
+            return True
+        if len(latest) < 2:  # the usual range is not known yet
+            return False
+        edges = np.fmax(*latest)[2:].reshape(2, -1)
+        with np.errstate(all="ignore"):
+            return bool((point[2:].reshape(2, -1) > edges + JUMP_SHARE * (edges[0] + edges[1])).any())
 
     def thin(self) -> None:
         """Lengthen the step until the whole trace fits its bound."""
@@ -58,13 +76,15 @@ def curves(traces: Sequence[Trace], first_names: Sequence[str], fleet_time: Call
     times = np.array([fleet_time(at) for trace in traces for at in trace.times])
     order = np.argsort(times, kind="stable")
     times, points = times[order], np.concatenate([_columns(trace, names) for trace in traces])[order]
+    steps_s = np.array([trace.step_s for trace in traces for _ in trace.times])[order]
     step_s = max((times[-1] - times[0]) / (MAX_POINTS - 1), 1e-3)
     _, starts = np.unique((times - times[0]) // step_s, return_index=True)
     times, points = times[starts], np.fmax.reduceat(points, starts)
     if len(times) > 1:
-        usual_s = max(step_s, float(np.median(np.diff(times))), *(trace.step_s for trace in traces))
+        usual_s = np.maximum.reduceat(steps_s, starts)[:-1].clip(min=max(step_s, np.median(np.diff(times))))
         gaps = np.flatnonzero(np.diff(times) > 3 * usual_s)
-        times, points = np.insert(times, gaps + 1, times[gaps] + usual_s), np.insert(points, gaps + 1, np.nan, axis=0)
+        times = np.insert(times, gaps + 1, times[gaps] + usual_s[gaps])
+        points = np.insert(points, gaps + 1, np.nan, axis=0)
 
     def values(column: Point) -> tuple[float | None, ...]:
         return tuple(float(f"{value:.7g}") if isfinite(value) else None for value in column.tolist())

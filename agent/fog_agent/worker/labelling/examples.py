@@ -66,10 +66,14 @@ def shown_event(source: str, event: Answer) -> RecentEvent:
     return RecentEvent(source, _unix_time(event.time), event.version, shown)
 
 
-def small_jpeg(height: int, width: int, rgb: bytes) -> bytes:
+def small_jpeg(height: int, width: int, rgb: bytes, aspect: float | None = None) -> bytes:
+    """`aspect` is the true width over height of a picture that was squeezed into the model's input."""
     from PIL import Image
 
     image = Image.frombytes("RGB", (width, height), rgb)
+    if aspect:
+        side = max(width, height)
+        image = image.resize((max(1, round(side * min(1, aspect))), max(1, round(side / max(1, aspect)))))
     image.thumbnail((MAX_PHOTO_SIDE, MAX_PHOTO_SIDE))
     file = BytesIO()
     if max(height, width) <= SMALL_PHOTO_SIDE:
