@@ -55,6 +55,7 @@ class Condition(NamedTuple):
     grace_s: float = inf
     """After this long, the coordinator itself raises the alarm that the machine is not watched."""
     score: float | None = None
+    answered_at: float | None = None
 
 
 class ReceivedReport(NamedTuple):
@@ -256,7 +257,9 @@ class MachineStates:
             return Condition("unknown", f"{node.node} has not reported on it", RESTART_GRACE_S)
         if (machine := report.machines.get(watch.id)) is None:
             return Condition("unwatched", f"{node.node} gets nothing from it", _connecting_grace_s(watch, job))
-        return Condition(machine.state, _REASONS.get(machine.state, ""), score=machine.score)
+        return Condition(
+            machine.state, _REASONS.get(machine.state, ""), score=machine.score, answered_at=machine.answered_at
+        )
 
 
 def _condition_of_source(watch: Watch, job: Job, node: Node, worker: WorkerState) -> Condition:

@@ -71,10 +71,11 @@ def described(core: Core, record: AlarmRecord) -> Alarm:
     return replace(alarm, effect_text=text or alarm.effect_text)
 
 
-def acknowledge(core: Core, now: float, user: str, numbers: Sequence[int]) -> AlarmList:
+def acknowledge(core: Core, now: float, user: str, numbers: Sequence[int], note: str | None = None) -> AlarmList:
     records = [require_alarm(core, number) for number in dict.fromkeys(numbers)]
     for record in records:
         record.acknowledged_by = record.acknowledged_by or user
+        record.note = record.note if note is None else printable(note).strip()
         core.alarms.records.save(record)
     return _listed(core, now, records)
 
@@ -83,8 +84,8 @@ def close(core: Core, now: float, user: str, request_id: str, request: CloseAlar
     if request.fault and request.verdict != "fault":
         raise ConfigError(f"fault: the verdict {request.verdict} names no fault; write it in the note")
     for record in _give_verdicts(core, now, user, request_id, request, request.verdict, request.force):
-        record.verdict, record.fault = request.verdict, printable(request.fault)
-        record.note = printable(request.note) or record.note
+        record.verdict, record.fault = request.verdict, printable(request.fault).strip()
+        record.note = printable(request.note).strip() or record.note
         record.closed_by, record.closed_at = user, record.closed_at or core.alarms.unix_time(now)
     core.alarms.ask_nodes(now)
     return acknowledge(core, now, user, request.alarms)
@@ -226,6 +227,8 @@ def machine_list(core: Core, now: float, conditions: Mapping[Watch, Condition]) 
                 silenced_until=alarms.table.silenced_until(machine, watch.site, time),
                 learning=learning,
                 standby=alarms.states.standby_nodes(watch),
+                answered_at=condition.answered_at and min(condition.answered_at, time),
+                tuned=not sensitivity.is_default,
             )
         )
     machines.sort(key=lambda each: (get_args(MachineState).index(each.state), each.machine, each.model))

@@ -123,6 +123,10 @@ class Machine(Struct, frozen=True, kw_only=True):
     """Such as `learning, day 2 of 7`, whatever its state. It is empty outside a learning period."""
     standby: tuple[str, ...] = ()
     """The other nodes that could take it over now."""
+    answered_at: float | None = None
+    """For an unwatched machine, when the model last had an input from it, if its node knows that."""
+    tuned: bool = False
+    """Whether a person has set its threshold or its hold time."""
 
 
 class MachineList(Struct, frozen=True, kw_only=True):

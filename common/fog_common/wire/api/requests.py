@@ -636,6 +636,8 @@ class AcknowledgeAlarms(ApiRequest[AlarmList], frozen=True):
 
     command, reply_type, required_role = "alarms.ack", AlarmList, "submit"
     alarms: AlarmNumbers
+    note: Note | None = None
+    """It replaces the alarms' note."""
 
 
 class CloseAlarms(ApiRequest[AlarmList], frozen=True):

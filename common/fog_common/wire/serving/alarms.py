@@ -87,6 +87,8 @@ class MachineReport(Struct, frozen=True, array_like=True):
     machine: MachineId
     state: ReportedState
     score: Score | None = None
+    answered_at: Time | None = None
+    """For an unwatched machine, when the model last had an input from it."""
 
 
 class WatchReport(Struct, frozen=True, array_like=True):
