@@ -164,9 +164,12 @@ class Alarms:
             machines = client.ask(ListMachines(machines[0].machine)).machines
         return machines
 
-    def forget(self, machine: str) -> None:
-        """Stop missing a machine that is gone for good. It returns by itself if it is watched again."""
-        self._client.ask(ForgetMachine(machine))
+    def forget(self, machine: str) -> tuple[str, ...]:
+        """Drop a machine that is gone for good, until it sends again, and return the names of those dropped.
+
+        A pattern such as `stray-*` stands for all machines that fit it and are not being watched.
+        """
+        return self._client.ask(ForgetMachine(machine)).forgotten
 
     def test(self) -> tuple[Delivery, ...]:
         """Have the coordinator send a message to each of its addresses, and return how that went."""

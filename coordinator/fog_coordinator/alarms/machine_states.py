@@ -6,8 +6,6 @@ from collections import Counter
 from math import inf
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from fog_common.wire.api.alarms import MachineState
 from fog_common.wire.api.states import CANCELLED, FAILED, FINISHED, PAUSED, RUNNING
 from fog_common.wire.control.messages import WorkerState
@@ -88,7 +86,7 @@ class MachineStates:
             machines = {each.machine: each for each in worker.machines if each.machine.source in sources}
             self.reports[job.id, node.node] = ReceivedReport(now, worker, machines, report.has_more)
             known = dict(self._table.watches.get((job.id, node.node), {}))
-            counts = Counter(machine.source for machine in known)
+            counts = Counter(watch.id.source for watch in known.values() if not self._table.is_forgotten(watch))
             for machine in machines:
                 if machine not in known and counts[machine.source] < 2 * MAX_MACHINES:
                     counts[machine.source] += 1
@@ -119,10 +117,11 @@ class MachineStates:
                 self._table.remove_watch(watch)
             elif (condition.state == "unknown" or condition.grace_s < inf) and (watch.model, watch.machine) in watched:
                 continue  # another node or job has it now
-            elif not watch.is_forgotten:
-                kept[watch] = condition
             elif condition.state in WATCHED_STATES:
-                self._table.put_watch(replace(watch, is_forgotten=False))
+                self._table.remember(watch)
+                kept[watch] = condition
+            elif not self._table.is_forgotten(watch):
+                kept[watch] = condition
         self.reports = {key: report for key, report in self.reports.items() if self._is_needed(*key)}
         return self._once_each(kept)
 
@@ -158,10 +157,9 @@ class MachineStates:
         placement = job.serving.machines
         if not placement.machines:
             return
-        present, forgotten = set[MachineKey](), set[MachineKey]()
+        present = set[MachineKey]()
         for watch in [watch for watch in self._table.all_watches() if watch.job == job.id]:
             if machine := self.shared_machine(job.id, watch.site, watch.id):
-                forgotten.update([machine.key] * watch.is_forgotten)
                 present.update([machine.key] * (watch.node == machine.node))
                 if watch.node != machine.node and machine.roles.get(watch.node) != "watch":
                     self._table.remove_watch(watch)
@@ -173,7 +171,7 @@ class MachineStates:
                 self._table.remove_watch(watch)
         for key, machine in placement.by_key.items():
             if key not in present and (node := self._nodes.get(machine.node)) and key.source in sources_on(job, node):
-                self._add_watch(job, node, MachineId(key.source, key.name), key in forgotten)
+                self._add_watch(job, node, MachineId(key.source, key.name))
 
     def _is_shared(self, job: Job, node: Node, source: str) -> bool:
         """Whether other rows stand for the source: those of the placed machines, or of a member that reads the same."""
@@ -215,10 +213,10 @@ class MachineStates:
         wanted = matching_nodes(selection, others) if selection.count is None else ()
         return [*filter(None, map(self._nodes.get, job.roster)), *wanted]
 
-    def _add_watch(self, job: Job, node: Node, machine: MachineId, is_forgotten: bool = False) -> None:
+    def _add_watch(self, job: Job, node: Node, machine: MachineId) -> None:
         if job.serving is not None:
             kind, site = sources_on(job, node)[machine.source], node.profile.site
-            self._table.put_watch(Watch(job.id, job.serving.model, node.node, site, machine, kind, is_forgotten))
+            self._table.put_watch(Watch(job.id, job.serving.model, node.node, site, machine, kind))
 
     def _condition(self, now: float, watch: Watch) -> Condition | None:
         """Return None if somebody has stopped the model."""

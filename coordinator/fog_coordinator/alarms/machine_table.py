@@ -17,6 +17,8 @@ from fog_coordinator.state.effects import EffectQueue, JournalRow
 TABLE: Final = "machines"
 KEEP_SILENCE_S: Final = 7 * 86_400.0
 """An alarm that is reported late may have happened during a silence that has ended."""
+MAX_FORGOTTEN: Final = 1024
+"""Of the forgotten machines that no job has any more, so many are remembered."""
 
 
 class Watch(Struct, frozen=True, tag="watch"):
@@ -29,11 +31,25 @@ class Watch(Struct, frozen=True, tag="watch"):
     id: MachineId
     kind: SourceKind
     is_forgotten: bool = False
-    """Nobody misses it until it is watched again."""
+    """Set only in the rows of earlier releases, which become a `Forgotten`."""
 
     @property
     def machine(self) -> str:
         return self.id.full_name(self.node, self.site)
+
+    @property
+    def whole_source(self) -> Watch:
+        """What its node reports in its place if the source has no machines."""
+        return msgspec.structs.replace(self, id=MachineId(self.id.source, self.id.name if self.id.series else ""))
+
+
+class Forgotten(Struct, frozen=True, tag="forgotten"):
+    """A machine that nobody misses until it sends again, in this job or a later one of the model."""
+
+    model: str
+    machine: str
+    id: MachineId
+    at: float
 
 
 class Sensitivity(Struct, frozen=True, tag="sensitivity"):
@@ -52,7 +68,7 @@ class StoredSilence(Struct, frozen=True, tag="silence"):
     silence: Silence
 
 
-decode_machine_row = msgspec.msgpack.Decoder(Watch | Sensitivity | StoredSilence).decode
+decode_machine_row = msgspec.msgpack.Decoder(Watch | Forgotten | Sensitivity | StoredSilence).decode
 
 
 class MachineTable:
@@ -64,13 +80,19 @@ class MachineTable:
         self.tuned: dict[str, dict[MachineId, str]] = {}
         """By node, the names of the machines that have a sensitivity."""
         self._silences: dict[tuple[str, str], Silence] = {}
+        self._forgotten: dict[tuple[str, str, MachineId], Forgotten] = {}
         for row in map(decode_machine_row, rows):
             if isinstance(row, Watch):
                 self.watches.setdefault((row.job, row.node), {})[row.id] = row
+            elif isinstance(row, Forgotten):
+                self._forgotten[row.model, row.machine, row.id] = row
             elif isinstance(row, Sensitivity):
                 self._index(row)
             else:
                 self._silences[row.silence.machine, row.silence.site] = row.silence
+        for watch in [watch for watch in self.all_watches() if watch.is_forgotten]:
+            self.put_watch(msgspec.structs.replace(watch, is_forgotten=False))
+            self.forget(watch, 0.0)
 
     def all_watches(self) -> list[Watch]:
         return [watch for watches in self.watches.values() for watch in watches.values()]
@@ -87,6 +109,24 @@ class MachineTable:
         if not self.watches[watch.job, watch.node]:
             del self.watches[watch.job, watch.node]
         self._write(("watch", watch.job, watch.node, watch.id), None)
+
+    def is_forgotten(self, watch: Watch) -> bool:
+        return _machine_key(watch) in self._forgotten
+
+    def forgotten_on(self, model: str, node: str, site: str) -> list[Forgotten]:
+        """Return those that this node could have, which include all that are named in its site."""
+        of_model = (each for each in self._forgotten.values() if each.model == model)
+        return [each for each in of_model if each.id.full_name(node, site) == each.machine]
+
+    def forget(self, watch: Watch, time: float) -> None:
+        key = _machine_key(watch)
+        self._forgotten[key] = Forgotten(*key, time)
+        self._write(("forgotten", *key), self._forgotten[key])
+
+    def remember(self, watch: Watch) -> None:
+        """Miss a machine again, and with it its source."""
+        for each in (watch, watch.whole_source) if self._forgotten else ():
+            self._remove_forgotten(_machine_key(each))
 
     def sensitivity(self, machine: str) -> Sensitivity:
         return self._sensitivities.get(machine) or Sensitivity(machine)
@@ -116,6 +156,13 @@ class MachineTable:
             if silence.until < time - KEEP_SILENCE_S:
                 del self._silences[key]
                 self._write(("silence", *key), None)
+        unused = self._forgotten.keys() - map(_machine_key, self.all_watches())
+        for key in sorted(unused, key=lambda key: self._forgotten[key].at)[:-MAX_FORGOTTEN]:
+            self._remove_forgotten(key)
+
+    def _remove_forgotten(self, key: tuple[str, str, MachineId]) -> None:
+        if self._forgotten.pop(key, None) is not None:
+            self._write(("forgotten", *key), None)
 
     def _index(self, sensitivity: Sensitivity) -> None:
         self._sensitivities[sensitivity.machine] = sensitivity
@@ -125,3 +172,7 @@ class MachineTable:
     def _write(self, key: tuple[object, ...], row: Struct | None) -> None:
         digest = blake3(msgspec.msgpack.encode(key)).hexdigest()[:32]
         self._effects.write(JournalRow(TABLE, (digest,), None if row is None else msgspec.msgpack.encode(row)))
+
+
+def _machine_key(watch: Watch) -> tuple[str, str, MachineId]:
+    return watch.model, watch.machine, watch.id

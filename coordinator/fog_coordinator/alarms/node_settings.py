@@ -13,7 +13,7 @@ from fog_common.wire.serving.alarms import (
     WatchSettings,
     settings_digest,
 )
-from fog_coordinator.alarms.machine_table import MachineTable, Watch
+from fog_coordinator.alarms.machine_table import Forgotten, MachineTable, Watch
 from fog_coordinator.alarms.records import AlarmRecords
 from fog_coordinator.alarms.verdicts import Verdicts
 from fog_coordinator.alarms.watch_table import WatchTable
@@ -39,6 +39,14 @@ class NodeSettings:
 
     def are_applied(self, time: float, node: str, worker: WatchReport) -> bool:
         return settings_digest(self._content(time, worker.job, node)) == worker.settings_digest
+
+    def remember_returned(self, time: float, node: str, worker: WatchReport) -> None:
+        """A node that knows a machine to be forgotten reports it only if it has sent again since."""
+        known = self._table.watches.get((worker.job, node), {})
+        reported = filter(None, (known.get(each.machine) for each in worker.machines))
+        returned = [watch for watch in reported if self._table.is_forgotten(watch)]
+        for watch in returned if returned and self.are_applied(time, node, worker) else ():
+            self._table.remember(watch)
 
     def signed(self, time: float, node: str, worker: WatchReport) -> SignedSettings:
         settings = SignedSettings(worker.job, worker.challenge, self._content(time, worker.job, node))
@@ -76,6 +84,12 @@ class NodeSettings:
             if (machine := by_key.get(MachineKey(watch.site, watch.id.source, watch.id.name))) and node in machine.roles
         }
 
+    def _forgotten(self, job: Job, name: str) -> list[Forgotten]:
+        if job.serving is None or (node := self._fleet_state.node_table.get(name)) is None:
+            return []
+        forgotten = self._table.forgotten_on(job.serving.model, name, node.profile.site)
+        return [each for each in forgotten if each.id.source in (node.profile.sources or ())]
+
     def _content(self, time: float, job: str, node: str) -> bytes:
         machines = {}
         for machine_id, name in self._table.tuned.get(node, {}).items():
@@ -107,6 +121,8 @@ class NodeSettings:
                 learning.period if learning else None,
                 bool(witnesses) and node not in witnesses,
             )
+        for gone in self._forgotten(entry.job, node) if entry is not None else ():
+            machines[gone.id] = replace(machines.get(gone.id) or MachineSettings(gone.id), forgotten_at=gone.at)
         changed = tuple(machines[each] for each in sorted(machines) if machines[each] != MachineSettings(each))
         thresholds = self.learned_thresholds(entry.job) if entry is not None else {}
         verdicts = self._verdicts.to_send(entry.job.serving.model, node) if entry and entry.job.serving else ()

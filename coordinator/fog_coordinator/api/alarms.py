@@ -5,12 +5,22 @@ from __future__ import annotations
 import difflib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import get_args
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from fog_common.errors import ConfigError, Refused
-from fog_common.wire.api.alarms import Alarm, AlarmList, Machine, MachineList, MachineState, Silence, Verdict
+from fog_common.wire.api.alarms import (
+    Alarm,
+    AlarmList,
+    ForgottenMachines,
+    Machine,
+    MachineList,
+    MachineState,
+    Silence,
+    Verdict,
+)
 from fog_common.wire.api.requests import (
     CloseAlarms,
     ForgetMachine,
@@ -167,15 +177,25 @@ def tune(core: Core, now: float, user: str, request: TuneMachine) -> MachineList
     return list_machines(core, now, name)
 
 
-def forget(core: Core, now: float, user: str, request: ForgetMachine) -> MachineList:
-    conditions = current_conditions(core, now)
-    watches = [watch for watch, _ in _owned_watches(core, now, user, request)]
-    missed = [watch for watch in watches if watch not in conditions or conditions[watch].state not in WATCHED_STATES]
+def forget(core: Core, now: float, user: str, request: ForgetMachine) -> ForgottenMachines:
+    table, conditions = core.alarms.table, core.alarms.sweep(now)
+    watched = {(each.model, each.machine, each.id) for each in conditions if conditions[each].state in WATCHED_STATES}
+    watches = table.all_watches()
+    names = _names_for(request.machine, {watch.machine for watch in watches})
+    missed = [each for each in watches if each.machine in names and (each.model, each.machine, each.id) not in watched]
     if not missed:
-        raise Refused(f"{watches[0].machine} is still watched; silence it, or remove its source first")
+        are, them, their = ("is", "it", "its") if len(names) == 1 else ("are", "them", "their")
+        raise Refused(f"{format_list(names)} {are} still watched; silence {them}, or remove {their} source first")
+    _check_owner(core, user, request, missed)
+    time = core.alarms.unix_time(now)
     for watch in missed:
-        core.alarms.table.put_watch(replace(watch, is_forgotten=True))
-    return list_machines(core, now)
+        table.forget(watch, time)
+    remaining = {each.whole_source for each in watches if not table.is_forgotten(each)}
+    for source in {watch.whole_source for watch in missed} - remaining:  # or it would be missed in their place
+        table.forget(source, time)
+    core.alarms.ask_nodes(now)
+    forgotten = tuple(sorted({watch.machine for watch in missed}))
+    return ForgottenMachines(**asdict(list_machines(core, now)), forgotten=forgotten)
 
 
 def list_machines(core: Core, now: float, name: str = "") -> MachineList:
@@ -266,22 +286,38 @@ def _tuning_problem(core: Core, watch: Watch, job: Job, request: TuneMachine) ->
     return None
 
 
-def _owned_watches(
-    core: Core, now: float, user: str, request: TuneMachine | ForgetMachine | RelearnMachine
-) -> list[tuple[Watch, Job]]:
+def _owned_watches(core: Core, now: float, user: str, request: TuneMachine | RelearnMachine) -> list[tuple[Watch, Job]]:
     core.alarms.sweep(now)
     watches = core.alarms.table.all_watches()
     name = _full_name(request.machine, {watch.machine for watch in watches})
-    owned = [(watch, core.job_table[watch.job].job) for watch in watches if watch.machine == name]
-    for _, job in owned:
-        if reason := core.operators.refusal(user, request.command, request.required_role, job.user):
+    owned = [watch for watch in watches if watch.machine == name]
+    _check_owner(core, user, request, owned)
+    return [(watch, core.job_table[watch.job].job) for watch in owned]
+
+
+def _check_owner(
+    core: Core, user: str, request: TuneMachine | ForgetMachine | RelearnMachine, watches: Iterable[Watch]
+) -> None:
+    for watch in watches:
+        owner = core.job_table[watch.job].job.user
+        if reason := core.operators.refusal(user, request.command, request.required_role, owner):
             raise Refused(reason)
-    return owned
 
 
 def _listed(core: Core, now: float, records: Sequence[AlarmRecord]) -> AlarmList:
     alarms = tuple(described(core, record) for record in records)
     return AlarmList(now=core.alarms.unix_time(now), alarms=alarms, total=len(alarms))
+
+
+def _names_for(text: str, known: Collection[str]) -> list[str]:
+    """Return the machines whose names end as a pattern says, or else the one that is meant. Raises ConfigError."""
+    if {*"*?["}.isdisjoint(text) or any(f"/{text}/" in f"/{name}/" for name in known):
+        return [_full_name(text, known)]
+    parts = text.split("/")
+    ends = {name: name.split("/")[-len(parts) :] for name in sorted(known)}
+    if names := [name for name, end in ends.items() if len(end) == len(parts) and all(map(fnmatchcase, end, parts))]:
+        return names
+    raise ConfigError(f"no machine fits {printable(text)}; `fogctl alarms machines` lists them")
 
 
 def _full_name(name: str, known: Collection[str]) -> str:

@@ -20,6 +20,7 @@ from fog_common.wire.api.requests import (
     SilenceAlarms,
 )
 from fog_common.wire.data.evidence import Evidence
+from fog_common.wire.text import format_list
 from fogctl.selection import parse_duration_s, parse_learning_s
 from fogctl.session import Session, command
 from fogctl.show.alarm_records import alarm_details, alarm_lines, effect_lines, machine_lines, silence_lines
@@ -196,11 +197,18 @@ def set_sensitivity(
 
 
 @command(app, "forget")
-def forget(session: Session, machine: MachineName) -> None:
-    """Stop missing a machine that is gone for good. Its past alarms stay."""
+def forget(
+    session: Session,
+    machine: Annotated[
+        str,
+        typer.Argument(metavar="MACHINE", help="A name, or a pattern such as 'stray-*' for all that are not watched."),
+    ],
+) -> None:
+    """Drop a machine that is gone for good, with its status and its entities in Home Assistant. Its past alarms stay."""
     with session.client() as client:
-        Alarms(client).forget(machine)
-    session.out.result({"machine": machine}, [f"{machine} is forgotten until it is watched again."])
+        names = Alarms(client).forget(machine)
+    until = "is forgotten until it sends" if len(names) == 1 else "are forgotten until they send"
+    session.out.result({"machine": machine, "forgotten": names}, [f"{format_list(names)} {until} again."])
 
 
 @command(app, "erase")

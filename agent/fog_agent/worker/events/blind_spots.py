@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -10,7 +10,7 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 
 from fog_agent.shared.state_files import encode_state, read_state
-from fog_agent.sources.base import MAX_UNUSABLE_PHOTOS, Example, MachineHealth, SensorHealth
+from fog_agent.sources.base import MAX_UNUSABLE_PHOTOS, Example, ListeningSource, MachineHealth, SensorHealth, Source
 from fog_agent.sources.blank_pictures import MIN_BLIND_S
 from fog_common.system.durable_files import write_durably
 from fog_common.wire.serving.sources import MAX_MACHINES, MAX_PROBLEM_CHARS, SourceHealth
@@ -54,30 +54,63 @@ class KnownMachines:
     """Remembers the machines of a source in `file`, so that one which stays silent after a restart is missed.
 
     The problem goes to the coordinator, so it lists machines only if they `are_named` by the node's owner.
+
+    A machine that a person has forgotten is left out until it sends again. The empty name stands for the whole source.
     """
 
     def __init__(self, file: Path | None = None, are_named: bool = False) -> None:
         self._file = file
         self._are_named = are_named
         self._names = (read_state(file, list[str]) if file else None) or []
+        self.forgotten_at: Mapping[str, float] = {}
+        """When a person last forgot each machine. Another thread may replace it."""
+        self._dropped: Mapping[str, float] = {}
+        """Those of them that the source has been told to drop."""
+        self._returns_file = file and file.with_suffix(".returned.json")
+        self._returned = (read_state(self._returns_file, dict[str, float]) if self._returns_file else None) or {}
+        """Those of them that have sent again."""
+
+    def forgotten(self, health: SourceHealth) -> set[str]:
+        """Return the names that are left out. The source itself is one only while it has no other machines."""
+        machines = _machines_of(health)
+        names = {name for name, at in self.forgotten_at.items() if self._returned.get(name) != at}
+        names -= {name for name, each in machines.items() if each.state == "live"}
+        return names - {""} if health.state == "live" or machines.keys() - names else names
+
+    def drop_forgotten(self, source: Source) -> None:
+        """Make the source drop the machines that are newly forgotten, and note those that it has again."""
+        if not (forgotten_at := self.forgotten_at):
+            return
+        new = {name for name in self.forgotten(source.health()) if self._dropped.get(name) != forgotten_at.get(name)}
+        self._dropped = forgotten_at
+        if (new := new - {""}) and isinstance(source, ListeningSource):
+            source.forget(new)
+        if not new.isdisjoint(self._names):
+            self._names = [name for name in self._names if name not in new]
+            _save(self._file, self._names)
+        health = source.health()
+        present = {*_machines_of(health), *[""] * (health.state == "live")}
+        returned = {name: at for name, at in forgotten_at.items() if name in present or self._returned.get(name) == at}
+        if returned != self._returned:
+            self._returned = returned
+            _save(self._returns_file, returned)
 
     def remember(self, health: SourceHealth) -> None:
         if not isinstance(health, SensorHealth) or not health.machines.keys() - self._names:
             return
         self._names = list(health.machines)
-        if self._file is not None:
-            with suppress(OSError):  # a full disk must not stop the answers
-                write_durably(self._file, encode_state(self._names))
+        _save(self._file, self._names)
 
     def added_to(
         self, health: SourceHealth, expected: Collection[str] = (), without: Collection[str] = ()
     ) -> SourceHealth:
         """`expected` are missed although the source may never have had them. Other nodes watch those in `without`."""
-        machines = dict(health.machines) if isinstance(health, SensorHealth) else {}
+        forgotten = self.forgotten(health)
+        machines = {name: each for name, each in _machines_of(health).items() if name not in forgotten}
         for name in (*expected, *self._names):
-            if len(machines) < MAX_MACHINES:
+            if len(machines) < MAX_MACHINES and name not in forgotten:
                 machines.setdefault(name, _NOT_BACK)
-        if not (machines or without):
+        if not (machines or without or isinstance(health, SensorHealth)):
             return health
         machines = {name: each for name, each in machines.items() if name not in without}
         problem = health.problem
@@ -85,10 +118,17 @@ class KnownMachines:
         if absent and health.state == "live":
             absent.sort(key=lambda name: machines[name].state != "silent")
             which = format_list(absent, 4) if self._are_named else "the status on the site's broker says which"
-            problem = (
-                f"no answer for {len(absent)} of its {len(machines)} machines ({which}): {machines[absent[0]].problem}"
-            )
-        elif health.state == "live" and "too_many_series" in health.faults:
-            problem = f"only {MAX_MACHINES} of its machines are watched; divide them among several sources"
+            missed = f"no answer for {len(absent)} of its {len(machines)} machines ({which})"
+            problem = "; ".join(filter(None, (problem, f"{missed}: {machines[absent[0]].problem}")))
         changes: dict[str, Any] = {"machines": machines, "problem": printable(problem, MAX_PROBLEM_CHARS)}
         return SensorHealth(**asdict(health) | changes)
+
+
+def _machines_of(health: SourceHealth) -> Mapping[str, MachineHealth]:
+    return health.machines if isinstance(health, SensorHealth) else {}
+
+
+def _save(file: Path | None, content: object) -> None:
+    if file is not None:
+        with suppress(OSError):  # a full disk must not stop the answers
+            write_durably(file, encode_state(content))

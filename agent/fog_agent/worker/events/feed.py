@@ -194,12 +194,18 @@ class Feed:
             self._wanted_roles = roles
             self.wake()
 
+    def set_forgotten(self, forgotten_at: Mapping[str, float]) -> None:
+        """Drop these series until they send again. Each has the time of the order, which tells it from earlier ones."""
+        if forgotten_at != self._machines.forgotten_at:
+            self._machines.forgotten_at = forgotten_at
+            self.wake()
+
     def join(self, timeout_s: float) -> None:
         self._thread.join(timeout_s)
 
     def state(self) -> SourceState | None:
-        """Return None if other nodes watch all of the source's machines."""
-        if self._wanted_roles.mutes_all(health := self._health()):
+        """Return None if other nodes watch all of the source's machines, or if it is forgotten."""
+        if self._wanted_roles.mutes_all(health := self._health()) or "" in self._machines.forgotten(health):
             return None
         if self._reports_alarms:
             health = self._alarm_run.added_to(health)
@@ -221,7 +227,8 @@ class Feed:
     def condition(self) -> tuple[SourceHealth, Signature | None]:
         """Return the health of the machines that this node watches, and the model."""
         health = self._health()
-        return SensorHealth(machines={}) if self.roles.mutes_all(health) else health, self._served_version()[1]
+        has_none = self.roles.mutes_all(health) or "" in self._machines.forgotten(health)
+        return SensorHealth(machines={}) if has_none else health, self._served_version()[1]
 
     def whole_picture(self, max_side: int, timeout_s: float) -> bytes | None:
         return None if self._source is None else self._source.whole_picture(max_side, timeout_s)
@@ -298,6 +305,7 @@ class Feed:
             if self._publisher is None and self._make_publisher is not None:
                 publisher = self._make_publisher()
                 publisher.set_roles(self.roles)
+                publisher.set_forgotten(self._machines.forgotten(self._source_health()))
                 publisher.start()
                 self._publisher = publisher
             if self._source is None and not self._rests:
@@ -500,6 +508,8 @@ class Feed:
             self._idle_until = 0.0
             return
         self._next_status_at = now + TICK_S
+        if self._source is not None:
+            self._machines.drop_forgotten(self._source)
         health = self._health()
         self._log_change("standing by" if self.roles.mutes_all(health) else health.state, health.problem)
         self._machines.remember(health)
@@ -519,6 +529,7 @@ class Feed:
             else:
                 problem = "the model is not loaded" if has_tried_loading else STARTING.reason
             health = self._alarm_run.added_to(self._source_health())
+            self._publisher.set_forgotten(self._machines.forgotten(health))
             idle_s = self._publisher.set_status(health, problem and _short(problem), version, signature, tried)
             self._idle_until = time.monotonic() + idle_s
 

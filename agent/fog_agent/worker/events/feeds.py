@@ -30,7 +30,9 @@ CLOSE_TIMEOUT_S: Final = 3.0
 class Feeds:
     """All feeds of one worker. The job's `plan` only names sources and brokers, and `setup` says where they are."""
 
-    def __init__(self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: FeedPlan) -> None:
+    def __init__(
+        self, worker: InferenceWorker, setup: WorkerSetup, model: str, plan: FeedPlan, submitted_at: float = 0.0
+    ) -> None:
         is_only_source = len(setup.sources.keys() & plan.sources) == 1
         files = {name: _source_file(setup, name) for name in setup.sources.keys() & plan.sources}
         self._configs = setup.sources
@@ -48,7 +50,7 @@ class Feeds:
                     place=setup.machine_place(name, is_only_source),
                     file=files[name],
                 ),
-                partial(_open_publisher, setup, model, name, plan) if plan.events else None,
+                partial(_open_publisher, setup, model, name, plan, submitted_at) if plan.events else None,
                 reports_counts="class_counts" not in setup.withhold and not setup.privacy_budgets,
                 machines=KnownMachines(
                     Path(setup.state_dir, "jobs", setup.job, f"machines-{name}.json"), config.names_machines
@@ -120,7 +122,7 @@ def _source_file(setup: WorkerSetup, source: str) -> Path | None:
     return None
 
 
-def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: FeedPlan) -> EventPublisher:
+def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: FeedPlan, submitted_at: float) -> EventPublisher:
     assert plan.events is not None
     broker = setup.brokers.get(plan.events)
     if broker is None or not broker.publish_under:
@@ -138,4 +140,5 @@ def _open_publisher(setup: WorkerSetup, model: str, source: str, plan: FeedPlan)
         machine=setup.sources[source].machine,
         names_machines=setup.sources[source].names_machines,
         counts_parts=setup.sources[source].parts,
+        job=(setup.job, submitted_at),
     )

@@ -31,12 +31,15 @@ class MachineStatuses:
         self._topics = topics
         self._key = "machine" if are_named else "series"
 
-    def update(self, health: Mapping[str, MachineHealth]) -> list[str]:
-        """Take the present machines, and return the topics of those that have given way to others."""
+    def topics_of(self, name: str) -> Topics:
+        return replace(self._topics, **{self._key: name})
+
+    def update(self, health: Mapping[str, MachineHealth]) -> list[Topics]:
+        """Take the present machines, and return the topics of those that are gone."""
         self.health = health
         for name in health.keys() - self.by_name.keys():
-            self.by_name[name] = MachineStatus(replace(self._topics, **{self._key: name}))
-        return [self.by_name.pop(name).topics.status for name in self.by_name.keys() - health.keys()]
+            self.by_name[name] = MachineStatus(self.topics_of(name))
+        return [self.by_name.pop(name).topics for name in self.by_name.keys() - health.keys()]
 
     def leave(self, names: Collection[str]) -> list[Topics]:
         """Stop following these machines, without taking their statuses back."""

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from fog_agent.shared.retained_topics import MAX_RETAINED_MESSAGES, RetainedTopics, record_file
 from fog_agent.shared.source_config import SiteBroker
 from fog_agent.sources.base import MachineHealth, SensorHealth
 from fog_agent.worker.events.changes import ChangeFilter, model_outputs, verdict
@@ -84,6 +85,7 @@ class EventPublisher:
         machine: The source's key of that name.
         names_machines: Whether the source's filter has a placeholder.
         counts_parts: Whether each answer is for another part. It is then an event, whatever `hold_s`.
+        job: The job's name and submission time. The daemon clears the retained topics when that job has ended.
         clock: A monotonic clock.
 
     Raises:
@@ -105,6 +107,7 @@ class EventPublisher:
         machine: str = "",
         names_machines: bool = False,
         counts_parts: bool = False,
+        job: tuple[str, float] = ("", 0.0),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._broker_name = validate_id(broker_name, "broker")
@@ -133,6 +136,11 @@ class EventPublisher:
         self._clock = clock
         self._lock = threading.Lock()
         self._queue = DiskQueue(state_dir / "events" / broker_name / model / source)
+        self._retained = RetainedTopics(record_file(state_dir, broker_name, model, source))
+        self._retained.take_over(job)
+        self._forgotten: Collection[str] = ()
+        self._to_clear: dict[str, bool] = {}
+        """By the topic of its status, whether the empty messages for a machine are under way."""
         self._filter = ChangeFilter(None if counts_parts else hold_s)
         self._parts = 0 if counts_parts else None
         self._count_classes = count_classes
@@ -183,13 +191,22 @@ class EventPublisher:
             if roles.watched - earlier.watched:
                 self._quiet_until = self._clock() + QUIET_START_S
             for topics in self._machines.leave(() if self._topics.machine else roles.muted):
-                self._discovery = _without_device(self._discovery, topics.device_id)
-                self._announced = _without_device(self._announced, topics.device_id)
+                self._stop_announcing(topics)
+            for name in roles.muted:  # the other node clears them
+                self._retained.discard(self._status_topic(name))
             if self._holds:
                 states = (each for name, each in self._current().items() if earlier.mutes(name))
                 with suppress(TypeError, ValueError):
                     self._queue.append([event_payload(self._topics, answer) for answer in states])
             self._published_status = None
+
+    def set_forgotten(self, machines: Collection[str]) -> None:
+        """Clear what is retained of these machines. With the empty name, publish nothing of the source itself."""
+        with self._lock:
+            if machines != self._forgotten:
+                self._forgotten = machines
+                statuses = self._retained.entities.keys() & map(self._status_topic, machines)
+                self._to_clear = dict.fromkeys(statuses, False) | self._to_clear
 
     def answered(self) -> set[str]:
         """Return the series whose answers have lasted for long enough to be in a status."""
@@ -211,6 +228,7 @@ class EventPublisher:
         self._bus.close(None if self._is_muted else Will(topic=self._topics.status, payload=payload))
         with self._lock:
             self._queue.close()
+            self._retained.save()
 
     def add(self, answers: Sequence[Answer], settings: Mapping[str, SeriesSettings] = {}) -> list[Answer]:
         """Queue and return the events that these answers make. They are on disk by then, and this never raises."""
@@ -255,9 +273,11 @@ class EventPublisher:
             if isinstance(health, SensorHealth):
                 live = {name for name, each in health.machines.items() if each.state == "live"}.union(tried)
                 self._filter.forget(keep=live or {""})  # until a second id has come, the answers have no series
-                for topic in self._machines.update(self._shown_machines(health.machines)):
-                    if self._may_publish_state:
-                        self._publish_retained(topic, b"")
+            machines = health.machines if isinstance(health, SensorHealth) else {}
+            for topics in self._machines.update(self._shown_machines(machines)):
+                self._stop_announcing(topics)
+                self._to_clear[topics.status] = False
+            self._clear_retained()
             if now >= self._marked_at + OLD_AFTER_S:
                 self._old_count = max(self._old_count, self._marked_count)
                 self._marked_count = self._queue.added
@@ -276,9 +296,10 @@ class EventPublisher:
             self._send()
             self._send_machine_statuses()
             self._announce()
+            self._retained.save()
             if len(self._queue) or self._queue.problem or self._refusals or self._filter.has_doubts:
                 return 0.0
-            if self._overwritten or now < self._quiet_until:
+            if self._overwritten or self._to_clear or now < self._quiet_until:
                 return 0.0
             if not self._may_publish_state:
                 return REPEAT_STATUS_S
@@ -322,8 +343,8 @@ class EventPublisher:
 
     @property
     def _is_muted(self) -> bool:
-        """Whether the source's status is that of a machine which another node watches."""
-        return bool(self._topics.machine and self._roles.muted)
+        """Whether the source's status is that of a machine which another node watches, or which is forgotten."""
+        return bool(self._topics.machine and self._roles.muted) or "" in self._forgotten
 
     @property
     def _may_publish_state(self) -> bool:
@@ -340,13 +361,20 @@ class EventPublisher:
         will = Will(topic=self._topics.status, payload=status_payload(self._topics, LOST, None))
         backoff = Backoff(max_s=MAX_RECONNECT_WAIT_S)
         try:
-            return MqttBus(self._connection, f"events-{self._topics.node}", self._on_bus_event, will, backoff=backoff)
+            return MqttBus(
+                self._connection,
+                f"events-{self._topics.node}",
+                self._on_bus_event,
+                will,
+                backoff=backoff,
+                max_control_messages=MAX_RETAINED_MESSAGES,
+            )
         except ConfigError as error:
             raise ConfigError(self._in_site_terms(str(error))) from None
 
     def _follow_roles(self) -> None:
         """A connection has a last will, so a muted source keeps one only until its events are delivered."""
-        is_needed = not self._is_muted or len(self._queue) > 0
+        is_needed = not self._is_muted or len(self._queue) > 0 or bool(self._to_clear)
         if is_needed and not self._is_bus_started:
             self._bus.start()
         elif self._is_bus_started and not is_needed:
@@ -372,6 +400,32 @@ class EventPublisher:
                     if has_ended or (is_outdated and self._machines.health[name].state == "live"):
                         status.published = None
                         self._send_machine_statuses()
+
+    def _status_topic(self, machine: str) -> str:
+        return (self._machines.topics_of(machine) if machine else self._topics).status
+
+    def _stop_announcing(self, topics: Topics) -> None:
+        self._discovery = _without_device(self._discovery, topics.device_id)
+        self._announced = _without_device(self._announced, topics.device_id)
+
+    def _clear_retained(self) -> None:
+        """Send the empty messages that remove a status and its entities, unless the machine is back."""
+        if not self._to_clear:
+            return
+        shown = [self._topics, *(each.topics for each in self._machines.by_name.values())]
+        for topics in () if self._is_muted else shown:
+            self._to_clear.pop(topics.status, None)
+        for status in [status for status, is_sent in self._to_clear.items() if self._may_send and not is_sent]:
+            self._to_clear[status], self._published_status = True, None
+            for topic in self._retained.topics_of(status):
+                self._announced.pop(topic, None)
+                self._publish(topic, b"", partial(self._on_cleared, topic), retain=True)
+
+    def _on_cleared(self, topic: str, refusal: str | None) -> None:
+        with self._lock:
+            if self._to_clear.get(topic):
+                del self._to_clear[topic]
+                self._retained.discard(topic)
 
     def _is_quiet(self, machine: str, state: str) -> bool:
         return state == "connecting" and machine in self._roles.watched and self._clock() < self._quiet_until
@@ -498,6 +552,8 @@ class EventPublisher:
         self, topic: str, payload: bytes, on_puback: Callable[[str | None], None], *, retain: bool = False
     ) -> bool:
         """Hand a message to the bus, and return False if it is too large for the broker."""
+        if retain and payload:
+            self._retained.add(topic, payload)
         try:
             self._bus.publish_confirmed(topic, payload, on_puback, retain)
         except TooLarge:
@@ -523,6 +579,7 @@ class EventPublisher:
                 self._published_status = None
                 self._machines.on_disconnected()
                 self._announced.clear()
+                self._to_clear = dict.fromkeys(self._to_clear, False)
                 self._refusals.clear()
                 self._queue.rewind()
 

@@ -137,6 +137,12 @@ class MachineList(Struct, frozen=True, kw_only=True):
     """Those that hold now."""
 
 
+class ForgottenMachines(MachineList, frozen=True, kw_only=True):
+    """Its `machines` are those that remain."""
+
+    forgotten: tuple[str, ...]
+
+
 class WatchStatus(Struct, frozen=True, kw_only=True):
     """What `fogctl watch` does with one source."""
 

@@ -34,6 +34,7 @@ from fog_common.wire.api.alarms import (
     Alarm,
     AlarmList,
     Deliveries,
+    ForgottenMachines,
     MachineList,
     Verdict,
     WatchList,
@@ -742,11 +743,12 @@ class RelearnMachine(ApiRequest[MachineList], frozen=True):
     """By default that of its watch."""
 
 
-class ForgetMachine(ApiRequest[MachineList], frozen=True):
-    """Stop missing a machine that is gone. Only the owner of its serving job or an admin may."""
+class ForgetMachine(ApiRequest[ForgottenMachines], frozen=True):
+    """Drop a machine that is gone, also on its nodes. Only the owner of its serving job or an admin may."""
 
-    command, reply_type, required_role = "machines.forget", MachineList, "submit"
+    command, reply_type, required_role = "machines.forget", ForgottenMachines, "submit"
     machine: MachineName
+    """A name, or a pattern such as `stray-*`, which leaves the watched machines alone."""
 
 
 class ReadAudit(ApiRequest[AuditLog], frozen=True):

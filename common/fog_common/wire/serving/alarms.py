@@ -127,6 +127,8 @@ class MachineSettings(Struct, frozen=True, omit_defaults=True):
     """Until a served version has seen all of it."""
     is_in_alarm: bool = False
     """Whether an anomaly goes on that only other nodes have reported."""
+    forgotten_at: Time | None = None
+    """The node leaves the machine out until it sends again. Another time is another order."""
 
 
 class WatchSettings(Struct, frozen=True, omit_defaults=True):

@@ -45,9 +45,9 @@ def test_a_machine_is_missed_after_a_restart_and_named_to_the_fleet_only_by_its_
     assert not known.added_to(health("saw", "drill")).problem
 
 
-def test_machines_past_the_limit_are_a_problem():
-    health = SensorHealth(state="live", faults={"too_many_series": 1}, machines={"saw": MachineHealth("live")})
-    assert "only 256 of its machines" in KnownMachines().added_to(health).problem
+def test_a_machine_that_is_missed_does_not_hide_the_problem_of_the_source():
+    health = SensorHealth(state="live", problem="a flood", machines={"saw": MachineHealth("live")})
+    assert KnownMachines().added_to(health, ["drill"]).problem.startswith("a flood; no answer for 1 of its 2")
 
 
 def test_the_only_machine_that_is_back_after_a_restart_raises_its_alarm(tmp_path):

@@ -85,6 +85,9 @@ class Collector:
     def start(self):
         pass
 
+    def set_forgotten(self, machines):
+        pass
+
     def set_roles(self, roles):
         pass
 
