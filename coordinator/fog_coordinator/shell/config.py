@@ -176,7 +176,7 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     keep_jobs: Annotated[int, Meta(ge=1, le=100_000)] = 200
     """How many ended jobs are kept with their log, history and result. When a job is submitted, the oldest beyond this
-    number are deleted. Their versions in the registry stay.
+    number are deleted. Their versions in the registry stay, and so do jobs with personalised models.
     """
     keep: Annotated[int, Meta(ge=1, le=10_000)] = 5
     """How many recent versions of each model are kept for each operator. An older version is deleted when a new one

@@ -99,6 +99,17 @@ def test_each_file_is_the_model_that_its_node_has_trained(tmp_path: Path, kind: 
         fog_learning.load(tmp_path / "alone.safetensors")
 
 
+def test_keep_jobs_spares_a_job_with_personalised_models(tmp_path: Path):
+    world = start_job(job := spec(1, method={"name": "loners", "own": "held"}))
+    finish_and_write(world, tmp_path)
+    jobs = world.coordinator.core.job_table
+    for name in ("older", "newer"):
+        world.submit(job | {"name": name})
+        world.coordinator.request("job.cancel", job=name)
+    until(world, lambda: not list(jobs.live))
+    assert [each.id for each in jobs.prunable_jobs(keep_jobs=1)] == ["older"]
+
+
 def test_personalised_blocks_over_the_shared_ones_have_the_accuracy_their_node_reported(tmp_path: Path):
     job = spec(3, data={"partition": {"kind": "shards"}}, **LAYERS)
     world = start_job(job)

@@ -312,13 +312,12 @@ class JobTable:
 
     def would_be_pruned(self, submitted_at: float, keep_jobs: int) -> bool:
         """Whether a job submitted at this time would be forgotten by now, since `keep_jobs` newer ones have ended."""
-        ended = [job.submitted_at for job in self.jobs if job.state in ENDED_STATES]
-        return len(ended) >= keep_jobs and submitted_at < min(ended)
+        return sum(job.state in ENDED_STATES and job.submitted_at > submitted_at for job in self.jobs) >= keep_jobs
 
     def prunable_jobs(self, keep_jobs: int) -> list[Job]:
-        """Return the oldest ended jobs beyond `keep_jobs`."""
+        """Return the oldest ended jobs beyond `keep_jobs`, except those with personalised models."""
         ended = sorted((job for job in self.jobs if job.state in ENDED_STATES), key=lambda job: job.order)
-        return ended[: max(0, len(ended) - keep_jobs)]
+        return [job for job in ended[: max(0, len(ended) - keep_jobs)] if not job.personalised_digests]
 
     def remove(self, name: str) -> list[JournalRow]:
         """Forget a job, and return the rows that remove it from the journal."""
