@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Final
 
-from fog_common.wire.api.states import OFFLINE
+from fog_common.wire.api.states import OFFLINE, RUNNING
 from fog_common.wire.protocol import PROTOCOL
 from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport, Episode, WatchReport
 from fog_common.wire.text import duration_words, format_list
@@ -23,6 +23,7 @@ from fog_coordinator.alarms.verdicts import Verdicts
 from fog_coordinator.alarms.watch_table import WatchTable
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.effects import JournalTables, Notice, SendToNode
+from fog_coordinator.state.jobs.source_reports import sources_on
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.wall_clock import WallClock
 
@@ -77,12 +78,13 @@ class AlarmController:
         self.states.on_report(now, node, report)
         workers = {each.job: each for each in report.workers if (each.job, node.node) in self.states.reports}
         for worker in workers.values():
+            self.settings.remember_returned(time, node.node, worker)
             self.verdicts.on_receipts(now, node.node, worker.verdicts)
             self._begin_periods(time, node.node, worker)
         if report.episodes:
             watches = self.table.watches_on(node.node)
             sources = {*(node.profile.sources or ()), *(watch.id.source for watch in watches)}
-            unmissed = {(watch.id, "unwatched") for watch in watches if watch.is_forgotten}
+            unmissed = {(watch.id, "unwatched") for watch in watches if self.table.is_forgotten(watch)}
             for episode in report.episodes:
                 if episode.machine.source in sources and (episode.machine, episode.kind) not in unmissed:
                     machine = episode.machine.full_name(node.node, node.profile.site)
@@ -187,12 +189,32 @@ class AlarmController:
                 unknown.setdefault((OUTDATED_NODES, "", ""), []).append(watch.machine)
             elif node is not None and node.state == OFFLINE:
                 unknown.setdefault((watch.node, watch.node, watch.site), []).append(watch.machine)
+        for node in self._missed_nodes() if self.states.is_connected else ():
+            unknown.setdefault((node.node, node.node, node.profile.site), [])
         for (subject, name, site), machines in unknown.items():
             alarm = AlarmRecord(kind="unreachable", machine=subject, node=name, site=site, started_at=time)
             alarm.reason = f"nothing is known of {format_list(sorted(set(machines)), 3)}"
-            if subject == OUTDATED_NODES:
+            if not machines:
+                alarm.reason = "no machine depends on it now; if it is to stay away, drain it"
+            elif subject == OUTDATED_NODES:
                 alarm.reason += "; the nodes go on watching, and their alarms arrive after their upgrade"
             yield alarm, UNREACHABLE_GRACE_S
+
+    def _missed_nodes(self) -> list[Node]:
+        """Return the offline nodes that have watched or stood by, wherever their machines are now."""
+        names = {name for kind, name, _ in self._suspected_since if kind == "unreachable"}
+        names.update(watch.node for watch in self.table.all_watches() if not self.table.is_forgotten(watch))
+        names.update(
+            name for entry in self._jobs.placed if entry.job.serving for name in entry.job.serving.machines.roles
+        )
+        nodes = filter(None, map(self._nodes.get, sorted(names)))
+        return [node for node in nodes if node.state == OFFLINE and self._is_away(node)]
+
+    def _is_away(self, node: Node) -> bool:
+        """Whether a running model lacks the node, and nobody has taken it out on purpose."""
+        if node.online or node.drain or node.revoked:
+            return False
+        return any(entry.job.state == RUNNING and sources_on(entry.job, node) for entry in self._jobs.placed)
 
     def _raise_alarms(
         self, now: float, conditions: Mapping[Watch, Condition], states: Mapping[tuple[str, str], set[str]]
@@ -219,7 +241,9 @@ class AlarmController:
                 nodes = filter(None, map(self._nodes.get, unknown_nodes))
                 is_over = all(node.protocol == PROTOCOL or node.state == OFFLINE for node in nodes)
             elif record.kind == "unreachable":
-                is_back = record.node not in unknown_nodes or record.node in self._nodes.needing_upgrade
+                node = self._nodes.get(record.node)
+                is_away = record.node in unknown_nodes or (node is not None and self._is_away(node))
+                is_back = not is_away or record.node in self._nodes.needing_upgrade
                 is_over = is_back if record.node else self.states.is_connected
             elif record.kind == "unwatched":
                 is_over = not its_states or not WATCHED_STATES.isdisjoint(its_states)

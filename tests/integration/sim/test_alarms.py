@@ -130,7 +130,9 @@ def test_a_named_machine_that_another_node_takes_over_is_listed_once(world):
     world.node_of("a").pumps.scores["c"] = QUIET
     world.wait(90)
     assert [each["node"] for each in world.request("machines.list")["machines"]] == ["node-1"] * 3
-    assert all(alarm.ended_at for alarm in world.alarms())
+    assert [(alarm.kind, alarm.machine) for alarm in world.alarms() if not alarm.ended_at] == [
+        ("unreachable", "node-2")
+    ]
 
 
 def test_a_threshold_holds_from_the_first_answer_after_a_pause(world):

@@ -31,6 +31,10 @@ def stages(seen):
     return [watchers for watchers, _ in groupby(seen)]
 
 
+def of_machines(world):
+    return [alarm for alarm in world.alarms() if alarm.kind != "unreachable"]
+
+
 def test_each_machine_has_one_node_and_the_others_stand_by(world):
     holders = world.holders()
     assert Counter(holders.values()) == dict.fromkeys(NODES, 2)
@@ -69,12 +73,37 @@ def test_a_machine_moves_once_with_its_settings_and_its_alarm_and_stays_when_its
     assert {name for name, node in world.holders().items() if node != before[name]} == {"a", other}
     event = world.watching[world.holders()[other]].pumps.events[other]
     assert event["silenced"] and not event["anomaly"]
-    (alarm,) = world.alarms()
-    assert (alarm.node, alarm.count, alarm.ended_at, len(world.told)) == (successor, 1, None, 1)
+    (alarm,) = of_machines(world)
+    assert (alarm.node, alarm.count, alarm.ended_at) == (successor, 1, None)
+    assert world.told == [f"Alarm 1: {alarm.machine}", f"Alarm 2: {victim}"]
     world.plant["a"] = QUIET
     ended_at = world.kernel.now
     world.wait(8)
     assert world.alarms()[0].ended_at == pytest.approx(ended_at, abs=3)
+
+
+@pytest.mark.parametrize("has_watched", [True, False])
+def test_a_dead_node_is_one_message_and_one_end_wherever_its_machines_are(monkeypatch, tmp_path, has_watched):
+    world = TakeoverWorld(monkeypatch, tmp_path, "a")
+    victim = next(name for name in NODES if (name == world.holders()["a"]) == has_watched)
+    world.inject(Schedule([Fault(0, "power_loss", victim, 200), Fault(90, "kill_coordinator", "", 5)]))
+    world.wait(190)
+    assert world.told == [f"Alarm 1: {victim}"] and world.states() == {"a": "normal"} and world.alarms("open")
+    world.wait(360)
+    assert world.told[1:] == [f"Alarm 1 has ended: {victim}"]
+
+
+def test_a_node_that_is_drained_removed_or_soon_back_sends_no_message(world):
+    world.inject_fault("kill_agent", NODES[0], 15)
+    world.wait(60)
+    for name in NODES[:2]:
+        world.request("node.drain", node=name)
+    world.wait(40)
+    world.inject(Schedule([Fault(0, "power_loss", name, 1000) for name in NODES[:2]]))
+    world.wait(70)
+    world.request("node.rm", node=NODES[0])
+    world.wait(60)
+    assert not world.told and {*world.holders().values()} == {NODES[2]}
 
 
 @pytest.mark.parametrize("fault", ["drain", "stop"])
@@ -83,7 +112,7 @@ def test_a_drain_leaves_no_gap(world, fault):
     world.inject_fault(fault, victim, 100)
     seen = world.follow("a", 40)
     assert all(seen) and seen[-1] in {*NODES} - {victim}
-    assert world.watching[victim].service is None and not world.alarms()
+    assert world.watching[victim].service is None and not of_machines(world)
 
 
 def test_a_closed_alarm_that_goes_on_after_a_move_is_not_told_again_but_a_much_later_one_is(world):
@@ -92,7 +121,7 @@ def test_a_closed_alarm_that_goes_on_after_a_move_is_not_told_again_but_a_much_l
     world.request("alarms.close", alarms=[1], verdict="expected")
     world.inject_fault("power_loss", world.holders()["a"], 2000)
     world.wait(60)
-    assert len(world.alarms()) == len(world.told) == 1 and world.states()["a"] == "alarm"
+    assert len(of_machines(world)) == len(world.told) - 1 == 1 and world.states()["a"] == "alarm"
 
     (last,) = {*NODES} - {world.holders()["a"]} - {name for name in NODES if not world.nodes[name].alive}
     world.watching[last].pumps.out_of_reach = {"a"}
@@ -118,7 +147,7 @@ def test_an_alarm_goes_on_in_record_and_events_until_the_new_nodes_long_window_h
     assert {*world.states().values()} == {"partial"} and "alarm 1 goes on" in world.machines()["a"].reason
     pumps.is_partial = False
     world.wait(40)
-    assert not pumps.events["a"]["anomaly"] and [bool(alarm.ended_at) for alarm in world.alarms()] == [True]
+    assert not pumps.events["a"]["anomaly"] and [bool(alarm.ended_at) for alarm in of_machines(world)] == [True]
 
 
 def test_an_alarm_stays_in_its_deadband_and_counts_once_when_its_machine_moves_away_and_back(world):
@@ -143,7 +172,7 @@ def test_a_verdict_goes_to_the_node_that_saw_the_fault_and_not_to_one_that_saw_i
     assert world.states()["a"] == "alarm" and world.holders()["a"] != first
     world.plant["a"] = QUIET
     world.wait(50)
-    assert [(each.node, each.count, bool(each.ended_at)) for each in world.alarms()] == [(first, 1, True)]
+    assert [(each.node, each.count, bool(each.ended_at)) for each in of_machines(world)] == [(first, 1, True)]
 
 
 def test_a_node_that_has_lost_all_its_links_raises_no_alarm_for_machines_that_others_have_watched(world):
@@ -153,7 +182,7 @@ def test_a_node_that_has_lost_all_its_links_raises_no_alarm_for_machines_that_ot
     world.wait(96)
     world.watching[victim].pumps.out_of_reach = set()
     world.wait(100)
-    assert not world.alarms()
+    assert not of_machines(world)
 
 
 def test_the_last_node_that_names_the_machines_goes_on_without_an_alarm(world):
@@ -172,10 +201,11 @@ def test_two_nodes_that_watch_for_a_while_give_one_record_and_one_message(world)
         for world.plant["a"] in (5.0, QUIET):
             world.wait(10)
     assert len(world.watchers("a")) == 2
-    world.request("alarms.close", alarms=[1], verdict="expected")
+    world.request("alarms.close", alarms=[number := newest_alarm(world)], verdict="expected")
     world.wait(250)
-    (alarm,) = world.alarms()
-    assert alarm.count == 3 and [title.split()[1] for title in world.told] == ["1:", "1"]
+    (alarm,) = of_machines(world)
+    assert alarm.count == 3
+    assert [title.split()[1] for title in world.told if victim not in title] == [f"{number}:", f"{number}"]
     assert len(world.watchers("a")) == 1 and victim not in world.watchers("a")
 
 
