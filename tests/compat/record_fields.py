@@ -18,7 +18,7 @@ from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_policy import AlarmPolicy
 from fog_agent.shared.lesson_store import Entry, PeriodState
 from fog_agent.sources.sensor_store import _Stored as StoredWindows
-from fog_agent.worker.alarms.machine import KeptEvidence
+from fog_agent.worker.alarms.evidence import KeptEvidence
 from fog_agent.worker.alarms.traces import Trace
 from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.wire.control.messages import DesiredJob

@@ -1,17 +1,21 @@
-"""How far a verdict has got on its way to the node and into the model, and the words for that."""
+"""The state machine of a verdict on its way to the node and into the model, and the words for each stage.
+
+A verdict is `sent` until its node answers, and then `stored` or `refused`. A served version, or the lack of one, gives a
+stored verdict its effect. `VerdictState.step` is the only way to another stage. Giving a verdict again begins anew.
+"""
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_common.wire.api.alarms import VerdictEffect
-from fog_common.wire.serving.verdicts import Effect, GivenVerdict
-from fog_common.wire.text import format_list
+from fog_common.wire.serving.verdicts import Effect, GivenVerdict, Outcome, VerdictReceipt
+from fog_common.wire.text import format_list, printable
 
 Stage = Effect | Literal["sent", "stored", "refused", "unteachable", "rolled_back", "lost"]
-"""A node answers a `sent` verdict, which is then `stored` or `refused`. A refit gives it one of the effects."""
 
 _STAGES: Final[dict[Stage, tuple[VerdictEffect, str]]] = {
     "sent": ("pending", "it takes effect once {node} has it"),
@@ -48,12 +52,36 @@ _TAKEN_BACK: Final = "the verdict is taken back, and {model} keeps nothing of it
 _CONFLICTING_FAULT: Final = "it conflicts with {others}, which was called normal and is not learned for that reason"
 
 
-def is_waiting(stage: Stage) -> bool:
-    """Whether a verdict has yet to take effect, for which it needs its evidence."""
-    return _STAGES[stage][0] in ("pending", "conflict", "untested")
+class Answered(NamedTuple):
+    """The node has sent a receipt."""
+
+    now: float
+    receipt: VerdictReceipt
 
 
-class VerdictState(Struct, omit_defaults=True, gc=False):
+class Served(NamedTuple):
+    """Another version answers. `outcome` is what it says of this verdict, and `others` are the alarms involved in that."""
+
+    version: int
+    is_refit: bool
+    outcome: Outcome | None
+    others: tuple[int, ...] = ()
+
+
+class PassedOver(NamedTuple):
+    """No version will have it."""
+
+    reason: Literal["unteachable", "no_evidence", "rolled_back"]
+
+
+class DiskChanged(NamedTuple):
+    """The disk with its evidence is lost, or back."""
+
+
+Event = Answered | Served | PassedOver | DiskChanged
+
+
+class VerdictState(Struct, frozen=True, omit_defaults=True, gc=False):
     given: GivenVerdict
     """The signature is dropped once the node has answered."""
     stage: Stage = "sent"
@@ -75,9 +103,37 @@ class VerdictState(Struct, omit_defaults=True, gc=False):
     def is_in_model(self) -> bool:
         return self.stage == "learned" or (self.has_taught and self.stage in ("sent", "stored", "lost"))
 
-    def without_outcome(self, if_normal: Stage) -> Stage:
-        """Return the stage of a stored verdict that no version will have. A fault is still a test on its node."""
-        return "test" if self.given.verdict == "fault" else if_normal if self.given.verdict == "normal" else "ignored"
+    def step(self, event: Event, has_evidence: bool) -> VerdictState:
+        """Return the next state. An event that does not concern this stage changes nothing."""
+        state = self._after(event)
+        return state._at("lost") if state.effect in ("pending", "conflict", "untested") and not has_evidence else state
+
+    def _after(self, event: Event) -> VerdictState:
+        given = self.given
+        match self.stage, event:
+            case "sent", Answered(now, receipt) if (receipt.key, receipt.at) == (given.key, given.at):
+                unsigned = replace(given, certificate=b"", signature=b"")
+                state = replace(self, given=unsigned, stored_at=now, refusal=printable(receipt.problem))
+                return state._at("refused" if state.refusal else "stored" if state.needs_refit else "ignored")
+            case "stored", PassedOver(reason) if reason == "rolled_back" or given.verdict == "normal":
+                return self._at(reason)
+            case "stored", PassedOver():
+                return self._at("test" if given.verdict == "fault" else "ignored")
+            case "lost", DiskChanged():
+                return self._at("stored" if self.stored_at else "sent")
+            case _, Served(version, _, Outcome() as outcome, others) if outcome.at >= given.at:
+                return self._at(outcome.effect, version, others)
+            case "test", Served():
+                return self._at("test")  # its node has it, whatever the version
+            case _, Served(version) if version < self.version:
+                return self._at("rolled_back")
+            case "learned" | "conflict" | "untested", Served(is_refit=False):
+                return self._at("stored")  # a model that was trained anew learns it too
+        return self
+
+    def _at(self, stage: Stage, version: int = 0, others: tuple[int, ...] = ()) -> VerdictState:
+        is_same = (self.stage, self.others) == (stage, others)
+        return self if is_same else replace(self, stage=stage, version=version, others=others)
 
     def text(self, machine: str, node: str) -> str:
         template, given = _STAGES[self.stage][1], self.given

@@ -11,9 +11,8 @@ from msgspec.structs import replace
 from fog_common.errors import Refused
 from fog_common.wire.api.alarms import Verdict
 from fog_common.wire.serving.verdicts import MAX_SENT_VERDICTS, GivenVerdict, Outcome, VerdictReceipt, alarm_of
-from fog_common.wire.text import printable
 from fog_coordinator.alarms.records import AlarmRecord, AlarmRecords
-from fog_coordinator.alarms.verdict_state import Stage, VerdictState, is_waiting
+from fog_coordinator.alarms.verdict_state import Answered, DiskChanged, Event, Served, Stage, VerdictState
 
 MAX_AHEAD_S: Final = 60.0
 """An operator signs the time that the coordinator has just told it."""
@@ -64,10 +63,13 @@ class Verdicts:
     def follow_evidence(self, records: Iterable[AlarmRecord]) -> None:
         """End the verdicts that wait for evidence which is lost, and resume those whose evidence is back."""
         for record in records:
-            if (state := record.verdict_state) and state.stage == "lost":
-                self.set_stage(record, "stored" if state.stored_at else "sent")
-            elif state:
-                self.set_stage(record, state.stage, state.version, state.others)
+            self.step(record, DiskChanged())
+
+    def step(self, record: AlarmRecord, event: Event) -> None:
+        if (old := record.verdict_state) and (new := old.step(event, not self.has_lost_evidence(record))) != old:
+            record.verdict_state = new
+            (self._pending.add if new.effect == "pending" else self._pending.discard)(record.number)
+            self._records.save(record)
 
     def waiting(self, model: str, stage: Stage) -> Iterator[tuple[AlarmRecord, VerdictState]]:
         """Yield the verdicts that are `sent`, or those that are `stored`."""
@@ -81,22 +83,8 @@ class Verdicts:
 
     def on_receipts(self, now: float, node: str, receipts: Iterable[VerdictReceipt]) -> None:
         for receipt in receipts:
-            record = self._records.by_number.get(alarm_of(receipt.key))
-            if not (record and record.node == node and (state := record.verdict_state) and state.stage == "sent"):
-                continue
-            if (state.given.key, state.given.at) == (receipt.key, receipt.at):
-                state.given = replace(state.given, certificate=b"", signature=b"")
-                state.stored_at, state.refusal = now, printable(receipt.problem)
-                self.set_stage(record, "refused" if state.refusal else "stored" if state.needs_refit else "ignored")
-
-    def set_stage(self, record: AlarmRecord, stage: Stage, version: int = 0, others: tuple[int, ...] = ()) -> None:
-        if is_waiting(stage) and self.has_lost_evidence(record):
-            stage, version, others = "lost", 0, ()
-        if (state := record.verdict_state) is None or (state.stage, state.others) == (stage, others):
-            return
-        state.stage, state.version, state.others = stage, version, others
-        (self._pending.add if state.effect == "pending" else self._pending.discard)(record.number)
-        self._records.save(record)
+            if (record := self._records.by_number.get(alarm_of(receipt.key))) and record.node == node:
+                self.step(record, Answered(now, receipt))
 
     def follow_version(self, model: str, version: int, is_refit: bool, outcomes: Mapping[str, Outcome]) -> None:
         """Take the outcomes in the version that is served now, by their keys."""
@@ -106,15 +94,8 @@ class Verdicts:
                 hidden_by.setdefault(key, []).append(alarm_of(outcome.key))
         for record, state in self._of_model(model):
             found = outcomes.get(state.given.key)
-            if found and found.at >= state.given.at:
-                others = (*map(alarm_of, found.others), *hidden_by.get(found.key, ()))
-                self.set_stage(record, found.effect, version, others)
-            elif state.given.verdict == "fault" and state.stage == "test":
-                self.set_stage(record, "test")  # its node has it, whatever the version
-            elif version < state.version:
-                self.set_stage(record, "rolled_back")
-            elif not is_refit and state.effect in ("learned", "conflict", "untested"):
-                self.set_stage(record, "stored")  # a model that was trained anew learns it too
+            others = (*map(alarm_of, found.others), *hidden_by.get(found.key, ())) if found else ()
+            self.step(record, Served(version, is_refit, found, others))
 
     def faults(self, model: str) -> dict[tuple[str, int], str]:
         """Return the machine of each confirmed fault, by its node and its alarm. A refused one has never been a test."""

@@ -20,6 +20,7 @@ from fog_common.wire.api.states import ENDED_STATES, FINISHED
 from fog_common.wire.serving.verdicts import Teaching, alarm_of
 from fog_common.wire.text import format_list, printable
 from fog_coordinator.alarms.machine_states import WATCHED_STATES
+from fog_coordinator.alarms.verdict_state import PassedOver
 from fog_coordinator.alarms.watch_table import MachinePeriod, RefitFailure, is_refit_job, refit_token
 from fog_coordinator.api import job_commands, job_status
 from fog_coordinator.core import Core
@@ -58,8 +59,8 @@ class Refits:
         core, serving = self._core, self._serving
         baselines = serving.active.export.signature.baselines
         if not (baselines and baselines.machines and (version := core.models.get(self._model, serving.active.version))):
-            for record, state in list(self._verdicts.waiting(self._model, "stored")):
-                self._verdicts.set_stage(record, state.without_outcome("unteachable"))
+            for record, _ in list(self._verdicts.waiting(self._model, "stored")):
+                self._verdicts.step(record, PassedOver("unteachable"))
             return ""
         if self._progress.version != version.number:
             self._follow_version(version)
@@ -172,9 +173,7 @@ class Refits:
         """What these nodes had when the job began is not asked for again."""
         for record, state in list(self._verdicts.waiting(self._model, "stored")):
             if record.node in nodes and state.stored_at <= job.submitted_at:
-                self._verdicts.set_stage(
-                    record, "rolled_back" if was_rolled_back else state.without_outcome("no_evidence")
-                )
+                self._verdicts.step(record, PassedOver("rolled_back" if was_rolled_back else "no_evidence"))
         began_at = self._core.alarms.unix_time(job.submitted_at)
         for node, period in self._open_periods() if job.spec["retrain"]["old_rows"] else ():
             if node in nodes and period.refitted_at < began_at:

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from fog_agent.worker.alarms.causes import TypicalCauses
+from fog_agent.worker.alarms.episodes import Episodes, Finding, LiveEpisode
 from fog_common.wire.data.baselines import LearnedMachine
 from fog_common.wire.data.windows import Windowing
+from fog_common.wire.serving.alarms import MIN_JOIN_S, MachineId
 from fog_learning.core.arrays import Array
 from fog_learning.data.series.machines import GroupRows
 from fog_learning.data.series.timeline import format_time
 from fog_learning.data.tables.reader import Column
-
-JOIN_S: Final = 300.0
-"""A recurrence joins an alarm within this time, or within the long window if that is longer."""
 
 
 class Replay(NamedTuple):
@@ -49,10 +48,11 @@ class Replay(NamedTuple):
 
 @dataclass
 class _Alarm:
+    live: LiveEpisode
     first: int
-    last: int
-    quantities: set[str]
-    occurrences: int = 1
+    last: int = 0
+    peak: float = 0.0
+    causes: TypicalCauses = field(default_factory=TypicalCauses)
 
 
 def runs_of(mask: Array) -> list[tuple[int, int]]:
@@ -62,26 +62,12 @@ def runs_of(mask: Array) -> list[tuple[int, int]]:
 
 
 def alarms_of(replay: Replay, windowing: Windowing) -> Iterator[dict[str, Any]]:
-    times = replay.rows.times[replay.ends]
-    join_rows = max(replay.machine.long_rows, windowing.length)
-    max_pause = max(join_rows * (windowing.period or 1), JOIN_S * replay.has_timestamps)
-    alarms: list[_Alarm] = []
-    for first, last in replay.anomalous_runs():
-        shares = _shares(replay.answers[first : last + 1])
-        quantities = {name for name, share in shares.items() if 2 * share >= max(shares.values())}
-        recent = (alarm for alarm in reversed(alarms[-100:]) if times[first] - times[alarm.last] <= max_pause)
-        if (joined := next((alarm for alarm in recent if alarm.quantities & quantities), None)) is None:
-            alarms.append(_Alarm(first, last, quantities))
-        else:
-            joined.last = last
-            joined.occurrences += 1
-    for alarm in alarms:
+    for alarm in _joined(replay, windowing):
         first, last = replay.ends[[alarm.first, alarm.last]].tolist()
-        answers = [answer for answer in replay.answers[alarm.first : alarm.last + 1] if answer["anomaly"]]
         yield replay.span(first, last) | {
-            "peak": max(answer["ratio"] or 0.0 for answer in answers),
-            "causes": _telling_causes(answers, alarm.quantities),
-            "occurrences": alarm.occurrences,
+            "peak": alarm.peak,
+            "causes": alarm.causes.choose(),
+            "occurrences": alarm.live.episode.count,
             "marked": None
             if replay.is_fault is None
             else bool(replay.is_fault[max(0, first - windowing.length) : last + 1].any()),
@@ -98,19 +84,27 @@ def faults_of(replay: Replay, windowing: Windowing) -> Iterator[dict[str, Any]]:
         }
 
 
-def _shares(answers: list[dict[str, Any]]) -> Counter[str]:
-    shares = Counter[str]()
-    for answer in answers:
-        shares.update({cause["quantity"]: cause["share"] for cause in answer["causes"]})
-    return shares
-
-
-def _telling_causes(answers: list[dict[str, Any]], quantities: set[str]) -> Any:
-    """Return the causes of a typical answer of the alarm. The peak is often the jump with which a fault begins."""
-    explained = [answer for answer in answers if answer["causes"] and answer["causes"][0]["quantity"] in quantities]
-    by_kind: dict[tuple[str, str], list[dict[str, Any]]] = {}
-    for answer in explained:
-        by_kind.setdefault((answer["causes"][0]["measure"], answer["causes"][0]["window"]), []).append(answer)
-    plain = by_kind.get(("level", "short"), [])
-    chosen = plain if 5 * len(plain) > len(explained) else max(by_kind.values(), key=len, default=answers)
-    return sorted(chosen, key=lambda answer: answer["ratio"] or 0.0)[3 * len(chosen) // 4]["causes"]
+def _joined(replay: Replay, windowing: Windowing) -> list[_Alarm]:
+    """Give the answers to the episodes of a node that has no hold time."""
+    times, runs = replay.rows.times[replay.ends], replay.rows.runs[replay.ends].tolist()
+    span_s = max(replay.machine.long_rows, windowing.length) * (windowing.period or 1)
+    if not replay.has_timestamps:  # then only the model's own span joins recurrences
+        times, span_s = times * MIN_JOIN_S / span_s, MIN_JOIN_S
+    steady = (1 + abs(np.diff(times, prepend=times[:1])).cumsum()).tolist()
+    episodes, alarms = Episodes("log", MachineId("log")), dict[str, _Alarm]()
+    for first, last in replay.anomalous_runs():
+        for index, answer in enumerate(replay.answers[first : last + 2], first):
+            at, causes = steady[index], answer["causes"]
+            finding = Finding(answer["anomaly"], answer["ratio"], tuple(cause["quantity"] for cause in causes))
+            if index > first and runs[index] != runs[index - 1]:
+                episodes.interrupt(steady[index - 1])
+            episodes.on_answer(at, "anomaly", finding)
+            if not finding.is_bad:
+                episodes.end(at)
+                episodes.drop_over(at)
+                break
+            live, _, is_peak, _ = episodes.on_alarm(at, "anomaly", finding, span_s)
+            alarm = alarms.get(live.episode.key) or alarms.setdefault(live.episode.key, _Alarm(live, index))
+            alarm.last, alarm.peak = index, max(alarm.peak, finding.ratio or 0.0)
+            alarm.causes.add(finding.ratio, causes, is_peak)
+    return [*alarms.values()]

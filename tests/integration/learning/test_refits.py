@@ -150,7 +150,7 @@ def test_a_stop_alarms_again_unless_it_was_normal(tmp_path, verdict, alarms_agai
 
 
 def test_a_closed_fault_is_a_new_alarm_once_it_has_faded_or_lasted_for_hours(tmp_path, monkeypatch):
-    monkeypatch.setattr("fog_agent.worker.alarms.keeper.REMIND_AFTER_S", 900)
+    monkeypatch.setattr("fog_agent.worker.alarms.episodes.REMIND_AFTER_S", 900)
     plant, counts = Hall(tmp_path, cycles=False), []
     for flow, rows in ((0.5, 40), (0.5, 400), (0.5, 1000), (0.9, 400)):
         plant.run(rows, a={"flow": flow})

@@ -1,9 +1,9 @@
-"""Holds the machines of one worker, and decides when their episodes and history are written. It reads no clock."""
+"""Holds the machines of one worker for several threads, and moves what they keep to and from the disk. It reads no clock."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import inf
 from typing import Final
@@ -15,20 +15,15 @@ from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_store import AlarmStore
 from fog_agent.shared.lesson_store import LessonStore
 from fog_agent.sources.base import Example, MachineHealth, SensorHealth
-from fog_agent.worker.alarms.machine import (
-    REMIND_AFTER_S,
-    Interruption,
-    KeptEvidence,
-    LiveEpisode,
-    SourceRules,
-    WatchedMachine,
-)
+from fog_agent.worker.alarms.episodes import LiveEpisode, Origin
+from fog_agent.worker.alarms.evidence import EpisodeEvidence, KeptEvidence
+from fog_agent.worker.alarms.ledger import SAVE_ALL_EVERY_S, Ledger, Save
+from fog_agent.worker.alarms.machine import SourceRules, WatchedMachine
 from fog_agent.worker.alarms.observations import MAX_NAME_CHARS, Observer
 from fog_agent.worker.alarms.sampling import EpisodeSampler
 from fog_agent.worker.alarms.traces import Trace, curves
 from fog_agent.worker.alarms.verdicts import store_verdict
 from fog_agent.worker.events.messages import Answer
-from fog_agent.worker.monitor.sampling import TokenBucket
 from fog_common.errors import FogError
 from fog_common.wire.data.evidence import MAX_PHOTOS, Evidence
 from fog_common.wire.serving.alarms import Episode, MachineId, MachineReport, MachineSettings
@@ -37,14 +32,6 @@ from fog_common.wire.serving.sources import SourceHealth
 from fog_common.wire.serving.verdicts import GivenVerdict
 from fog_common.wire.text import printable
 
-SAVE_ALL_EVERY_S: Final = 900.0
-"""A power cut loses at most so much of the history."""
-SAVE_BURST: Final = 100
-SAVE_CHANGES_EVERY_S: Final = 180.0
-"""After a burst, the changes of an episode wait so long, to spare an SD card. A new episode never waits."""
-RETRY_S: Final = 10.0
-UNSAVED_REVISIONS: Final = 1_000_000
-"""A restart skips at least so many revisions, and a later one more, since the coordinator may have unsaved ones."""
 UNLISTED_S: Final = 5.0
 
 
@@ -75,9 +62,7 @@ class AlarmKeeper:
         self._lock = threading.Lock()
         self._disk_lock = threading.Lock()
         """Keeps a save from bringing back what is being erased."""
-        self._saves = TokenBucket(1 / SAVE_CHANGES_EVERY_S, SAVE_BURST)
-        self._saved_all_at = now
-        self._retry_at = -inf
+        self._ledger = Ledger(now)
         with self.noting_problems():
             self._restore(clock.steady(now))
 
@@ -92,7 +77,7 @@ class AlarmKeeper:
         with self._lock:
             self._settings = {each.machine: each for each in settings}
             for machine in self._all_machines():
-                machine.settings = self._settings.get(machine.id, MachineSettings(machine.id))
+                machine.set_settings(self._settings.get(machine.id))
 
     def follow(self, source: str, examples: Sequence[Example], answers: Sequence[Answer], signature: Signature) -> bool:
         """Return whether an episode has begun."""
@@ -103,9 +88,9 @@ class AlarmKeeper:
             for example, answer in zip(examples, answers, strict=True):
                 if not answer.is_blind:
                     machine = self._machine(source, example.details.get("series", ""))
-                    count = len(machine.episodes)
+                    count = len(machine.episodes.live)
                     machine.follow(self.clock.steady(answer.arrived_at), example, answer, self._observer)
-                    has_begun |= len(machine.episodes) > count
+                    has_begun |= len(machine.episodes.live) > count
         return has_begun
 
     def check(
@@ -131,72 +116,48 @@ class AlarmKeeper:
                 if is_muted(series):
                     machine.stand_by(at)
                 elif machine.id not in listed and at > machine.answered_at + UNLISTED_S:
-                    machine.end(at)
-                    if not machine.episodes:
+                    machine.episodes.end(at)
+                    if not machine.episodes.live:
                         del self._machines[source][series]
             return reports
 
     def take_changes(self) -> tuple[Episode, ...]:
         with self._lock:
-            changed = [live for live in self._live_episodes() if not live.is_reported]
-            for live in changed:
-                live.is_reported = True
-            return tuple(live.episode for live in changed)
+            return self._ledger.take_changes(self._live_episodes())
 
     def save(self, now: float, is_last: bool = False) -> None:
         """Write what is due."""
         at = self.clock.steady(now)
         with self._disk_lock:
             with self._lock:
-                has_spare = self._saves.available(now) > SAVE_BURST / 2
-                due = [
-                    live
-                    for live in self._live_episodes()
-                    if live.has_unsaved_edge or (has_spare and live.has_unsaved_evidence(at))
-                ]
-                has_new = any(live.saved is None for live in due)
-                saves_all = is_last or now >= self._saved_all_at + SAVE_ALL_EVERY_S
-                if not (saves_all or (due and now >= self._retry_at and (has_new or self._saves.take(now, 1)))):
+                if (save := self._ledger.take_save(now, at, self._live_episodes(), is_last)) is None:
                     return
-                if saves_all:
-                    due = [
-                        live
-                        for live in self._live_episodes()
-                        if not live.interruption or live.saved is not live.episode
-                    ]
-                rows = [(live.episode, msgspec.msgpack.encode(live.evidence) if live.evidence else b"") for live in due]
-                for live in due:
-                    live.saved, live.saved_at = live.episode, at
-                history = self._take_history(at, None if saves_all else {live.episode.machine for live in due})
-            self._saved_all_at = now if saves_all else self._saved_all_at
+                evidence = self._evidence_of([episode.key for episode in save.episodes])
+                bodies = {key: msgspec.msgpack.encode(each.kept) for key, each in evidence.items() if each.kept}
+                history = self._take_history(at, save)
             self.problem = ""
             with self.noting_problems():
-                self._store.save(self._job, at, rows, history)
-                self._save_samples(at, due)
+                self._store.save(self._job, at, [(each, bodies.get(each.key, b"")) for each in save.episodes], history)
+                self._save_samples(at, evidence.values())
             if self.problem:
-                self._retry_at = now + RETRY_S
-                for live in due:
-                    live.saved = None
+                with self._lock:
+                    self._ledger.on_failure(now, save)
 
     def take_verdict(self, now: float, given: GivenVerdict) -> None:
         """Raises Refused if there is no evidence, and another FogError if the disk fails."""
+        at = self.clock.steady(now)
         with self._disk_lock:
             with self._lock:
-                its_episodes = [live for live in self._live_episodes() if live.episode.key in given.episodes]
-            self._save_samples(self.clock.steady(now), its_episodes)
+                evidence = self._evidence_of(given.episodes)
+            self._save_samples(at, evidence.values())
             store_verdict(self._lessons, given, self.clock.fleet_time)
-        self._note_verdict(self.clock.steady(now), given)
-
-    def _note_verdict(self, at: float, given: GivenVerdict) -> None:
         with self._lock:
             for live in self._live_episodes():
-                if live.episode.key in given.episodes:
-                    live.called_normal_at = given.at if given.verdict == "normal" else inf
-                    live.remind_at = at + REMIND_AFTER_S if given.verdict == "fault" else inf
+                live.note_verdict(at, given)
 
-    def _save_samples(self, at: float, episodes: Sequence[LiveEpisode]) -> None:
+    def _save_samples(self, at: float, evidence: Iterable[EpisodeEvidence]) -> None:
         with self._lock:
-            samplers = {live.sampler: not live.may_recur(at) for live in episodes if live.sampler}
+            samplers = {each.sampler: not each.live.may_recur(at) for each in evidence if each.sampler}
             entries = [sampler.take(is_over) for sampler, is_over in samplers.items()]
         try:
             if entries:
@@ -209,9 +170,7 @@ class AlarmKeeper:
     def evidence(self, keys: Sequence[str]) -> Evidence | None:
         """Return the evidence of an alarm's episodes, or None if there is none."""
         with self._lock:
-            live = {
-                each.episode.key: _copy(each.evidence) for each in self._live_episodes() if each.episode.key in keys
-            }
+            live = {key: each.kept.copy() for key, each in self._evidence_of(keys).items() if each.kept}
         kept = [each for key in keys if (each := live.get(key) or self._store.evidence(key, KeptEvidence))]
         if not kept:
             return None
@@ -222,9 +181,8 @@ class AlarmKeeper:
     def erase(self, keys: Sequence[str]) -> None:
         with self._disk_lock:
             with self._lock:
-                for live in self._live_episodes():
-                    if live.episode.key in keys:
-                        live.evidence = live.sampler = None
+                for each in self._evidence_of(keys).values():
+                    each.kept = each.sampler = each.causes = None
             self._store.erase_evidence(keys)
             self._lessons.erase(keys)
 
@@ -235,61 +193,70 @@ class AlarmKeeper:
             traces = self._store.history(self._history_key(source, name), until - span_s, until, Trace)
             with self._lock:
                 machine = next((each for each in self._machines[source].values() if self._name(each) == name), None)
-                machine = machine or WatchedMachine(self._rules[source], "")
-                recent = machine.recent.between(until - span_s, inf)
+                own = (machine or WatchedMachine(self._rules[source], "")).evidence
+                recent = own.recent.between(until - span_s, inf)
                 coarse_until = min(recent.times, default=inf)
-                traces = [trace.between(until - span_s, coarse_until) for trace in (*traces, *machine.history)]
-        return curves([*traces, recent], machine.last_causes, self.clock.fleet_time)
+                traces = [trace.between(until - span_s, coarse_until) for trace in (*traces, *own.history)]
+        return curves([*traces, recent], own.last_causes, self.clock.fleet_time)
 
     def _restore(self, at: float) -> None:
         """The node cannot tell how long ago an earlier boot was, so only the coordinator joins what has ended in one."""
         booted_at, _ = self.clock.offsets[-1]
-        for saved_at, stored in self._store.episodes_of(self._job):
-            episode = replace(stored, revision=max(stored.revision + UNSAVED_REVISIONS, int(1000 * at)))
-            live = LiveEpisode(episode, None, is_reported=episode.ended_at is None, saved=episode, saved_at=saved_at)
+        for saved_at, episode in self._store.episodes_of(self._job):
+            live = LiveEpisode(episode, phase="ongoing" if episode.ended_at is None else "ended")
             if episode.ended_at is None:
-                live.interruption = Interruption(
-                    saved_at if saved_at >= booted_at else -inf, saved_at + SAVE_ALL_EVERY_S
-                )
+                live.interrupt(saved_at if saved_at >= booted_at else -inf, saved_at + SAVE_ALL_EVERY_S)
             elif episode.ended_at < booted_at:
                 continue
             rules = self._rules.get(episode.machine.source)
             if rules is None or rules.model != episode.model or not live.may_recur(at):
                 continue
             if rules.machine_id(series := rules.series_of(episode.machine)) == episode.machine:
-                live.evidence = self._store.evidence(episode.key, KeptEvidence) if rules.keeps_evidence else None
-                self._machine(episode.machine.source, series).episodes.append(live)
-        restored = [live for live in self._live_episodes() if live.evidence]
-        for live in restored:
-            if (entry := self._lessons.entry(live.episode.key)) and (sample := self._lessons.sample(entry.key)):
-                live.sampler = EpisodeSampler(entry, sample)
+                machine = self._machine(episode.machine.source, series)
+                machine.episodes.live.append(live)
+                self._ledger.restore(at, episode, saved_at)
+                if rules.keeps_evidence:
+                    machine.evidence.by_key[episode.key] = self._stored_evidence(live)
+        restored = self._live_episodes()
         for given in filter(None, (entry.given for entry in self._lessons.verdicts())) if restored else ():
-            self._note_verdict(at, given)
+            for live in restored:
+                live.note_verdict(at, given)
 
-    def _take_history(self, at: float, only: set[MachineId] | None) -> list[tuple[str, bytes]]:
-        """Return the unsaved history of some machines. With all of them, also forget the episodes that are over."""
-        history = []
+    def _stored_evidence(self, live: LiveEpisode) -> EpisodeEvidence:
+        evidence = EpisodeEvidence(live, self._store.evidence(live.episode.key, KeptEvidence))
+        if evidence.kept and (entry := self._lessons.entry(live.episode.key)):
+            live.origin = Origin(entry.period, entry.learned_count)
+            evidence.sampler = (sample := self._lessons.sample(entry.key)) and EpisodeSampler(entry, sample)
+        return evidence
+
+    def _take_history(self, at: float, save: Save) -> list[tuple[str, bytes]]:
+        """Return the unsaved history that goes with a save. With a whole one, also forget the episodes that are over."""
+        history, concerned = [], {episode.machine for episode in save.episodes}
         for machine in self._all_machines():
-            if only is None or machine.id in only:
+            if save.is_whole or machine.id in concerned:
                 key = self._history_key(machine.id.source, self._name(machine))
-                history += [(key, msgspec.msgpack.encode(trace)) for trace in machine.history]
-                machine.history = []
-            if only is None:
-                machine.episodes = [live for live in machine.episodes if live.may_recur(at) or not live.is_reported]
+                history += [(key, msgspec.msgpack.encode(trace)) for trace in machine.evidence.history]
+                machine.evidence.history = []
+            if save.is_whole:
+                machine.drop_over(at, but=self._ledger.unreported(machine.episodes.live))
         return history
 
     def _machine(self, source: str, series: str) -> WatchedMachine:
         series = printable(series, MAX_NAME_CHARS)
         if (machine := self._machines[source].get(series)) is None:
             machine = self._machines[source][series] = WatchedMachine(self._rules[source], series)
-            machine.settings = self._settings.get(machine.id, machine.settings)
+            machine.set_settings(self._settings.get(machine.id))
         return machine
 
     def _all_machines(self) -> Iterator[WatchedMachine]:
         return (machine for machines in self._machines.values() for machine in machines.values())
 
-    def _live_episodes(self) -> Iterator[LiveEpisode]:
-        return (live for machine in self._all_machines() for live in machine.episodes)
+    def _live_episodes(self) -> list[LiveEpisode]:
+        return [live for machine in self._all_machines() for live in machine.episodes.live]
+
+    def _evidence_of(self, keys: Sequence[str]) -> dict[str, EpisodeEvidence]:
+        held = (pair for machine in self._all_machines() for pair in machine.evidence.by_key.items())
+        return {key: each for key, each in held if key in keys}
 
     def _name(self, machine: WatchedMachine) -> str:
         place = self._rules[machine.id.source].place
@@ -297,7 +264,3 @@ class AlarmKeeper:
 
     def _history_key(self, source: str, name: str) -> str:
         return f"{self._rules[source].model} {source} {name}"
-
-
-def _copy(evidence: KeptEvidence | None) -> KeptEvidence | None:
-    return evidence and replace(evidence, trace=evidence.trace.between(0, inf), photos=list(evidence.photos))

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import nan
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 
 from fog_agent.sources.base import Example
+from fog_agent.worker.alarms.episodes import Finding
 from fog_agent.worker.alarms.traces import Point
 from fog_agent.worker.events.messages import Answer, object_counts
 from fog_agent.worker.http.label_page import render_inputs
@@ -20,17 +21,10 @@ from fog_common.wire.serving.deployment import UNKNOWN_CLASS, Signature
 from fog_common.wire.serving.sources import chosen_classes, model_classes
 from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import sensor_inputs
-from fog_learning.serving.inference.baseline_answers import cause_text
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.serving.inference.flat_answers import is_anomaly_detector, locates_anomalies
 
 MAX_NAME_CHARS: Final = 128
-
-
-class Finding(NamedTuple):
-    is_bad: bool
-    ratio: float | None = None
-    causes: tuple[str, ...] = ()
 
 
 class Observer:
@@ -40,7 +34,7 @@ class Observer:
         self.signature = signature
         self.kind: EpisodeKind = "anomaly" if is_anomaly_detector(signature) else "class"
         self._bad_classes = chosen_classes(model_classes(signature), alarm_classes)
-        self._has_causes = bool(signature.baselines and signature.windows)
+        self.has_causes = bool(signature.baselines and signature.windows)
         self._columns: dict[str, list[int]] = {}
         names: list[str] = []
         for spec, columns in sensor_inputs(signature):
@@ -58,7 +52,7 @@ class Observer:
             is_bad = bool(fields["anomaly"])
             if "threshold" in fields and isinstance(fields.get("ratio"), float):
                 ratio = min(max(fields["ratio"], 0.0), MAX_SCORE)
-            causes = [cause["quantity"] for cause in fields["causes"]] if is_bad and self._has_causes else []
+            causes = [cause["quantity"] for cause in fields["causes"]] if is_bad and self.has_causes else []
         elif not self._bad_classes:
             return None
         elif (counts := object_counts(fields)) is not None:
@@ -84,9 +78,6 @@ class Observer:
                 readings = np.concatenate(rows, dtype=np.float32)
             np.fmax.reduce(np.concatenate((readings, -readings)), axis=1, out=point[2:])
         return point
-
-    def cause_texts(self, answer: Answer) -> tuple[str, ...]:
-        return tuple(printable(cause_text(cause)) for cause in answer.fields["causes"]) if self._has_causes else ()
 
     def photo(self, at: float, example: Example, answer: Answer, finding: Finding) -> EvidencePhoto | None:
         """Return the photo as the model has seen it."""
