@@ -55,6 +55,9 @@ class TableFeed:
         self._rows: dict[str, list[Any]] = {}
         self._long_windows: dict[str, LongWindow] = {}
 
+    def set_forgotten(self, forgotten_at: Mapping[str, float]) -> None:
+        """A table's machines always send."""
+
     def condition(self) -> tuple[SensorHealth, Signature]:
         return SensorHealth(
             state="live", machines=dict.fromkeys(self._rows, MachineHealth("live"))

@@ -47,13 +47,17 @@ class Pumps:
     def __init__(self, *names):
         self.scores = dict.fromkeys(names, 0.1)
         self.cause, self.is_partial, self.spans_restart = "flow", False, False
-        self.events = {}
+        self.events, self.forgotten_at = {}, {}
         self.sensitivity, self.on_answers, self.roles = Sensitivity(), None, SourceRoles()
+
+    def set_forgotten(self, forgotten_at):
+        self.forgotten_at = forgotten_at
 
     def condition(self):
         health = {
             name: MachineHealth("live") if score else MachineHealth("silent", "no reading")
             for name, score in self.scores.items()
+            if score or name not in self.forgotten_at
         }
         return SensorHealth(state="live", machines=health), PUMP_MODEL
 

@@ -307,7 +307,11 @@ class AlarmRecords:
             ((node, count),) = Counter(each.node for each in self.by_number.values()).most_common(1)
             its_records = (each for each in self.by_number.values() if each.node == node)
             surplus = min(PRUNED_AT_ONCE, 1 + count // 10)
-            self._delete(nsmallest(surplus, its_records, key=lambda each: (each.ended_at is None, each.number)))
+            self._delete(
+                nsmallest(
+                    surplus, its_records, key=lambda each: (each.ended_at is None, each.effect == "test", each.number)
+                )
+            )
         self._last_number = record.number = self._last_number + 1
         self._index(record)
         return record

@@ -31,10 +31,10 @@ _STAGES: Final[dict[Stage, tuple[VerdictEffect, str]]] = {
     ),
     "untested": (
         "untested",
-        "it is not learned yet, because the test of {others} has expired or is out of reach. To go on without that "
+        "it is not learned yet, because the test of {others} is gone or out of reach. To go on without that "
         "test, run `fogctl alarms close {number} --normal --force`",
     ),
-    "expired": ("none", "its evidence has expired or is out of reach, so no new version can be tested on it"),
+    "expired": ("none", "its evidence is gone or out of reach, so no new version can be tested on it"),
     "waived": ("none", "it is no test any more, because its evidence is gone"),
     "no_evidence": ("none", "{node} has no evidence of it to learn from; answer the next alarm like it"),
     "unteachable": (

@@ -73,7 +73,7 @@ class MachineEvidence:
         del self.recent.times[:-LEAD_POINTS], self.recent.points[:-LEAD_POINTS]
         if not self.history or self.history[-1].names != names:
             self.history.append(Trace(names, HISTORY_STEP_S))
-        self.history[-1].add(at, point)
+        self.history[-1].add(at, point, keeps_jumps=True)
         for each in self.by_key.values():
             if each.kept and each.kept.trace.names == names and each.live.may_recur(at):
                 each.kept.trace.add(at, point)

@@ -211,8 +211,8 @@ class AlarmKeeper:
             rules = self._rules.get(episode.machine.source)
             if rules is None or rules.model != episode.model or not live.may_recur(at):
                 continue
-            if rules.machine_id(series := rules.series_of(episode.machine)) == episode.machine:
-                machine = self._machine(episode.machine.source, series)
+            if rules.has(episode.machine):
+                machine = self._machine(episode.machine.source, rules.series_of(episode.machine))
                 machine.episodes.live.append(live)
                 self._ledger.restore(at, episode, saved_at)
                 if rules.keeps_evidence:

@@ -50,13 +50,16 @@ class SourceRules(Struct, frozen=True):
     def series_of(self, machine: MachineId) -> str:
         return machine.name if self.place.names_machines else machine.series
 
+    def has(self, machine: MachineId) -> bool:
+        return self.machine_id(self.series_of(machine)) == machine
+
 
 class WatchedMachine:
     def __init__(self, rules: SourceRules, series: str) -> None:
         self.id = rules.machine_id(series)
         self.episodes = Episodes(rules.model, self.id)
         self.evidence = MachineEvidence(StoredMachine(rules.model, rules.place, series))
-        self.answered_at = -inf
+        self.answered_at = self._stood_by_at = -inf
         self._rules = rules
         self._series = series
         self._settings = MachineSettings(self.id)
@@ -122,11 +125,12 @@ class WatchedMachine:
             reason = printable(health.problem, MAX_PROBLEM_CHARS) or "its source delivers nothing"
             self.episodes.on_outage(self._unhealthy_since, reason)
         is_starting = is_connecting and not self.episodes.ongoing("unwatched")
-        return MachineReport(self.id, "starting" if is_starting else "unwatched")
+        answered_at = self.answered_at if self.answered_at > self._stood_by_at else None
+        return MachineReport(self.id, "starting" if is_starting else "unwatched", answered_at=answered_at)
 
     def stand_by(self, at: float) -> None:
         """An alarm is not over just because another node has the machine now."""
-        self._unhealthy_since = None
+        self._unhealthy_since, self._stood_by_at = None, at
         self.episodes.end(at, ("unwatched",))
         self._interrupt(at)
 

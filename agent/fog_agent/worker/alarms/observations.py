@@ -91,4 +91,7 @@ class Observer:
             corner, opposite = np.reshape(example.seen or (0, 0, 1, 1), (2, 2))
             box = tuple(((np.reshape(edges, (2, 2)) - corner) / (opposite - corner)).clip(0, 1).ravel().tolist())
         words = (*finding.causes, example.details.get("file"), f"part {example.part}" if example.part else "")
-        return EvidencePhoto(at, small_jpeg(**rendered), box, printable(", ".join(filter(None, words)), MAX_NAME_CHARS))
+        left, top, right, bottom = example.seen or (0, 0, 1, 1)
+        width, height = (right - left) * example.size[0], (bottom - top) * example.size[1]
+        jpeg = small_jpeg(**rendered, aspect=width / height if height else None)
+        return EvidencePhoto(at, jpeg, box, printable(", ".join(filter(None, words)), MAX_NAME_CHARS))

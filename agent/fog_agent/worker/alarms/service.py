@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import queue
-import secrets
 import threading
 import time
 import traceback
@@ -14,7 +13,6 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from fog_agent.shared.alarm_clock import AlarmClock
@@ -25,13 +23,14 @@ from fog_agent.sources.base import Example
 from fog_agent.worker.alarms.keeper import AlarmKeeper
 from fog_agent.worker.alarms.learning import LearningRecorder
 from fog_agent.worker.alarms.machine import SourceRules
+from fog_agent.worker.alarms.settings import HeldSettings
 from fog_agent.worker.alarms.verdicts import check_verdict, teaching_refusal
 from fog_agent.worker.events.feed import Feed, FeedPlan
 from fog_agent.worker.events.messages import Answer
 from fog_agent.worker.events.roles import SourceRoles
 from fog_agent.worker.events.sensitivity import SeriesSettings
 from fog_agent.worker.ticks import next_tick
-from fog_common.errors import FogError, Refused, WireError
+from fog_common.errors import Refused
 from fog_common.system.inbox import get_within
 from fog_common.system.log_throttle import LogThrottle
 from fog_common.wire.data.evidence import MAX_PICTURE_SIDE, Evidence, EvidencePhoto
@@ -42,13 +41,11 @@ from fog_common.wire.serving.alarms import (
     WatchReport,
     WatchSettings,
     connecting_grace_s,
-    settings_digest,
 )
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import MAX_PROBLEM_CHARS
 from fog_common.wire.serving.verdicts import GivenVerdict, VerdictReceipt
 from fog_common.wire.text import printable
-from fog_common.wire.types import decode_checked
 
 log = logging.getLogger(__name__)
 
@@ -59,8 +56,6 @@ CALM_AFTER_S: Final = SILENT_GRACE_S + 2 * TICK_S
 CALM_STATES: Final = ("normal", "watched", "partial", "unlearned", "unwatched", "starting")
 PICTURE_TIMEOUT_S: Final = 5.0
 CLOSE_TIMEOUT_S: Final = 3.0
-
-_settings_decoder = msgspec.msgpack.Decoder(WatchSettings)
 
 
 class AlarmService:
@@ -91,22 +86,15 @@ class AlarmService:
             )
             for name in feeds
         }
-        self._store = AlarmStore(Path(setup.state_dir))
-        lessons = LessonStore(Path(setup.state_dir))
+        store, lessons = AlarmStore(Path(setup.state_dir)), LessonStore(Path(setup.state_dir))
         cameras = [name for name in feeds if setup.sources[name].traits.gives == "photos"]
         self._recorder = LearningRecorder(lessons, setup.record.max_mb, cameras)
         self._learning_refusal = ""
-        self._revoked: Sequence[str] = ()
         self._receipts: dict[GivenVerdict, VerdictReceipt | None] = {}
-        self._keeper = AlarmKeeper(
-            setup.job, self._rules, plan.alarm_classes, self._store, lessons, setup.alarm_clock, now
-        )
-        self._settings_fact = f"settings of {model}"
-        self._settings = b""
-        self._settings_problem = ""
+        self._keeper = AlarmKeeper(setup.job, self._rules, plan.alarm_classes, store, lessons, setup.alarm_clock, now)
+        self._settings = HeldSettings(setup, model, store)
         self._roles: dict[str, SourceRoles] = {}
         """Those with which the settings were applied."""
-        self._challenge = secrets.token_hex(12)
         self._sent_essentials: object = None
         self._update_at = -inf
         self._calm_from = inf
@@ -116,8 +104,8 @@ class AlarmService:
         self._inbox = queue.SimpleQueue[SignedSettings | AlarmClock | None]()
         self._thread = threading.Thread(target=self._run, name="alarms", daemon=True)
         with self._keeper.noting_problems():
-            self._revoked = self._store.fact("revoked", list[str]) or ()
-            self._apply(self._store.fact(self._settings_fact, bytes) or b"", now)
+            self._settings.restore()
+        self._apply(now)
         for name, feed in feeds.items():
             feed.sensitivity.place = self._rules[name].place
             feed.on_answers = partial(self._follow, name)
@@ -144,11 +132,13 @@ class AlarmService:
         """Tell the daemon what has changed, and only then wait for the disk."""
         if isinstance(frame, AlarmClock):
             self._keeper.clock = frame
-            self._apply(self._settings, now)
-        elif frame is not None and (frame.job, frame.challenge) == (self._setup.job, self._challenge):
-            self._take_settings(frame, now)
+            self._apply(now)
+        elif frame is not None and self._settings.take(frame):
+            self._apply(now)
+            with self._keeper.noting_problems():
+                self._settings.save()
         if any(feed.roles is not self._roles.get(name) for name, feed in self._feeds.items()):
-            self._apply(self._settings, now)
+            self._apply(now)
         machines = []
         for name, feed in self._feeds.items():
             health, signature = feed.condition()
@@ -161,18 +151,18 @@ class AlarmService:
         episodes = self._keeper.take_changes()
         receipts = self._take_verdicts(now)
         problem = printable(self._learning_refusal or self._recorder.problem, MAX_PROBLEM_CHARS)
-        problems = (problem, self._keeper.problem, self._settings_problem)
-        essentials = (self._challenge, receipts, problems, [(each.machine, each.state) for each in machines])
+        problems = (problem, self._keeper.problem, self._settings.problem)
+        essentials = (self._settings.challenge, receipts, problems, [(each.machine, each.state) for each in machines])
         has_changed = bool(episodes) or essentials != self._sent_essentials
         if has_changed or frame is not None or any(each.state not in CALM_STATES for each in machines):
             self._calm_from = now + CALM_AFTER_S
         if has_changed or now >= self._update_at:
             self._sent_essentials, self._update_at = essentials, next_tick(now, UPDATE_EVERY_S)
-            digest = settings_digest(self._settings)
+            challenge, digest = self._settings.challenge, self._settings.digest
             report = WatchReport(
-                self._setup.job, self._setup.incarnation, self._challenge, digest, tuple(machines), receipts, problem
+                self._setup.job, self._setup.incarnation, challenge, digest, tuple(machines), receipts, problem
             )
-            self._send(AlarmUpdate(report, episodes, self._keeper.problem or self._settings_problem))
+            self._send(AlarmUpdate(report, episodes, self._keeper.problem or self._settings.problem))
         self._save(now)
 
     def _save(self, now: float, is_last: bool = False) -> None:
@@ -188,7 +178,7 @@ class AlarmService:
             with self._keeper.noting_problems():
                 problem = ""
                 try:
-                    check_verdict(self._setup, given, self._revoked)
+                    check_verdict(self._setup, given, self._settings.revoked)
                     self._keeper.take_verdict(now, given)
                 except Refused as error:
                     problem = printable(str(error), MAX_PROBLEM_CHARS)
@@ -203,7 +193,7 @@ class AlarmService:
         if not self._evidence_days:
             raise Refused("it keeps no evidence; raise `policy.alarms.evidence_days` in its agent.yaml")
         if action == "evidence":
-            gone = f"the evidence was erased, or is older than the {self._evidence_days:g} days that its node keeps it"
+            gone = f"the evidence was erased or lost, or is older than {self._evidence_days:g} days and of no confirmed fault"
             return self._keeper.evidence(order.episodes) or Evidence(problem=gone)
         if order.source not in self._feeds:
             raise Refused("it does not read that source")
@@ -247,48 +237,23 @@ class AlarmService:
                 self._log_fault(error)
         self._save(time.monotonic(), is_last=True)
 
-    def _take_settings(self, settings: SignedSettings, now: float) -> None:
-        try:
-            self._verify(settings)
-            self._apply(settings.content, now)
-        except FogError as error:
-            self._settings_problem = f"it refuses the settings of its machines: {error}"
-            return
-        self._revoked = settings.revoked
-        self._challenge, self._settings_problem = secrets.token_hex(12), ""
-        with self._keeper.noting_problems():
-            self._store.set_facts({self._settings_fact: settings.content, "revoked": settings.revoked})
-
-    def _verify(self, settings: SignedSettings) -> None:
-        if self._setup.identity is None:
-            return
-        from fog_common.identity.keyring import Keyring
-
-        keys = Keyring.read(self._setup.identity)
-        signer = keys.verify_certificate(settings.certificate) if settings.certificate else None
-        content = settings.bytes_to_sign(self._setup.node)
-        if not (
-            signer and signer.kind == "coordinator" and keys.is_valid_signature(content, settings.signature, signer)
-        ):
-            raise WireError(
-                "the coordinator has not signed them; check its `identity`, and who can write to the broker"
-            )
-
-    def _apply(self, content: bytes, now: float) -> None:
-        settings = decode_checked(_settings_decoder, content, "the settings") if content else WatchSettings()
-        self._settings, self._roles = content, {name: feed.roles for name, feed in self._feeds.items()}
+    def _apply(self, now: float) -> None:
+        settings, self._roles = self._settings.current, {name: feed.roles for name, feed in self._feeds.items()}
         self._keeper.set_settings(settings.machines)
         self._receipts = {given: self._receipts.get(given) for given in settings.verdicts}
         ahead_s = self._fleet_time(now) - now
         for name, feed in self._feeds.items():
             rules = self._rules[name]
+            by_series = {rules.series_of(each.machine): each for each in settings.machines if rules.has(each.machine)}
+            feed.set_forgotten(
+                {series: at for series, each in by_series.items() if (at := each.forgotten_at) is not None}
+            )
             feed.sensitivity.learned_thresholds = settings.thresholds
             feed.sensitivity.by_series = {
                 series: SeriesSettings(
                     each.threshold, each.hold_s, each.silenced_until - ahead_s, bool(each.learning), each.is_in_alarm
                 )
-                for each in settings.machines
-                if rules.machine_id(series := rules.series_of(each.machine)) == each.machine
+                for series, each in by_series.items()
             }
         self._set_periods(settings)
 
@@ -298,8 +263,8 @@ class AlarmService:
             if each.learning and (rules := self._rules.get(each.machine.source)):
                 if refusal := teaching_refusal(self._setup) or self._setup.record.refusal(each.machine.source):
                     self._learning_refusal = refusal
-                elif rules.machine_id(series := rules.series_of(each.machine)) == each.machine:
-                    machine = StoredMachine(rules.model, rules.place, series)
+                elif rules.has(each.machine):
+                    machine = StoredMachine(rules.model, rules.place, series := rules.series_of(each.machine))
                     if self._roles[each.machine.source].mutes(series):
                         paused.append(machine.name)
                     else:

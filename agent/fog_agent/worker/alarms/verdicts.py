@@ -74,5 +74,7 @@ def store_verdict(store: LessonStore, given: GivenVerdict, fleet_time: Callable[
     if sample is None and not is_split:  # a clock has been set
         sample = joined(samples, lambda at: fleet_time(at) <= until)
     if sample is None:
-        raise Refused("it has no evidence of this alarm, which was erased or has expired; answer the next one like it")
+        raise Refused(
+            "it has no evidence of this alarm, which was erased, lost or too old; answer the next one like it"
+        )
     store.save([(replace(entries[-1], key=given.key, first_time=entries[0].first_time, given=given), sample)])

@@ -35,7 +35,7 @@ class GivenVerdict(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """It covers the episodes from `since` to here, by the coordinator's clock. A later one replaces an earlier one."""
     user: ShortStr
     force: bool = False
-    """Whether to go on without the machine's tests that have expired or are out of reach."""
+    """Whether to go on without the machine's tests that are gone or out of reach."""
     certificate: CertificateBytes = b""
     signature: ShortBytes = b""
 
@@ -76,7 +76,7 @@ class Outcome(Struct, frozen=True, array_like=True):
     """What a refit has made of a verdict.
 
     A normal alarm is `learned`, or would hide the faults in `others` (`conflict`), or waits because those cannot be
-    tested (`untested`). A fault is a `test`, until that has `expired` or is out of reach, and a person has `waived` it.
+    tested (`untested`). A fault is a `test`, until its evidence is gone or out of reach (`expired`), and a person has `waived` it.
     `ignored` is for an expected alarm, and for a verdict that was taken back.
     """
 
