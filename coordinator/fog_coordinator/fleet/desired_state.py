@@ -340,7 +340,11 @@ class DesiredStateTracker:
             for report in self.reported_jobs(node).values()
             if self._has_ended(node, report)
         )
-        newest_ends = list(dict.fromkeys((*node.removed_jobs.items(), *reported_ends)))[-MAX_JOB_ENDS:]
+        # A drained node reports nothing of the job, but has its retained topics on the site's broker to clear.
+        jobs = (entry.job for entry in self._job_table if node.node in entry.job.max_incarnations) if node.drain else ()
+        left = (job for job in jobs if job.state in ENDED_STATES and job.source_names)
+        ends = (*((job.id, job.submitted_at) for job in left), *node.removed_jobs.items(), *reported_ends)
+        newest_ends = list(dict.fromkeys(ends))[-MAX_JOB_ENDS:]
         return tuple(
             self.table_mac.make_job_end(job, submitted_at) for job, submitted_at in newest_ends if submitted_at
         )

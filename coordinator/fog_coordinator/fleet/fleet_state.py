@@ -343,6 +343,8 @@ class FleetState:
         self._reconcile_at.pop(job.id, None)
         self._changed_nodes.pop(job.id, None)
         self.reindex_job(now, job)
+        for name in job.max_incarnations if job.source_names else ():
+            self.desired_state.mark_changed(name, force=True)
         self.schedule_admission(now)
 
     def prune_ended_jobs(self) -> None:
