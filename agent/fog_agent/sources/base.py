@@ -139,6 +139,10 @@ class ListeningSource(Source, Protocol):
         """Return those of them from which a message has come."""
         ...
 
+    def expect(self, machines: Collection[str]) -> None:
+        """Count these as machines from their first new reading. Any other name needs several messages."""
+        ...
+
     def forget(self, machines: Collection[str]) -> None:
         """Drop all that is held or stored of these machines. Only new readings bring one back, and no retained ones."""
         ...

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from math import inf
 from typing import Final, TypeVar
@@ -19,6 +20,7 @@ from msgspec.structs import asdict
 from fog_agent.shared.source_config import SensorTopics, SiteBroker
 from fog_agent.sources.base import Example, MachineHealth, Reading, SensorHealth
 from fog_agent.sources.sensor_filters import SensorFilters
+from fog_agent.sources.sensor_inbox import MAX_TURN_S, Inbox, Outage
 from fog_agent.sources.sensor_messages import Message
 from fog_agent.sources.sensor_payloads import MAX_PAYLOAD_BYTES
 from fog_agent.sources.sensor_standby import StandbyMessages
@@ -34,7 +36,6 @@ from fog_common.wire.text import printable, without_numbers
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-MAX_INBOX_BYTES: Final = 16 << 20
 MIN_STATUS_GAP_S: Final = 0.5
 LIVE_WAIT_S: Final = 2.5
 QUIET_SHARE: Final = 0.1
@@ -77,14 +78,11 @@ class Sensor:
         self._machines: dict[str, MachineHealth] = {}
         self._changed = threading.Condition()
         """Guards the fields below."""
-        self._inbox: list[Message | float] = []
-        """The messages that wait, and among them the monotonic times at which the connection came back."""
-        self._inbox_bytes = 0
+        self._inbox = Inbox()
         self._standby = StandbyMessages(topics)
-        self._lost = 0
         self._received = 0
         self._is_connected = False
-        self._was_connected = False
+        self._disconnected_at: float | None = None
         self._is_closed = False
         self._connection_problem = ""
         self._is_woken = False
@@ -103,9 +101,10 @@ class Sensor:
             self._standby.set_model(signature)
         examples = self._wait_for(lambda: self._state.take_examples(time.monotonic(), limit), timeout_s, True)
         # A machine must be live by the time that it is answered, or its answer would be forgotten at once.
-        answered = {example.details["series"]: MachineHealth("live") for example in examples if example.details}
-        if answered:
-            self._machines = self._machines | answered
+        if answered := {example.details["series"] for example in examples if example.details}:
+            self._machines = self._machines | dict.fromkeys(
+                filter(self._state.is_watched, answered), MachineHealth("live")
+            )
         return examples
 
     def whole_picture(self, max_side: int, timeout_s: float) -> bytes | None:
@@ -124,7 +123,7 @@ class Sensor:
                 state=state,
                 problem=printable(problem, MAX_PROBLEM_CHARS),
                 received=self._received,
-                dropped=self._state.dropped + self._lost,
+                dropped=self._state.dropped,
                 faults=self._state.faults.counts.copy(),
                 last_fault=self._state.faults.last,
             )
@@ -137,12 +136,17 @@ class Sensor:
                 earlier, self._standby.machines = {*self._standby.machines}, machines
                 self._state.drop_windows(earlier.symmetric_difference(machines))
                 for name in earlier.difference(machines):
-                    self._inbox += self._standby.take(name, time.monotonic(), time.time())
+                    self._inbox.items += self._standby.take(name, time.monotonic(), time.time())
+            self._state.roster.expected.update(machines)
             self._update_status(time.monotonic())
 
     def heard(self) -> Collection[str]:
         with self._changed:
             return {*self._standby.heard}
+
+    def expect(self, machines: Collection[str]) -> None:
+        with self._working:
+            self._state.roster.expected.update(machines)
 
     def forget(self, machines: Collection[str]) -> None:
         with self._working:
@@ -187,7 +191,7 @@ class Sensor:
                 if taken or now >= deadline or self._is_closed or (wakes_on_change and (has_changed or self._is_woken)):
                     self._is_woken = False
                     return taken
-                if not self._inbox:
+                if not self._inbox.items:
                     is_live = self._status[0] == "live" and self._state.due_at < now + LIVE_WAIT_S
                     self._messages_may_wait = is_live and self._state.follows_the_clock
                     self._changed.wait(min(deadline, self._next_work_at(now)) - now)
@@ -196,6 +200,9 @@ class Sensor:
         """Return whether the health has changed by more than the seconds that a reason counts."""
         before = self._health_essentials
         self._status_at, self._status, self._machines = now, self._state.status(now), self._state.machines(now)
+        topics = self._state.watched_topics()
+        with self._changed:
+            self._inbox.watched_topics = topics
         return self._health_essentials != before
 
     @property
@@ -216,26 +223,42 @@ class Sensor:
         return min(review_at, self._state.due_at + slack_s) if self._is_connected else review_at
 
     def _process_inbox(self) -> None:
-        state = self._state
         with self._changed:
-            inbox, self._inbox, self._inbox_bytes = self._inbox, [], 0
-            if self._lost:
-                state.on_messages_lost(self._lost)
-                self._lost = 0
+            items, lost = self._inbox.take()
             is_connected = self._is_connected
             now, wall_time = time.monotonic(), time.time()
-        for item in inbox:
-            try:
-                if isinstance(item, Message):
-                    state.receive(item)
-                else:
-                    state.on_reconnected(item)
-            except Exception as error:  # no message may end the source
-                if "unreadable" not in state.faults.counts:
-                    log.warning("source %s: a message caused a %s", self._name, type(error).__name__)
-                state.faults.add("unreadable", f"a message could not be read ({type(error).__name__})")
+        self._state.on_messages_lost(lost, now)
+        if unread := self._read_in_turns(items):
+            with self._changed:
+                self._inbox.shut_out(unread.most_common(1)[0][0], time.monotonic())
+            self._state.on_messages_lost(unread, now)
         if is_connected:
-            state.advance(now, wall_time)
+            self._state.advance(now, wall_time)
+
+    def _read_in_turns(self, items: list[Message | Outage]) -> Counter[str]:
+        """Return the number of messages on each topic that were left out, because their sender had used up its time."""
+        unread: Counter[str] = Counter()
+        spent_s: dict[str, float] = {}
+        for item in items:
+            if isinstance(item, Outage):
+                self._state.on_reconnected(item.ended_at, item.ended_at - item.began_at)
+                continue
+            sender = self._inbox.sender(item.topic)
+            if spent_s.get(sender, 0.0) > MAX_TURN_S and self._inbox.has_other_senders(sender):
+                unread[item.topic] += 1
+                continue
+            began_s = time.thread_time()
+            self._receive(item)
+            spent_s[sender] = spent_s.get(sender, 0.0) + time.thread_time() - began_s
+        return unread
+
+    def _receive(self, message: Message) -> None:
+        try:
+            self._state.receive(message)
+        except Exception as error:  # no message may end the source
+            if "unreadable" not in self._state.faults.counts:
+                log.warning("source %s: a message caused a %s", self._name, type(error).__name__)
+            self._state.faults.add("unreadable", f"a message could not be read ({type(error).__name__})")
 
     def _on_event(self, event: BusEvent) -> None:
         with self._changed:
@@ -243,12 +266,13 @@ class Sensor:
                 if not self._add_message(event):
                     return
             elif isinstance(event, Connected):
-                if self._was_connected:
-                    self._inbox.append(time.monotonic())
-                self._is_connected = self._was_connected = True
+                if self._disconnected_at is not None:
+                    self._inbox.items.append(Outage(self._disconnected_at, time.monotonic()))
+                self._is_connected, self._disconnected_at = True, None
                 self._connection_problem = self._refusal(event.refused)
             elif isinstance(event, Disconnected):
-                self._is_connected = False
+                if self._is_connected:
+                    self._is_connected, self._disconnected_at = False, time.monotonic()
                 self._standby.clear()
                 reason = event.reason.replace("broker.password", "its password_file")
                 self._connection_problem = reason.replace("broker.", f"brokers.{self._broker_name}.")
@@ -271,13 +295,8 @@ class Sensor:
                 return self._is_woken
         self._received += 1
         self._message_at = now
-        if self._inbox_bytes + message.size > MAX_INBOX_BYTES:
-            # All go at once, so that those which follow have no holes and can still fill a window.
-            self._lost += len(self._inbox)
-            self._inbox, self._inbox_bytes = [], 0
-        self._inbox.append(message)
-        self._inbox_bytes += message.size
-        return not self._messages_may_wait or len(self._inbox) >= MAX_UNREAD_MESSAGES
+        is_kept = self._inbox.add(message)
+        return is_kept and (not self._messages_may_wait or len(self._inbox.items) >= MAX_UNREAD_MESSAGES)
 
     def _refusal(self, filters: Sequence[str]) -> str:
         if not filters:

@@ -12,7 +12,8 @@ import numpy as np
 from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.base import Example, MachineHealth
 from fog_agent.sources.sensor_hexadecimal import HexText
-from fog_agent.sources.sensor_messages import MACHINE_NAME, MAX_TOPICS, Faults, MessageReader, RawReading
+from fog_agent.sources.sensor_messages import MACHINE_NAME, Faults, MessageReader, RawReading
+from fog_agent.sources.sensor_roster import MIN_MACHINE_MESSAGES, Roster
 from fog_agent.sources.sensor_series import Cells, EvenSeries, Made, ResampledSeries, Series, TableSeries
 from fog_agent.sources.sensor_snapshot import MachineSnapshot, SensorSnapshot
 from fog_agent.sources.sensor_values import BAD_QUALITY, MISSING_WORDS, Fields, Value, to_number, to_time
@@ -32,8 +33,6 @@ IDLE_SERIES_S: Final = 600.0
 """A series that has been quiet for this long gives way to a new one."""
 MAX_HELD_VALUES: Final = 100_000
 """The most values of old readings that all series together hold back."""
-MIN_MACHINE_READINGS: Final = 3
-"""An id with fewer may be that of a passing radio, or a garbled one."""
 _WORD_COLUMN: Final = ServedColumn("word", "word")
 
 
@@ -50,8 +49,15 @@ class ExampleMaker:
     """Makes the inputs of one model, and of its later versions as long as `can_serve` says so."""
 
     def __init__(
-        self, signature: Signature, topics: SensorTopics, reader: MessageReader, faults: Faults, place: MachinePlace
+        self,
+        signature: Signature,
+        topics: SensorTopics,
+        reader: MessageReader,
+        faults: Faults,
+        place: MachinePlace,
+        roster: Roster,
     ) -> None:
+        self._roster = roster
         self._place = place
         reader.set_model(signature)
         self._splits_by_id = MACHINE_NAME in topics.names.values()
@@ -73,8 +79,8 @@ class ExampleMaker:
         columns_to_match = [name for name in self._features if name != "time" or self._time_column != "time"]
         self._matcher = ColumnMatcher(columns_to_match, set(topics.names.values()))
         self._watches: dict[str, MachineWatch] = {}
-        self._columns_by_topic: dict[tuple[str, str], Collection[str]] = {}
-        """The most columns that one message on each topic has had, for each series."""
+        self._newcomers: dict[str, MachineWatch] = {}
+        """The names that are no machines yet, or that have been turned away."""
         self._snapshots: dict[str, MachineSnapshot] = {}
         """Those of the machines that have had no reading since a restart."""
         self._resumed_at = 0.0
@@ -109,7 +115,7 @@ class ExampleMaker:
     def snapshot(self, now: float) -> SensorSnapshot | None:
         if self._windowing is None:
             return None
-        machines = {name: each for name, watch in self._watches.items() if (each := watch.snapshot(now))}
+        machines = {name: each for name, watch in self._all_watches.items() if (each := watch.snapshot(now))}
         self._snapshots = {
             name: each for name, each in self._snapshots.items() if now < self._resumed_at + each.lifetime_s
         }
@@ -121,6 +127,9 @@ class ExampleMaker:
         if snapshot.features != tuple(self._features) or not _have_same_cut(snapshot.windowing, self._windowing):
             return
         self._snapshots, self._resumed_at = dict(snapshot.machines), now
+        self._roster.expected.update(
+            name for name, each in snapshot.machines.items() if each.messages >= MIN_MACHINE_MESSAGES
+        )
         self._reader.id_path = snapshot.id_path
         if snapshot.splits_by_id and not self._splits_by_id:
             self._splits_by_id = True
@@ -158,7 +167,7 @@ class ExampleMaker:
         group_name, values, is_long = self._unpack(reading)
         if self._matcher.learn(values):  # the values so far were those of another quantity
             self._watches.clear()
-            self._columns_by_topic.clear()
+            self._newcomers.clear()
             for earlier in self._reader.latest_readings():
                 self.add(earlier)
         columns_by_name = self._matcher.columns_by_name
@@ -168,9 +177,16 @@ class ExampleMaker:
             if (column := columns_by_name.get(name))
         }
         name = self._series_name(reading.machine, group_name, cells)
-        lacking = [] if is_long or reading.retained else self._lacking_columns(reading.topic, name, cells)
-        is_stray = self._splits_by_id and not name and any(self._watches)
-        if not cells or is_stray or (watch := self._watch(name, reading, cells)) is None:
+        if self._splits_by_id and not name and (self._newcomers or any(self._watches)):
+            return []
+        is_watched = not name or name in self._watches or self._admits(name, reading, cells)
+        watches = self._watches if is_watched else self._newcomers
+        if (watch := self._watch(watches, name, reading, cells) if cells else watches.get(name)) is None:
+            return []
+        if len(values) > len(cells) and not reading.retained:
+            watch.note_other_names(reading.values.keys() - columns_by_name.keys(), reading.arrived_at)
+        lacking = [] if is_long or reading.retained else watch.lacking_columns(reading.topic, cells)
+        if not cells:
             return []
         if self._snapshots and not reading.retained:
             snapshot = self._snapshots.pop(name, None)
@@ -188,44 +204,67 @@ class ExampleMaker:
         absent: Cells = {}
         if lacking and not (self._windowing and self._windowing.resampled):
             absent = {column: "" if self._columns[column].kind == "word" else nan for column in lacking}
-        max_old = 1 + MAX_HELD_VALUES // (len(self._watches) * len(self._columns))
+        max_old = 1 + MAX_HELD_VALUES // ((len(self._watches) + len(self._newcomers)) * len(self._columns))
         completed = watch.add(reading, cells, absent, max_old)
+        if not is_watched and not self._answers_newcomers:
+            return []
         due_at = watch.due_at(reading.arrived_at)
-        self.due_at = due_at if len(self._watches) == 1 else min(self.due_at, due_at)
+        self.due_at = due_at if len(self._watches) + len(self._newcomers) == 1 else min(self.due_at, due_at)
         return [Pending(made, reading.arrived_at, name, watch) for made in completed]
 
     def advance(self, now: float) -> list[Pending]:
         """Return the inputs that are due although no reading has come. All readings before `now` must be added."""
+        watches = self._all_watches if self._answers_newcomers else self._watches
         pending = [
             Pending(made, watch.inputs.last_at, name, watch)
-            for name, watch in self._watches.items()
+            for name, watch in watches.items()
             for made in watch.advance(now)
         ]
-        self.due_at = min((watch.due_at(now) for watch in self._watches.values()), default=inf)
+        self.due_at = min((watch.due_at(now) for watch in watches.values()), default=inf)
         return pending
+
+    @property
+    def _all_watches(self) -> dict[str, MachineWatch]:
+        return self._watches | self._newcomers
+
+    @property
+    def _answers_newcomers(self) -> bool:
+        """A single reading may stand for a part, which needs its verdict. But it must not be held to fill a window."""
+        return not (self._windowing and self._windowing.resampled) and len(self._watches) < MAX_SERIES
 
     @property
     def follows_the_clock(self) -> bool:
         """Whether the node's clock alone completes the windows, so that a reading need not be looked at before."""
         return bool(self._windowing and self._windowing.resampled) and not self._has_timestamps
 
-    def skip_outage(self, now: float) -> None:
+    def skip_outage(self, now: float, outage_s: float) -> None:
         """Give no answers for the time without a broker, in which rows were lost and changes went unseen."""
-        for watch in self._watches.values():
-            watch.skip_outage(now)
+        for watch in self._all_watches.values():
+            watch.skip_outage(now, outage_s)
+
+    def on_messages_lost(self, topics: Collection[str], reason: str) -> None:
+        for watch in self._all_watches.values():
+            watch.on_messages_lost(topics, reason)
 
     def restart(self) -> None:
-        """Begin all windows anew, because readings were lost or their times no longer fit together."""
+        """Begin all windows anew, because their times no longer fit together."""
         self._snapshots.clear()
-        for watch in self._watches.values():
+        for watch in self._all_watches.values():
             watch.restart()
 
     def drop_windows(self, machines: Collection[str]) -> None:
-        self._watches = {name: each for name, each in self._watches.items() if {"", name}.isdisjoint(machines)}
+        for watches in (self._watches, self._newcomers):
+            for name in [name for name in watches if "" in machines or name in machines]:
+                del watches[name]
 
     def forget(self, machines: Collection[str]) -> None:
         self._snapshots = {name: each for name, each in self._snapshots.items() if name not in machines}
-        self._columns_by_topic = {key: each for key, each in self._columns_by_topic.items() if key[1] not in machines}
+
+    def is_watched(self, machine: str) -> bool:
+        return machine in self._watches
+
+    def watched_topics(self) -> set[str]:
+        return {topic for watch in self._watches.values() for topic in watch.topics}
 
     def is_live(self, now: float) -> bool:
         return any(watch.is_live(now) for watch in self._watches.values())
@@ -239,6 +278,8 @@ class ExampleMaker:
                 f"the model needs {self.describe_needs(unmatched)}, but the readings have {few_names(self._reader.names)}; "
                 "add the missing topics to the source's `topic` in agent.yaml, or map other names with `names`"
             )
+        if self._newcomers and not self._watches and self._optional.issuperset(unmatched):
+            return f"waiting for {MIN_MACHINE_MESSAGES} new messages of one machine; retained ones may be old, and do not count"
         if not (unmatched or self._watches):  # it has handed its machines over
             return "waiting for the next reading"
         if not self._optional.issuperset(unmatched) or not self._watches:
@@ -267,7 +308,6 @@ class ExampleMaker:
             else MachineHealth("silent" if watch.inputs.count else "connecting", watch.problem(now))
             for name, watch in self._watches.items()
             if name
-            and (watch.inputs.count or watch.readings.count >= (1 if self._names_machines else MIN_MACHINE_READINGS))
         }
 
     def _unpack(self, reading: RawReading) -> tuple[str, Fields, bool]:
@@ -320,17 +360,6 @@ class ExampleMaker:
             self._faults.add("missing_value", f"{column} on {topic} is reported as missing")
         return number
 
-    def _lacking_columns(self, topic: str, series: str, cells: Cells) -> list[str]:
-        """Return the columns that a message lacks although its topic has had them together with the others."""
-        usual = self._columns_by_topic.get((topic, series), ())
-        if len(cells) >= len(usual):
-            if len(cells) > len(usual) and len(self._columns_by_topic) < MAX_TOPICS:
-                self._columns_by_topic[topic, series] = tuple(cells)
-            return []
-        lacking = [column for column in usual if column not in cells]
-        self._faults.add("missing_field", f"a message on {topic} lacks {few_names(lacking)}")
-        return lacking
-
     def _names_of(self, columns: Collection[int]) -> set[str]:
         return {name for column, name in enumerate(self.signature.features) if column in columns}
 
@@ -353,33 +382,47 @@ class ExampleMaker:
             ),
         ]
 
-    def _unneeded_columns(self, series: str, cells: Cells) -> set[str]:
+    def _unneeded_columns(self, series: str, cells: Cells, watch: MachineWatch | None) -> set[str]:
         """A learned machine needs the quantities that it was learned with, and any other those that it has shown."""
         if not self._optional:
             return {self._time_column} if self._time_column else set()
         if (machine := self._machine(series)).name != UNLEARNED:
             return self._names_of(machine.lacks)
         shown = (column for column, value in cells.items() if not lacks(self._columns[column], value))
-        return self._optional.difference(shown, self._watches[series].columns if series in self._watches else ())
+        return self._optional.difference(shown, watch.columns if watch else ())
 
-    def _watch(self, name: str, reading: RawReading, cells: Cells) -> MachineWatch | None:
-        watches = self._watches
-        unneeded = self._unneeded_columns(name, cells)
+    def _admits(self, name: str, reading: RawReading, cells: Cells) -> bool:
+        """Follow a name that is not watched, and return whether it is from now on."""
+        roster, watches = self._roster, self._watches
+        if (displaced := roster.hear(name, reading)) is not None:
+            self._newcomers.pop(displaced, None)
+        if not roster.is_machine(name):
+            return False
+        if not cells and name not in self._newcomers:
+            roster.note_no_quantity(name)
+            return False
+        if len(watches) >= MAX_SERIES:
+            idlest = min(watches, key=lambda name: watches[name].readings.last_at)
+            if reading.arrived_at - watches[idlest].readings.last_at < IDLE_SERIES_S:
+                self._faults.add("too_many_series", f"{reading.topic} brings more than {MAX_SERIES} machines")
+                roster.turn_away(name)
+                return False
+            del watches[idlest]
+            roster.forget([idlest])
+        roster.admit(name)
+        if name in self._newcomers:
+            watches[name] = self._newcomers.pop(name)
+        return True
+
+    def _watch(self, watches: dict[str, MachineWatch], name: str, reading: RawReading, cells: Cells) -> MachineWatch:
+        unneeded = self._unneeded_columns(name, cells, watches.get(name))
         if (snapshot := self._snapshots.get(name)) and snapshot.bridges(reading.time):
-            unneeded = self._unneeded_columns(
-                name, cells | {key: each.value for key, each in snapshot.quantities.items()}
-            )
+            stored = {key: each.value for key, each in snapshot.quantities.items()}
+            unneeded = self._unneeded_columns(name, cells | stored, watches.get(name))
         replaced = None
         if self.signature.baselines and name in watches and self._columns.keys() - watches[name].columns != unneeded:
             replaced = watches.pop(name)
         if name not in watches:
-            if len(watches) >= MAX_SERIES:
-                idlest = min(watches, key=lambda name: watches[name].readings.last_at)
-                if reading.arrived_at - watches[idlest].readings.last_at < IDLE_SERIES_S:
-                    text = f"{reading.topic} brings more than {MAX_SERIES} machines; divide them among several sources"
-                    self._faults.add("too_many_series", text)
-                    return None
-                del watches[idlest]
             columns = {name: column for name, column in self._columns.items() if name not in unneeded}
             watches[name] = MachineWatch(
                 partial(self._new_series, tuple(columns)),

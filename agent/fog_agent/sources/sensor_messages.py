@@ -72,6 +72,8 @@ class RawReading(NamedTuple):
     by_position: Mapping[str, Value] = {}
     """See `ParsedReading`. There is none unless the message names its quantities, and may then leave any of them out."""
     aliases: Mapping[str, str] = {}
+    serial: int = 0
+    """Tells its message from the others on its topic."""
 
 
 @dataclass(slots=True)
@@ -250,9 +252,8 @@ class MessageReader:
         if self._finder is not None:
             machine = self._machine_by_id(self._finder, known, values, message.arrived_at)
         self._keep_latest(message.topic, machine, by_position | values)
-        return RawReading(
-            message.topic, time, message.arrived_at, values, message.retained, machine, by_position, aliases
-        )
+        topic, _, retained, arrived_at, _ = message
+        return RawReading(topic, time, arrived_at, values, retained, machine, by_position, aliases, known.messages)
 
     def _named_values(self, known: _Topic, fields: Fields) -> Fields:
         values: Fields = {}

@@ -47,6 +47,11 @@ class MachineSnapshot(Struct, frozen=True, array_like=True):
         return 0 < time - self.time <= longest_bridged_s(self.window_s)
 
     @property
+    def messages(self) -> int:
+        """The most that one quantity has come in."""
+        return max((each.rhythm[0] for each in self.quantities.values()), default=0)
+
+    @property
     def lifetime_s(self) -> float:
         return max(longest_bridged_s(self.window_s), self.long_s)
 

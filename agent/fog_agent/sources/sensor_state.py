@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable
+from itertools import islice, takewhile
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -11,10 +12,12 @@ from fog_agent.shared.source_config import SensorTopics
 from fog_agent.sources.base import Example, MachineHealth, Reading
 from fog_agent.sources.sensor_messages import Faults, Message, MessageReader
 from fog_agent.sources.sensor_readings import PlainReadings
-from fog_agent.sources.sensor_times import format_seconds
+from fog_agent.sources.sensor_roster import Roster
+from fog_agent.sources.sensor_times import NO_MORE_READINGS
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.sources import SourceStatus
+from fog_common.wire.text import printable
 from fog_learning.data.requests.served_columns import format_names
 
 if TYPE_CHECKING:
@@ -29,6 +32,8 @@ MIN_ADVANCE_GAP_S: Final = 0.05
 """Inputs that are due although no reading has come are made together, at most this often."""
 REVIEW_S: Final = 1.0
 """Quantities are checked for having gone quiet at most this often."""
+FLOOD_SHOWN_S: Final = 30.0
+"""The status names a flood for this long after the last loss."""
 
 
 class SensorState:
@@ -45,6 +50,8 @@ class SensorState:
         self.faults = Faults()
         self.dropped = 0
         self.messages = 0
+        self.roster = Roster(topics.names_machines)
+        self._flood, self._flood_at = "", -inf
         self._topics = topics
         self._reader = MessageReader(topics, self.faults, is_one_machine, by_position)
         self._plain = PlainReadings(bool(topics.time), self.faults, by_position)
@@ -65,7 +72,7 @@ class SensorState:
             return
         from fog_agent.sources.sensor_examples import ExampleMaker  # it loads numpy, which recording does without
 
-        self._maker = ExampleMaker(signature, self._topics, self._reader, self.faults, self._place)
+        self._maker = ExampleMaker(signature, self._topics, self._reader, self.faults, self._place, self.roster)
         self._pending.clear()
         values = len(signature.sensor_features) * (signature.windows.length if signature.windows else 8)
         self._max_pending = max(1, min(MAX_PENDING, MAX_PENDING_VALUES // values))
@@ -105,16 +112,23 @@ class SensorState:
     def follows_the_clock(self) -> bool:
         return self._maker is not None and self._maker.follows_the_clock
 
-    def on_reconnected(self, now: float) -> None:
+    def on_reconnected(self, now: float, outage_s: float) -> None:
         self.faults.add("reconnected", "the connection to the broker was lost, and is back")
         if self._maker is not None:
-            self._maker.skip_outage(now)
+            self._maker.skip_outage(now, outage_s)
 
-    def on_messages_lost(self, count: int) -> None:
-        self.dropped += count
-        self.faults.add("flood", "messages came faster than they were read, and the oldest were dropped")
-        if self._maker is not None:
-            self._maker.restart()
+    def on_messages_lost(self, by_topic: Counter[str], now: float) -> None:
+        if by_topic:
+            self._report_flood(by_topic.most_common(1)[0][0], by_topic.total(), "the node can read", now)
+            if self._maker is not None:
+                self._maker.on_messages_lost(by_topic, self._flood)
+
+    def watched_topics(self) -> Collection[str]:
+        """Return the topics on which the machines send the model's quantities."""
+        return self._maker.watched_topics() if self._maker else ()
+
+    def is_watched(self, machine: str) -> bool:
+        return self._maker is not None and self._maker.is_watched(machine)
 
     def drop_windows(self, machines: Collection[str]) -> None:
         """The empty name stands for all machines."""
@@ -126,6 +140,7 @@ class SensorState:
         """Drop the windows of these machines, their latest values, and their inputs that wait."""
         self.drop_windows(machines)
         self._reader.forget(machines)
+        self.roster.forget(machines)
         if self._maker is not None:
             self._maker.forget(machines)
         self._pending = deque(each for each in self._pending if each.series not in machines)
@@ -136,10 +151,11 @@ class SensorState:
         return readings
 
     def take_examples(self, now: float, limit: int) -> list[Example]:
-        pending = self._pending
         self._backlog_since = min(self._backlog_since, now)
-        while len(pending) > 1 and now - max(pending[0].arrived_at, self._backlog_since) > MAX_WAIT_S:
-            self._drop_oldest()
+        if now - self._backlog_since > MAX_WAIT_S:
+            late = sum(1 for _ in takewhile(lambda each: now - each.arrived_at > MAX_WAIT_S, self._pending))
+            self._drop_inputs(min(late, len(self._pending) - 1), now)
+        pending = self._pending
         if len(pending) <= limit:
             self._backlog_since = inf
         if self._maker is None or not pending:
@@ -148,12 +164,15 @@ class SensorState:
         return [self._maker.example(pending.popleft()) for _ in range(min(limit, len(pending)))]
 
     def status(self, now: float) -> tuple[SourceStatus, str]:
-        """Return the state of a source whose broker is connected, and the reason if it is not live."""
+        """Return the state of a source whose broker is connected, and the reason if it is not live, or only in part."""
         rhythm = self._plain.rhythm
         is_live = self._maker.is_live(now) if self._maker else now - rhythm.last_at <= rhythm.patience_s
+        floods = [self._flood] if now - self._flood_at <= FLOOD_SHOWN_S else []
         if is_live:
-            return "live", ""
-        return "silent" if self._has_delivered else "connecting", self._problem(now)
+            return "live", "; ".join(floods + self.roster.problems(now))
+        return "silent" if self._has_delivered else "connecting", "; ".join(
+            dict.fromkeys([*floods, self._problem(now)])
+        )
 
     def machines(self, now: float) -> dict[str, MachineHealth]:
         return self._maker.machines(now) if self._maker else {}
@@ -174,7 +193,7 @@ class SensorState:
             return "the readings have bad quality; check the sensor and its gateway"
         if not self._plain.rhythm.count:
             return f"only retained values have come, which may be old; waiting for a new one of {format_names(names)}"
-        return f"no reading has come for {format_seconds(now - self._plain.rhythm.last_at)}; check the sensor"
+        return NO_MORE_READINGS
 
     def _check_node_clock(self, monotonic: float, wall_time: float) -> None:
         if self._reader.clock.has_jumped(monotonic, wall_time) and not self._topics.time:
@@ -184,10 +203,26 @@ class SensorState:
 
     def _queue(self, pending: Iterable[Pending]) -> None:
         self._pending.extend(pending)
-        while len(self._pending) > self._max_pending:
-            self._drop_oldest()
+        if len(self._pending) > self._max_pending:
+            self._drop_inputs(len(self._pending) - self._max_pending * 9 // 10 - 1, self._pending[-1].arrived_at)
 
-    def _drop_oldest(self) -> None:
-        self._pending.popleft()
-        self.dropped += 1
-        self.faults.add("flood", "readings come faster than the model answers, and the oldest are dropped")
+    def _drop_inputs(self, count: int, now: float) -> None:
+        """Drop so many of the oldest, unless some machines have far more inputs than the others. These lose all."""
+        if count <= 0:
+            return
+        before = len(self._pending)
+        counts = Counter(each.watch for each in self._pending)
+        ((busiest, most),) = counts.most_common(1)
+        mean = before / len(counts)
+        if most > 1.5 * mean:
+            self._pending = deque(each for each in self._pending if counts[each.watch] <= mean)
+            self._backlog_since = now
+        else:
+            self._pending = deque(islice(self._pending, count, None))
+        self._report_flood(min(busiest.topics), before - len(self._pending), "the model can answer", now)
+
+    def _report_flood(self, topic: str, lost: int, limit: str, now: float) -> None:
+        self.dropped += lost
+        self._flood_at = now
+        self._flood = f"more comes on {printable(topic, 100)} than {limit}, so readings are dropped; let it send less"
+        self.faults.add("flood", self._flood)

@@ -6,6 +6,7 @@ from collections import deque
 from math import inf
 from typing import Final
 
+NO_MORE_READINGS: Final = "no more readings are coming; check the sensor"
 NODE_JUMP_S: Final = 1.0
 MAX_LATENESS_S: Final = 10.0
 """A timestamp that goes back by more than this is a jump of the clock, and not a reading that was overtaken."""
@@ -89,14 +90,14 @@ class Rhythm:
         self._was_steady = False
         self._last_pause_s = 0.0
         self.even_pauses = 0
-        """How many pauses in a row were about as long as the one before."""
+        """Counts the pauses that were about as long as the one before. Any other, as after a lost message, costs an eighth."""
 
     def record(self, now: float) -> None:
         pause_s = now - self.last_at
         shorter_s = min(pause_s, self._last_pause_s)
         jitter_s = min(max(shorter_s / 2, _MIN_JITTER_S), _MAX_JITTER_S) + _JITTER_SHARE * shorter_s
         is_even = abs(pause_s - self._last_pause_s) <= jitter_s
-        self.even_pauses = self.even_pauses + 1 if is_even else 0
+        self.even_pauses = min(self.even_pauses + 1, 2 * _REGULAR_PAUSES) if is_even else self.even_pauses * 7 // 8
         self._last_pause_s = pause_s
         if pause_s >= _MIN_PAUSE_S:
             if self.count:
@@ -128,6 +129,12 @@ class Rhythm:
         if len(self._pauses) >= 2:
             return sorted(self._pauses)[-2]
         return _MIN_PAUSE_S if self._was_steady else max(self._pauses, default=_UNKNOWN_PAUSE_S)
+
+    @property
+    def overdue_s(self) -> float:
+        """The pause after which an arrival is overdue. It is at least a second, which a network may take."""
+        is_fast_timer = self.is_regular and len(self._pauses) < 2 and self._last_pause_s < _MIN_PAUSE_S
+        return max(_MIN_PAUSE_S, 3 * (self._last_pause_s if is_fast_timer else self.usual_pause_s))
 
     @property
     def known_pause_s(self) -> float:

@@ -10,6 +10,7 @@ import pytest
 
 from fog_agent.shared.source_config import SensorTopics, SiteBroker, SourceConfig
 from fog_agent.sources import sensor as sensor_module
+from fog_agent.sources import sensor_inbox
 from fog_agent.sources.opening import open_source
 from fog_agent.sources.sensor import Sensor
 from fog_agent.sources.sensor_messages import MESSAGE_OVERHEAD_BYTES
@@ -74,7 +75,7 @@ def test_a_sensor_that_is_closed_and_opened_goes_on_unless_its_settings_have_cha
 
 
 def test_a_flood_drops_the_oldest_messages_and_no_window_spans_the_hole(broker, monkeypatch):
-    monkeypatch.setattr(sensor_module, "MAX_INBOX_BYTES", 10 * (MESSAGE_OVERHEAD_BYTES + 10))
+    monkeypatch.setattr(sensor_inbox, "MAX_INBOX_BYTES", 10 * (MESSAGE_OVERHEAD_BYTES + 10))
     model = signature_of("flow", windows=Windowing(4, 4))
     with listening(broker) as (sensor, publisher):
         publisher.publish("p/flow", 99)
@@ -86,6 +87,28 @@ def test_a_flood_drops_the_oldest_messages_and_no_window_spans_the_hole(broker, 
         (example,) = sensor.examples(model, 60, 10)
         assert tensor_array(example.inputs[0]).tolist() == [[[20, 21, 22, 23]]]
         assert (sensor.health().dropped, sensor.health().faults["flood"]) == (20, 1)
+
+
+def test_a_topic_that_has_used_up_its_turn_is_shut_out_while_the_others_are_answered(broker, monkeypatch):
+    model = signature_of("flow")
+    with listening(broker, "{machine}/#") as (sensor, publisher):
+
+        def answered(*machines):
+            received = sensor.health().received
+            for machine in machines:
+                publisher.publish(f"{machine}/flow", 1)
+            wait_until(lambda: sensor.health().received == received + len(machines))
+            return [example.details["machine"] for example in sensor.examples(model, 0, 99)]
+
+        monkeypatch.setattr(sensor_module, "MIN_STATUS_GAP_S", 0.0)
+        monkeypatch.setattr(sensor_inbox, "SHUT_OUT_S", 600.0)
+        answered(*["loud", "calm"] * 3)
+        monkeypatch.setattr(sensor_module, "MAX_TURN_S", 0.0)
+        assert answered("loud", "loud", "loud", "calm") == ["loud", "calm"]
+        assert answered("loud", "calm") == ["calm"]
+        health = sensor.health()
+        assert (health.state, health.dropped) == ("live", 3) and "more comes on loud/flow" in health.problem
+        assert (health.machines["loud"].state, health.machines["calm"].state) == ("silent", "live")
 
 
 def test_a_forgotten_machine_leaves_nothing_behind_and_its_retained_reading_does_not_bring_it_back(broker, tmp_path):
@@ -135,6 +158,7 @@ def test_close_wakes_a_waiting_thread(broker):
 def test_a_machine_is_live_once_it_is_answered_and_overlapping_filters_give_its_reading_once(broker):
     with listening(broker, ("{machine}/#", "{machine}/flow")) as (sensor, publisher):
         model, examples = signature_of("flow"), []
+        sensor.expect("ab")
         for machine in "ab":
             publisher.publish(f"{machine}/flow", 1)
             examples += sensor.examples(model, 60, 10)

@@ -95,7 +95,7 @@ def test_a_resampled_model_is_answered_while_nothing_changes_but_not_for_ever():
     assert (sensor.inputs, sensor.status) == ([window(1, 1, 1)] * 3, "live")
     sensor.wait(15)
     assert [example.time - START for example in sensor.examples] == list(range(3, 11))
-    assert (sensor.status, sensor.problem) == ("silent", "no reading has come for 20 s; check the sensor")
+    assert (sensor.status, sensor.problem) == ("silent", "no more readings are coming; check the sensor")
 
 
 @pytest.mark.parametrize("windows", [RESAMPLED, None])
@@ -213,7 +213,7 @@ def test_no_window_of_even_rows_spans_a_restart_of_the_broker(windows, outage_s)
     sensor = FakeSensor(signature_of("a", "b", windows=windows))
     send_rows(sensor, [1, 2])
     sensor.now += outage_s
-    sensor.state.on_reconnected(sensor.now)
+    sensor.state.on_reconnected(sensor.now, outage_s)
     send_rows(sensor, [4, 5, 6])
     assert sensor.inputs == [window(4, 5, 6)]
 
@@ -254,7 +254,7 @@ def test_an_outage_of_the_broker_gets_no_answers_afterwards():
     sensor = FakeSensor(signature_of("a", "b", windows=RESAMPLED))
     send_rows(sensor, [1], 0.5)
     sensor.now += 7
-    sensor.state.on_reconnected(sensor.now)
+    sensor.state.on_reconnected(sensor.now, 7)
     send_rows(sensor, [1], 0)
     sensor.wait(1)
     assert [example.time - START for example in sensor.examples] == [8]
@@ -268,7 +268,7 @@ def test_each_series_has_its_own_windows_and_their_number_is_bounded():
             sensor.send("p/data", {"pump": pump, "a": 10 * pump + number})
     assert [example.details for example in sensor.examples] == [{"series": str(pump)} for pump in range(MAX_SERIES)]
     assert sensor.inputs[5] == [[50, 51, 52]]
-    assert sensor.faults == {"too_many_series": 3}
+    assert sensor.faults == {"too_many_series": 1}
 
 
 def test_a_rollout_keeps_the_window_even_if_the_columns_have_another_order():
@@ -335,4 +335,4 @@ def test_a_slow_model_loses_the_oldest_inputs():
     assert len(sensor.state.take_examples(2, limit=2)) == 2
     examples = sensor.state.take_examples(29.5, limit=4)
     assert [example.time - START for example in examples] == [20, 21, 22, 23]
-    assert (sensor.state.dropped, sensor.faults) == (18, {"flood": 18})
+    assert (sensor.state.dropped, sensor.faults) == (18, {"flood": 1})

@@ -75,6 +75,7 @@ def test_a_model_that_has_learned_the_id_still_gets_one_series():
 
 def test_retained_values_and_last_wills_belong_to_their_machine():
     sensor = FakeSensor(signature_of("heat", "valve"), "z/{machine}/#")
+    sensor.state.roster.expected.update("ab")
     for name, valve in (("a", 0), ("b", 1)):
         sensor.send(f"z/{name}/valve", valve, retain=True)
     for name in "ab":

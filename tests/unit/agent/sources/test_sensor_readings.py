@@ -204,7 +204,7 @@ def test_silence_is_measured_by_the_usual_pause():
     sensor.wait(800)
     assert sensor.status == "live"
     sensor.wait(200)
-    assert (sensor.status, sensor.problem) == ("silent", "no reading has come for 17 min; check the sensor")
+    assert (sensor.status, sensor.problem) == ("silent", "no more readings are coming; check the sensor")
 
 
 @pytest.mark.parametrize(

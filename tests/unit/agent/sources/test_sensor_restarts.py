@@ -108,7 +108,7 @@ def test_a_regular_quantity_that_does_not_come_back_is_not_held_for_ever():
     sensor.restart(model)
     for step in range(12):
         sensor.send("p/flow", step, after_s=60)
-    assert sensor.status == "silent" and "heat on p/heat has been quiet" in sensor.problem
+    assert sensor.status == "silent" and "heat on p/heat has gone quiet" in sensor.problem
 
 
 class Node(FakeSensor):
