@@ -197,8 +197,14 @@ def test_machines_stay_apart_and_their_names_stay_text_and_on_the_node(tmp_path)
 
 
 def test_the_machines_of_a_recording_are_limited(tmp_path):
-    recorded = Recorded(tmp_path, lambda n: {"device": f"d{n}", "heat": 1})
-    assert (recorded.dataset.machines, recorded.surplus_readings) == (256, 43)
+    recorded = Recorded(tmp_path, lambda n: [{"device": f"d{n}", "heat": 1}] * 3)
+    assert (recorded.dataset.machines, recorded.surplus_readings) == (256, 3 * 43)
+
+
+def test_strays_are_not_recorded_and_leave_room_for_a_machine_that_comes_after_them(tmp_path):
+    recorded = Recorded(tmp_path, lambda n: {"device": f"d{min(n, 290)}", "heat": n})
+    assert (recorded.dataset.machines, recorded.surplus_readings) == (1, 0)
+    assert recorded.cells("value") >= {"290.0", "291.0", "299.0"}
 
 
 def test_a_backlog_is_recorded_as_a_series_of_its_own(tmp_path):

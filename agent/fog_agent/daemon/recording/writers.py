@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from fog_agent.daemon.recording.store import TABLE_FILE, Recording, Steps
 from fog_agent.sources.base import Photo, Reading
+from fog_agent.sources.sensor_roster import MAX_NEWCOMERS, MIN_MACHINE_MESSAGES
 from fog_agent.sources.sensor_times import MAX_LATENESS_S
 from fog_common.system.durable_files import sync_folder, write_durably
 from fog_common.wire.data.recorded_tables import COLUMNS
@@ -71,6 +72,8 @@ class TableWriter:
         self._aliases = dict(recording.aliases)
         names = list(recording.ranges)
         self._machines = {machine: {names[index] for index in each} for machine, each in recording.machines.items()}
+        self._newcomers: dict[str, list[Reading]] = {}
+        """The readings of names that may be strays. They are written once enough have come."""
         self._ranges = dict(recording.ranges)
         self._intervals: dict[str, array[float]] = {}
         self._line_end = f",{recording.class_name}\n" if recording.class_name else "\n"
@@ -84,6 +87,17 @@ class TableWriter:
 
     def add(self, reading: Reading | Photo, room_bytes: int, left_s: float) -> None:
         assert isinstance(reading, Reading)
+        readings = [*self._newcomers.pop(reading.machine, ()), reading]
+        if reading.machine and reading.machine not in self._machines and len(readings) < MIN_MACHINE_MESSAGES:
+            self._newcomers[reading.machine] = readings
+            if len(self._newcomers) > MAX_NEWCOMERS:
+                del self._newcomers[next(iter(self._newcomers))]
+            return
+        max_size_bytes = self.size_bytes + room_bytes
+        for each in readings:
+            self._write(each, max_size_bytes - self.size_bytes)
+
+    def _write(self, reading: Reading, room_bytes: int) -> None:
         if reading.machine and reading.machine not in self._machines and len(self._machines) >= MAX_MACHINES:
             self.surplus_readings += 1
             return

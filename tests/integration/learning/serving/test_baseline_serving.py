@@ -62,7 +62,7 @@ def served_events(trained, table, place=PLACE, topic="hall/{machine}", restarts=
 
 def test_a_replayed_log_gets_the_answers_of_a_served_source(trained):
     small = pump(301, 3, size=0.5).drop(columns="pressure")
-    later = hall(big=clogged().drop(range(1300, 1340))[:-1], small=small, new=pump(101, 4), bare=small)
+    later = hall(big=clogged().drop(range(1300, 1302))[:-1], small=small, new=pump(101, 4), bare=small)
     events, replayed = served_events(trained, later), trained.replay(later)["answers"]
     for machine, marks in {
         "big": ("own", True),
