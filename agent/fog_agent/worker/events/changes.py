@@ -8,22 +8,27 @@ A new state is an event once it leads by the hold time. Its lead grows while the
 have another. So a fault whose score dips under the threshold now and then is an event too, only later. The class
 `unknown` also counts the time of all other new classes, since a model that wavers among them no longer means the old one.
 
+Anomalies and alarm classes that never lead are an event once `BriefFaults` has added them up to the hold time. That
+state then stands for as long as they keep coming.
+
 Time is measured between the answers' own times, so that a replay gives the events of the original. A step that is much
 longer than those before it is a gap or a jump of the clock, and counts only as an ordinary step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Hashable
+from collections.abc import Container, Hashable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final
 
 import msgspec
 
+from fog_agent.worker.events.brief_faults import BriefFaults
 from fog_agent.worker.events.held_counts import ROUNDING_S, HeldCounts
 from fog_agent.worker.events.messages import Answer, object_counts
 from fog_common.wire.serving.deployment import UNKNOWN_CLASS
+from fog_common.wire.serving.sources import chosen_classes
 
 MAX_SERIES: Final = 1024
 """How many series are followed. Beyond that, the one that has been silent for longest is forgotten."""
@@ -103,7 +108,12 @@ class _Series:
     """The monotonic time since which no answer has agreed with the last event."""
     classes: tuple[str, ...] = ()
     """The classes that a detector counts."""
-    held_counts: HeldCounts | None = None
+    held_counts: HeldCounts = field(default_factory=HeldCounts)
+    brief_faults: BriefFaults = field(default_factory=BriefFaults)
+
+    @property
+    def is_changing(self) -> bool:
+        return bool(self.leads_s or self.away_s or self.differs_since < inf or self.brief_faults.recent)
 
     def agree(self, step_s: float) -> None:
         self.doubt_s = max(0.0, self.doubt_s - DOUBT_DECAY * step_s)
@@ -121,8 +131,9 @@ class _Series:
 class ChangeFilter:
     """Passes every answer if `hold_s` is None, and otherwise those with which a new state has lasted that long."""
 
-    def __init__(self, hold_s: float | None) -> None:
+    def __init__(self, hold_s: float | None, alarm_classes: Sequence[str] = ()) -> None:
         self._hold_s = hold_s
+        self._alarm_classes = alarm_classes
         self._series: dict[str, _Series] = {}
         """The series that answered last comes last."""
         self.changes = 0
@@ -149,20 +160,40 @@ class ChangeFilter:
             del self._series[next(iter(self._series))]
         hold_s = (self._hold_s or 0.0) if own_hold_s is None else own_hold_s
         if hold_s != series.hold_s:
-            series.hold_s, series.held_counts = hold_s, None
+            series.hold_s, series.held_counts, series.brief_faults = hold_s, HeldCounts(), BriefFaults()
         before = series.current
         if self._hold_s is None:
             series.current = answer
-        elif classes:
-            if not _changes_counts(series, answer, hold_s):
-                return None
-        elif _completes_change(series, answer, hold_s):
-            series.current = answer
-        else:
+        elif not self._changes(series, answer):
             return None
         if self._hold_s is not None or before is None or verdict(before) != verdict(answer):
             self.changes += 1
         return series.current
+
+    def _changes(self, series: _Series, answer: Answer) -> bool:
+        """Follow a series by one answer, and return whether `series.current` has a new state."""
+        step_s, is_bad = series.pace.step_s(answer), self._is_bad(answer)
+        adds_up = series.hold_s > 0 and series.brief_faults.follow(is_bad, step_s, series.hold_s)
+        is_due = adds_up and not (series.current and self._is_bad(series.current))
+        hold_s = 0.0 if is_due else series.hold_s
+        is_between_faults = series.brief_faults.are_recurring and not is_bad
+        if series.classes:
+            kept = chosen_classes(series.classes, self._alarm_classes) if is_between_faults else ()
+            return _changes_counts(series, answer, step_s, hold_s, kept)
+        if is_between_faults:
+            series.agree(step_s)
+            return False
+        return _completes_change(series, answer, step_s, hold_s)
+
+    def _is_bad(self, answer: Answer) -> bool:
+        """Whether the answer would be an alarm if it lasted."""
+        state = verdict(answer)
+        if isinstance(state, bool) or not self._alarm_classes:
+            return state is True
+        counts = object_counts(answer.fields)
+        if counts is not None:
+            return any(map(counts.get, chosen_classes(list(counts), self._alarm_classes)))
+        return state is None or state in (UNKNOWN_CLASS, *chosen_classes([state], self._alarm_classes))
 
     def _blind_event(self, answer: Answer) -> Answer | None:
         """Clear the state. Each photo stands for a part, so it is an event even with a hold time."""
@@ -194,10 +225,7 @@ class ChangeFilter:
         """The least time from the next answer to an event."""
         return (
             min(
-                (
-                    0.0 if each.leads_s or each.away_s or each.differs_since < inf else each.hold_s
-                    for each in self._series.values()
-                ),
+                (0.0 if each.is_changing else each.hold_s for each in self._series.values()),
                 default=0.0,
             )
             if self._hold_s
@@ -219,9 +247,8 @@ class ChangeFilter:
         }
 
 
-def _completes_change(series: _Series, answer: Answer, hold_s: float) -> bool:
+def _completes_change(series: _Series, answer: Answer, step_s: float, hold_s: float) -> bool:
     """Follow a series by one answer, and return whether a new state now leads by `hold_s`."""
-    step_s = series.pace.step_s(answer)
     state = _state(answer, series.current)
     held_state = series.current and _state(series.current, series.current)
     if (state == held_state) == (series.newest_state == held_state):
@@ -236,7 +263,7 @@ def _completes_change(series: _Series, answer: Answer, hold_s: float) -> bool:
     if not has_lasted and not (state == UNKNOWN_CLASS and series.away_s >= hold_s - ROUNDING_S):
         series.contradict(answer, step_s, hold_s)
         return False
-    series.newest_state = _state(answer, answer)
+    series.current, series.newest_state = answer, _state(answer, answer)
     series.away_s = 0.0
     if has_lasted:  # otherwise another class may be close to its own event
         series.leads_s.clear()
@@ -244,11 +271,9 @@ def _completes_change(series: _Series, answer: Answer, hold_s: float) -> bool:
     return True
 
 
-def _changes_counts(series: _Series, answer: Answer, hold_s: float) -> bool:
+def _changes_counts(series: _Series, answer: Answer, step_s: float, hold_s: float, kept: Container[str]) -> bool:
     """Follow a detector by one answer, and return whether the lasting counts in `series.current` have changed."""
-    step_s = series.pace.step_s(answer)
-    series.held_counts = series.held_counts or HeldCounts(hold_s)
-    has_changed = series.held_counts.follow(answer.fields, step_s)
+    has_changed = series.held_counts.follow(answer.fields, step_s, hold_s, kept)
     lasting = series.held_counts.fields()
     if lasting is None:
         series.contradict(answer, step_s, hold_s)
@@ -256,7 +281,7 @@ def _changes_counts(series: _Series, answer: Answer, hold_s: float) -> bool:
     series.current = answer._replace(fields=answer.fields | lasting)
     if has_changed:
         series.settle()
-    elif lasting["counts"] == answer.fields["counts"]:
+    elif all(name in kept or count == answer.fields["counts"][name] for name, count in lasting["counts"].items()):
         series.agree(step_s)
     else:
         series.contradict(answer, step_s, hold_s)

@@ -8,6 +8,7 @@ delays nor repeats the events of another.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -87,12 +88,14 @@ class _HeldCount:
 class HeldCounts:
     """The lasting count of each class of one source."""
 
-    def __init__(self, hold_s: float) -> None:
-        self._hold_s = hold_s
+    def __init__(self) -> None:
         self._by_class: dict[str, _HeldCount] = {}
 
-    def follow(self, fields: dict[str, Any], step_s: float) -> bool:
-        """Take the next answer, which came `step_s` after the previous one, and return whether a count has changed."""
+    def follow(self, fields: dict[str, Any], step_s: float, hold_s: float, kept: Container[str] = ()) -> bool:
+        """Take the answer that came `step_s` after the previous one, and return whether a count has changed.
+
+        The classes in `kept` pass over this answer.
+        """
         if not self._by_class:
             self._by_class = {name: _HeldCount() for name in fields["counts"]}
         boxes_by_class: dict[str, Boxes] = {}
@@ -100,7 +103,8 @@ class HeldCounts:
             boxes_by_class.setdefault(box["class"], []).append(box)
         has_changed = False
         for name, held in self._by_class.items():
-            has_changed |= held.follow(boxes_by_class.get(name, []), step_s, self._hold_s)
+            if name not in kept:
+                has_changed |= held.follow(boxes_by_class.get(name, []), step_s, hold_s)
         return has_changed
 
     def fields(self) -> dict[str, Any] | None:

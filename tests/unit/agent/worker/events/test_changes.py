@@ -69,16 +69,16 @@ def test_a_noisy_fault_gives_one_alarm_and_one_all_clear() -> None:
     fields = [{"anomaly": rng.random() < (0.85 if 1000 <= index < 3000 else 0.05)} for index in range(5000)]
     change_filter = ChangeFilter(30)
     normal, alarm, all_clear = passing(change_filter, fields, [index / 10 for index in range(5000)])
-    assert 300 <= normal < 400 and 1300 <= alarm < 1550 and 3300 <= all_clear < 3400
+    assert 300 <= normal < 400 and 1250 <= alarm < 1550 and 3300 <= all_clear < 3400
     assert not change_filter.is_unsettled(5.0)
 
 
-@pytest.mark.parametrize(("flicker", "is_unsettled"), [("X.", True), ("X..", True), ("X.........", False)])
-def test_frequent_short_anomalies_are_no_event_but_unsettled(flicker: str, is_unsettled: bool) -> None:
+@pytest.mark.parametrize(("flicker", "is_unsettled"), [("ba", True), ("baa", True), ("baaaaaaaaa", False)])
+def test_a_frequent_short_class_is_no_event_but_unsettled(flicker: str, is_unsettled: bool) -> None:
     change_filter = ChangeFilter(2)
-    assert passing(change_filter, anomalies("..." + flicker * 20)) == [2]
+    assert passing(change_filter, [{"class": name} for name in "aaa" + flicker * 20]) == [2]
     assert change_filter.is_unsettled(1.0) == is_unsettled
-    passing(change_filter, anomalies("." * 20), range(3 + 20 * len(flicker), 1000))
+    passing(change_filter, [{"class": "a"}] * 20, range(3 + 20 * len(flicker), 1000))
     assert not change_filter.is_unsettled(1.0)
 
 
