@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from fog_common import config
@@ -11,6 +11,7 @@ from fog_common.errors import ConfigError, JobFailed, TimedOut
 from fog_common.ids import validate_id
 from fog_common.wire.api.alarms import WatchStatus
 from fog_common.wire.api.requests import LearningTime, ListNodes, ListWatches, ReadNode, StartWatch
+from fog_common.wire.control.messages import Profile
 from fog_common.wire.serving.sources import SOURCE_KINDS, SourceTraits
 from fog_common.wire.text import format_list
 from fog_learning.job.model_traits import BASELINE
@@ -56,7 +57,7 @@ def watch_request(
     for key in ("names", "tier", "site", "labels"):
         if value := getattr(select, key):
             serving = serving.with_override("--on", f"nodes.select.{key}", value)
-    traits = _source_traits(client, source, job_from_document(serving))
+    traits = _source_traits(client, source, events, job_from_document(serving))
     serving_spec = job_spec(job_from_document(serving.with_override("--hold", "method.hold_s", hold_s)))
     training = with_pretrained_base(_training_job(name, traits, changes or {}), client, push=True, log=log)
     return StartWatch(name, training, serving_spec, learning_s, notify_provisional)
@@ -102,14 +103,29 @@ def require_served(watch: WatchStatus) -> None:
     raise TimedOut(f"{watch.model} does not answer yet ({watch.line}); the watch goes on, and `fogctl watch` shows it")
 
 
-def _source_traits(client: Client, source: str, serving: JobFile) -> SourceTraits:
-    names = set[str]()
+def node_profiles(client: Client, serving: JobFile | None = None) -> Iterator[tuple[str, Profile]]:
+    """Yield the name and the profile of each node of the fleet, or of those that a job selects."""
     for node in client.ask(ListNodes()).nodes:
-        if not node.revoked and is_selected(serving, node):
-            kinds = client.ask(ReadNode(node.node)).profile.sources or {}
-            if source in kinds:
+        if not node.revoked and (serving is None or is_selected(serving, node)):
+            yield node.node, client.ask(ReadNode(node.node)).profile
+
+
+def _source_traits(client: Client, source: str, events: str, serving: JobFile) -> SourceTraits:
+    """Raise ConfigError unless a node has both the source and the broker for its events."""
+    names, brokers = set[str](), set[str]()
+    for _, profile in node_profiles(client, serving):
+        kinds = profile.sources or {}
+        names.update(kinds)
+        if source in kinds:
+            brokers.update(profile.event_brokers or ())
+            if not events or events in brokers:
                 return SOURCE_KINDS[kinds[source]]
-            names.update(kinds)
+    if source in names:
+        others = f", only on {format_list(sorted(brokers))}" if brokers else ""
+        raise ConfigError(
+            f"no node with the source {source} may publish events on a broker named {events}{others}; "
+            "add it with `publish_under` under `brokers` in a node's agent.yaml, and restart its agent"
+        )
     which = "node" if serving.nodes.select == NodeSelector() else "selected node"
     others = f", only {format_list(sorted(names))}" if names else ""
     raise ConfigError(

@@ -133,6 +133,7 @@ OPERATIONS: Final = {
     "examples.label": _workflow_operation(labelling.label_examples, writes=True),
     "events.recent": _workflow_operation(labelling.recent_events, "GET"),
     "watch": _workflow_operation(watching.watch, writes=True),
+    "watch.sources": _workflow_operation(watching.list_sources, "GET"),
     "alarms.close": _workflow_operation(watching.close_alarms, writes=True),
     "alarms.reopen": _workflow_operation(watching.reopen_alarms, writes=True),
     "alarms.evidence": _workflow_operation(labelling.alarm_evidence, "GET"),

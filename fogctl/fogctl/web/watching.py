@@ -11,10 +11,10 @@ from fog_common.wire.api.alarms import AlarmList, WatchStatus
 from fog_common.wire.api.requests import CloseAlarms, LearningTime, ReopenAlarms
 from fog_common.wire.serving.alarms import HoldTime
 from fogctl.selection import parse_node_selector
-from fogctl.web.workflows import PREPARING_BASE, OperationContext
+from fogctl.web.workflows import PREPARING_BASE, NoArguments, OperationContext
 from foglearn.alarms import with_signatures
 from foglearn.choosing.examples import PHOTO_BASE
-from foglearn.watching import watch_request
+from foglearn.watching import node_profiles, watch_request
 
 
 class WatchSource(Struct, frozen=True, forbid_unknown_fields=True):
@@ -30,11 +30,34 @@ class WatchSource(Struct, frozen=True, forbid_unknown_fields=True):
     notify_provisional: bool = False
 
 
+class OfferedSource(Struct, frozen=True):
+    name: str
+    nodes: list[str]
+    brokers: list[str]
+    """Those on which any of its nodes may publish events."""
+
+
+class OfferedSources(Struct, frozen=True):
+    sources: list[OfferedSource]
+
+
+def list_sources(context: OperationContext, arguments: NoArguments) -> OfferedSources:
+    """List the sensors and cameras that can be watched, by name."""
+    sources: dict[str, OfferedSource] = {}
+    with context.gateway.client() as client:
+        for node, profile in node_profiles(client):
+            for name in profile.sources or ():
+                source = sources.setdefault(name, OfferedSource(name, [], []))
+                source.nodes.append(node)
+                source.brokers[:] = sorted({*source.brokers, *(profile.event_brokers or ())})
+    return OfferedSources([sources[name] for name in sorted(sources)])
+
+
 def watch(context: OperationContext, arguments: WatchSource) -> WatchStatus:
     """Start what `fogctl watch` does, without waiting for a model. The first camera takes a minute or more, while its base is prepared."""
     if Path(PHOTO_BASE).is_dir():  # it would be read in place of the hub
         raise ConfigError(
-            f"{PHOTO_BASE} is a folder where `fogctl ui` runs, and the web page reads none; use `fogctl watch`"
+            f"{PHOTO_BASE} is a folder where `fogctl ui` runs, and the web page reads none; watch it from a terminal"
         )
     with PREPARING_BASE, context.gateway.client() as client:
         request = watch_request(
