@@ -1,19 +1,25 @@
 """The screens of alarms and machines in Chromium, on a simulated fleet. The nodes' reports and evidence are made up."""
 
+import ast
 import math
+import re
+from base64 import b64encode
+from pathlib import Path
 from urllib.parse import quote
 
 import pytest
 from msgspec.structs import replace
+from PIL import Image
 from playwright.sync_api import expect
 
+import fog_coordinator
 from fog_common.wire.data.evidence import Evidence, EvidencePhoto, QuantityCurve
 from fog_common.wire.serving.alarms import AlarmReport, Episode, MachineId, MachineReport, WatchReport
 from fog_coordinator.security.operators import Operators
 from fog_sim.coordinator import USER
 from foglearn.labelling import Labeller
 from support.fed_fleet import PHOTO_MODEL, FedWorld, equip
-from support.page import MARKUP, PHONE, answer_with, browser, check_screen, signed_in
+from support.page import DESKTOP, MARKUP, PHONE, answer_with, browser, check_screen, signed_in
 from support.spot_detector import encoded, spots
 from support.web import web_server
 
@@ -43,24 +49,33 @@ class Plant(FedWorld):
         patch.setattr(Labeller, "history", lambda _, client, each, span_s: self._evidence(each.machine, span_s))
         self._on_report = self.alarms.on_report
         patch.setattr(self.alarms, "on_report", lambda *_: None)
+        self.silent_since = self.alarms.unix_time(self.kernel.now)
         self.raise_alarm(CAMERA)
         self.raise_alarm(PUMP)
 
-    def raise_alarm(self, machine, cause=MARKUP):
+    def raise_alarm(self, machine, cause=MARKUP, kind="anomaly"):
         count = len(self.alarms.records.by_number)
         at = self.alarms.unix_time(self.kernel.now) - 30 + count
-        about = {"key": f"e{count}", "revision": 1, "model": "m", "version": 1, "machine": machine, "kind": "anomaly"}
+        about = {"key": f"e{count}", "revision": 1, "model": "m", "version": 1, "machine": machine, "kind": kind}
         episode = Episode(**about, started_at=at, recurred_at=at, count=11, peak=13.0, causes=(cause,))
+        self.report(episode)
+        return episode
+
+    def report(self, *episodes):
         machines = tuple(
-            MachineReport(each, state, 13.0 if state == "alarm" else 0.4) for each, state in STATES.items()
+            MachineReport(each, state, answered_at=self.silent_since)
+            if state == "unwatched"
+            else MachineReport(each, state, 13.0 if state == "alarm" else 0.4)
+            for each, state in STATES.items()
         )
         incarnation = self.coordinator.core.node_table.get("node-1").workers["s"].incarnation
         worker = WatchReport("s", incarnation, "", "", machines)
-        self._on_report(self.kernel.now, AlarmReport("node-1", 1, (worker,), (episode,)))
+        self._on_report(self.kernel.now, AlarmReport("node-1", 1, (worker,), episodes))
 
     def _evidence(self, machine, asked):
         self.fetched.append(asked)
-        now, steps = self.alarms.unix_time(self.kernel.now), range(-120, 0)
+        now = self.silent_since if machine.endswith("fan-1") else self.alarms.unix_time(self.kernel.now)
+        steps = range(-120, 0)
         flow = tuple(None if step == -90 else (54 if step < -30 else 32) + math.sin(step) for step in steps)
         photo = EvidencePhoto(now, encoded(spots(2), "JPEG"), (0.5, 0.1, 1.0, 0.9), MARKUP)
         curve = QuantityCurve(MARKUP, flow, tuple(value and value + 3 for value in flow))
@@ -107,9 +122,9 @@ def test_the_first_screen_explains_each_alarm_and_a_key_answers_it(visitor):
     expect(card(visitor, 1).get_by_role("img", name="The anomaly is 50–100 % from the left")).to_be_visible()
     expect(page.locator(".good:not(a)")).to_have_text(["normal"])
     expect(visitor.card("Needs attention")).to_contain_text("withholds its alarms")
-    page.keyboard.press("s")
+    page.keyboard.press("Alt+s")
     expect(card(visitor, 2)).to_contain_text(f"seen by {USER}")
-    page.keyboard.press("m")
+    page.keyboard.press("Alt+m")
     assert confirm(visitor, Note=MARKUP) == f"fogctl alarms silence '{PUMP_NAME}' --for 2h --note '{MARKUP}'"
     expect(visitor.row("Silences", MARKUP)).to_contain_text(PUMP_NAME)
     check_screen(visitor, "alarms")
@@ -118,10 +133,10 @@ def test_the_first_screen_explains_each_alarm_and_a_key_answers_it(visitor):
     expect(card(visitor, 2)).to_be_in_viewport(ratio=1)
 
     card(visitor, 2).get_by_label("Note").press_sequentially(f"{MARKUP}\n")
-    page.keyboard.press("f")
+    page.keyboard.press("Alt+f")
     assert confirm(visitor, wrong=MARKUP) == f"fogctl alarms close 2 --fault '{MARKUP}' --note '{MARKUP}'"
     expect(visitor.row("History", MARKUP)).to_contain_text(f"fault ({MARKUP}), says {USER}")
-    page.keyboard.press("e")
+    page.keyboard.press("Alt+e")
     expect(visitor.row("History", "Alarm 1")).to_contain_text("expected")
     check_screen(visitor, "alarms-closed")
     page.get_by_role("link", name="Alarm 2").click()
@@ -140,33 +155,222 @@ def test_alarms_that_arrive_or_go_take_no_key_and_no_note_from_another(visitor, 
     expect(card(visitor, 10)).to_be_visible()
     page.keyboard.type("seal\n")
     card(visitor, 2).scroll_into_view_if_needed()
-    page.keyboard.press("n")
+    page.keyboard.press("Alt+n")
     expect(visitor.row("History", "Alarm 2")).to_contain_text("new seal")
     card(visitor, 10).focus()
     api.data("alarms.close", {"alarms": [10], "verdict": "expected"})
     expect(card(visitor, 10)).to_have_count(0)
-    for key in ("n", "ArrowRight", "ArrowRight", "s"):
+    for key in ("Alt+n", "ArrowRight", "ArrowRight", "Alt+s"):
         page.keyboard.press(key)
     expect(card(visitor, 8)).to_contain_text("seen by")
     past = api.data("alarms.list", {"state": "past"})["alarms"]
     assert {alarm["number"]: alarm["verdict"] for alarm in past} == {2: "normal", 10: "expected"}
 
 
+def verdicts(api):
+    return {each["number"]: each["verdict"] for each in api.data("alarms.list", {"state": "past"})["alarms"]}
+
+
+def test_typing_gives_no_verdict_wherever_the_focus_is(visitor, api):
+    page, text = visitor.page, "Needs a new seal for me\n"
+    with api.pool.client():
+        for number in range(3):
+            api.world.raise_alarm(PUMP, f"cause-{number}")
+    closings = []
+    page.on("request", lambda request: "alarms.close" in request.url and closings.append(request.post_data_json))
+    page.keyboard.type(text)  # before anything has the focus
+    note = card(visitor, 5).get_by_label("Note")
+    note.press_sequentially("Checked on site.\n")
+    page.keyboard.type(f" {text}")
+    expect(card(visitor, 5).locator(".draft .badge")).to_have_text("saved")
+    assert api.data("alarms.show", {"alarm": 5})["note"] == f"Checked on site. {text.strip()}"
+    for keys in (["Escape"], ["Tab"], ["Tab", "Tab"]):  # the card, and then its buttons
+        note.fill("")
+        for key in keys:
+            page.keyboard.press(key)
+        page.keyboard.type(text)
+        expect(note).to_have_value(text.strip())
+
+    visitor.button("Fault…", card(visitor, 4)).click()
+    page.keyboard.press("Escape")
+    expect(page.get_by_role("dialog")).to_have_count(0)
+    page.keyboard.type(f" {text}")
+    visitor.button("Expected", card(visitor, 3)).click()
+    expect(card(visitor, 3)).to_have_count(0)
+    page.keyboard.type(f" {text}")
+    page.get_by_role("link", name="Alarm 2").click()
+    expect(page.get_by_role("article")).to_have_count(1)
+    visitor.button("Normal").click()
+    page.keyboard.type(f" {text}")
+    expect(card(visitor, 2)).to_contain_text(f"Note: {text.strip()}")
+    assert [each["alarms"] for each in closings] == [[3], [2]] and verdicts(api) == {3: "expected", 2: "normal"}
+
+
+def test_what_was_typed_outlasts_seen_another_screen_and_the_end_of_its_alarm(visitor, api):
+    page = visitor.page
+    card(visitor, 2).get_by_label("Note").fill("valve ordered")
+    page.get_by_role("link", name="Alarm 2").click()
+    expect(page.get_by_role("article")).to_have_count(1)
+    expect(card(visitor, 2)).to_contain_text("not saved")
+    visitor.button("Seen").click()
+    expect(card(visitor, 2)).to_contain_text("seen by")
+    assert api.data("alarms.show", {"alarm": 2})["note"] == "valve ordered"
+
+    visitor.open("alarms")
+    with api.pool.client():
+        outage = api.world.raise_alarm(MachineId("belt", series="fan-0"), kind="unwatched")
+    card(visitor, 1).get_by_label("Note").fill("lens cleaned")
+    visitor.button("Fault…", card(visitor, 3)).click()
+    page.keyboard.type("loose ")
+    with api.pool.client():
+        api.world.report(replace(outage, revision=2, ended_at=outage.started_at + 1))
+    api.data("alarms.close", {"alarms": [1], "verdict": "expected"})
+    expect(card(visitor, 3)).to_contain_text("ended by itself")
+    expect(card(visitor, 1)).to_contain_text("Verdict: expected")
+    page.keyboard.type("cable")
+    assert confirm(visitor) == "fogctl alarms close 3 --fault 'loose cable'"
+    check_screen(visitor, "alarms-kept")
+    visitor.button("Seen", card(visitor, 1)).click()
+    expect(visitor.row("History", "Alarm 1")).to_contain_text("lens cleaned")
+    expect(card(visitor, 1)).to_have_count(0)
+
+
+def test_the_banner_follows_a_verdict_that_somebody_else_changes(visitor, api):
+    banner = visitor.page.get_by_role("status").filter(has_text="Alarm 2")
+    visitor.button("Normal", card(visitor, 2)).click()
+    expect(banner).to_contain_text("“normal”")
+    api.data("alarms.close", {"alarms": [2], "verdict": "expected"})
+    expect(banner).to_contain_text("“expected”")
+    api.data("alarms.reopen", {"alarms": [2]})
+    expect(banner).to_have_count(0)
+    expect(card(visitor, 2)).to_contain_text("going on")
+
+
+def test_a_blank_fault_and_a_wrong_address_are_explained_and_erasing_names_its_loss(visitor, api):
+    visitor.button("Fault…", card(visitor, 2)).click()
+    dialog = visitor.page.get_by_role("dialog")
+    dialog.get_by_label("wrong").fill("  ")
+    expect(dialog.locator(".primary")).to_be_disabled()
+    confirm(visitor, wrong=" clog ")
+    expect(visitor.row("History", "Alarm 2")).to_contain_text("fault (clog),")
+    visitor.open("alarms/2")
+    visitor.button("Erase…").click()
+    expect(dialog).to_contain_text("The test of this fault is lost")
+    for name in ("abc", "-1", "1e3", "9" * 30):
+        visitor.open(f"alarms/{name}")
+        expect(visitor.page.locator("main")).to_contain_text(f"“{name}” is not the number of an alarm")
+
+
+def test_a_silent_machine_says_since_when_and_its_chart_goes_on_to_the_present(visitor, api):
+    page = visitor.page
+    with api.pool.client():
+        for _ in range(8):
+            api.world.wait(30.0)
+            api.world.report()
+    when = page.evaluate("at => import('./format.js').then(({ when }) => when(at))", api.world.silent_since)
+    tile = visitor.card("Machines").get_by_role("link", name="fan-1")
+    expect(tile).to_contain_text(f"No usable picture since {when}")
+    expect(visitor.card("Machines").get_by_role("link", name="fan-2")).to_contain_text("has not learned it")
+    tile.click()
+    chart = page.get_by_role("img", name="learned threshold: 0.4 to 13")
+    expect(chart).to_be_visible()
+    # Of its six minutes, the first two have readings.
+    page.wait_for_function(
+        """canvas => {
+            const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
+            let right = 0;
+            for (let at = 0; at < data.length; at += 4)
+                if (data[at + 3] > 200 && data[at + 2] > data[at] + 100) right = Math.max(right, (at / 4) % canvas.width);
+            return right > 0.2 * canvas.width && right < 0.5 * canvas.width;
+        }""",
+        arg=chart.locator("canvas").element_handle(),
+    )
+    check_screen(visitor, "machine-silent")
+
+
+def test_a_machine_that_only_its_threshold_keeps_normal_is_not_green(visitor, api):
+    tile = visitor.card("Machines").get_by_role("link", name="fan-0")
+    api.data("machines.set", {"machine": "fan-0", "hold_s": 600})
+    expect(tile).to_contain_text("sensitivity changed: threshold 1 ×, hold time 600 s")
+    expect(tile).to_have_class("good")
+    api.data("machines.set", {"machine": "fan-0", "threshold": 2000})
+    expect(tile).to_contain_text("800 × the learned threshold")
+    expect(visitor.page.locator(".good")).to_have_count(0)
+    expect(visitor.page.locator(".heading")).to_contain_text("1 with a changed sensitivity")
+    check_screen(visitor, "alarms-tuned")
+    visitor.button("Reset sensitivity…", visitor.card("Changed sensitivity")).click()
+    confirm(visitor)
+    expect(visitor.card("Changed sensitivity")).to_have_count(0)
+    expect(tile).to_have_class("good")
+
+
+def test_a_photo_keeps_its_shape_and_its_frame_on_any_screen(visitor):
+    page, sizes = visitor.page, [(640, 360), (270, 640), (224, 224)]
+    jpegs = [b64encode(encoded(Image.new("RGB", size, "grey"), "JPEG")).decode() for size in sizes]
+    answer_with(
+        visitor, "alarms.evidence", {"photos": [{"at": 0, "jpeg": each, "box": [0, 0, 1, 1]} for each in jpegs]}
+    )
+    visitor.open("alarms/1")
+    expect(page.locator('canvas[width="224"], canvas[width="270"], canvas[width="640"]')).to_have_count(3)
+    for screen in (DESKTOP, PHONE):
+        page.set_viewport_size(screen)
+        for (width, height), framed in zip(sizes, page.locator(".framed").all(), strict=True):
+            photo = framed.locator("canvas").bounding_box()
+            assert photo["width"] / photo["height"] == pytest.approx(width / height, rel=0.02)
+            assert framed.locator("i").bounding_box() == pytest.approx(photo, abs=1)
+
+
+def strings_of(node):
+    """Yield the string literals apart from docstrings, with X for what an f-string fills in."""
+    if isinstance(node, ast.JoinedStr):
+        yield "".join(part.value if isinstance(part, ast.Constant) else "X" for part in node.values)
+    elif isinstance(node, ast.Constant):
+        yield str(node.value)
+    elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+        for child in ast.iter_child_nodes(node):
+            yield from strings_of(child)
+
+
+def test_no_advice_of_the_coordinator_names_a_flag_or_a_command_that_has_a_button(visitor):
+    root = Path(fog_coordinator.__file__).parent
+    files = [*root.glob("alarms/*.py"), *root.glob("watching/*.py"), root / "attention/alarms.py"]
+    texts = [text for file in files for text in strings_of(ast.parse(file.read_text()))]
+    has_button = re.compile(r"--(normal|fault|expected|force|stop|end)|`fogctl (watch|alarms (close|re|forget))")
+    advice = [text for text in texts if has_button.search(text)]
+    translate = "texts => import('./advice.js').then(({ inButtons }) => texts.map(inButtons))"
+    assert len(advice) >= 8
+    assert [text for text in visitor.page.evaluate(translate, advice) if has_button.search(text)] == []
+    others = ["drain it with --force", "pump--fault is silent", "run `fogctl job status s`"]
+    assert visitor.page.evaluate(translate, others) == others
+
+
 def test_a_watch_starts_and_stops_and_a_conflict_leads_to_the_other_verdict(visitor, api):
     with api.pool.client():
-        equip(api.world, "node-3", pump="mqtt")
+        equip(api.world, "node-3", ("hall",), pump="mqtt")
+    status, answer = api.send("POST", "watch", {"source": "pump", "events": "plant"})
+    assert status == 400 and "on a broker named plant, only on hall" in answer["error"]["message"]
     visitor.button("Watch a source…").click()
-    assert confirm(visitor, Sensor="pump", Days="2") == "fogctl watch pump --learn 2d"
+    sources, brokers = (visitor.page.get_by_role("combobox", name=name) for name in ("Sensor", "Broker"))
+    expect(sources.locator("option")).to_have_text(["Choose one", "belt, on 2 nodes", "pump, on node-3"])
+    sources.select_option("belt")
+    brokers.select_option("plant")
+    sources.select_option("pump")
+    expect(brokers.locator("option")).to_have_text(["none", "hall"])
+    brokers.select_option("hall")
+    check_screen(visitor, "watch-dialog")
+    assert confirm(visitor, Days="2") == "fogctl watch pump --learn 2d --events hall"
     expect(visitor.row("Watches", "pump")).to_contain_text("recording")
     assert api.world.alarms.watches.by_model["pump"].learning_s == 2 * 86_400
     visitor.button("Stop…").click()
     assert confirm(visitor) == "fogctl watch pump --stop"
     expect(visitor.button("Go on…")).to_be_visible()
+    expect(visitor.row("Watches", "pump")).to_contain_text("“Go on…” lets it go on")
 
     api.data("alarms.close", {"alarms": [2], "verdict": "normal"})
     with api.pool.client():
         api.world.alarms.verdicts.set_stage(api.world.alarms.records.by_number[2], "conflict", 2, (1,))
     expect(card(visitor, 2)).to_contain_text("would hide the fault of alarm 1")
+    expect(card(visitor, 2)).to_contain_text("“Take back…”")
     check_screen(visitor, "alarms-conflict")
     visitor.button("Take back…").click()
     assert confirm(visitor) == "fogctl alarms reopen 2"
@@ -180,7 +384,7 @@ def test_a_reader_cannot_answer_and_only_cards_in_view_ask_their_node(browser, a
         expect(card(visitor, 3)).to_contain_text("normally 54")
         expect(visitor.page.get_by_text("This needs the role submit")).to_be_visible()
         expect(card(visitor, 3).locator("button:enabled")).to_have_count(0)
-        visitor.page.keyboard.press("n")
+        visitor.page.keyboard.press("Alt+n")
         expect(visitor.card("History")).to_contain_text("No alarm")
         assert 1 not in api.world.fetched
         card(visitor, 1).scroll_into_view_if_needed()

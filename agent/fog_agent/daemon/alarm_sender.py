@@ -106,10 +106,17 @@ class AlarmSender:
         return AlarmReport(
             self._node,
             self._number,
-            tuple(worker for _, worker in self._workers.values()),
+            tuple(self._machines_in_fleet_time(worker) for _, worker in self._workers.values()),
             tuple(map(self._in_fleet_time, episodes)),
             has_more=len(episodes) < len(self._pending),
         )
+
+    def _machines_in_fleet_time(self, worker: WatchReport) -> WatchReport:
+        machines = (
+            replace(each, answered_at=self.clock.fleet_time(each.answered_at)) if each.answered_at else each
+            for each in worker.machines
+        )
+        return replace(worker, machines=tuple(machines))
 
     def _in_fleet_time(self, episode: Episode) -> Episode:
         times = {name: getattr(episode, name) for name in ("started_at", "recurred_at", "ended_at", "peak_at")}

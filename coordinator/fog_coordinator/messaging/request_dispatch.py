@@ -395,7 +395,7 @@ def _dispatch(core: Core, now: float, user: str, request_id: str, request: ApiRe
         case ReadAlarm():
             return alarms.described(core, alarms.require_alarm(core, request.alarm))
         case AcknowledgeAlarms():
-            return alarms.acknowledge(core, now, user, request.alarms)
+            return alarms.acknowledge(core, now, user, request.alarms, request.note)
         case CloseAlarms():
             return alarms.close(core, now, user, request_id, request)
         case ReopenAlarms():

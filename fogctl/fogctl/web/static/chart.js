@@ -123,13 +123,16 @@ function shade(chart, spans) {
 }
 
 /** A quantity as a band from `low` to `high`, or else `scores` and `thresholds`, in front of the times of the alarms. */
-export function MachineChart({ name, times, low, high, scores, thresholds, alarms, height }) {
-  const spans = useRef();
+export function MachineChart({ name, times, low, high, scores, thresholds, alarms, until = 0, height }) {
+  const spans = useRef(),
+    end = useRef();
+  end.current = Math.max(until, times.at(-1));
   spans.current = alarms.map((alarm) => [alarm.started_at, alarm.ended_at ?? Infinity]);
   const line = (label, tint, more) => ({
     label,
     stroke: colour(tint),
     width: 1.5,
+    paths: uPlot.paths.stepped({ align: 1 }), // a point holds until the next
     points: { show: false, size: 5, fill: colour(tint), filter: (chart, series) => lonePoints(chart.data[series]) },
     value: legend(short),
     ...more,
@@ -148,7 +151,7 @@ export function MachineChart({ name, times, low, high, scores, thresholds, alarm
       axis(tick, { size: 28, space: 70, grid: { show: false }, incrs: [10, 30, ...CLOCK_STEPS] }),
       axis(short, { size: 52, space: 24, ...(scores && { splits: scoreTicks, filter: (_, ticks) => ticks }) }),
     ],
-    scales: { x: { range: ({ data: [all] }) => [Math.min(all[0], all.at(-1) - 30), all.at(-1)] }, y: scores ? scoreScale : {} },
+    scales: { x: { range: ({ data: [all] }) => [Math.min(all[0], end.current - 30), end.current] }, y: scores ? scoreScale : {} },
     hooks: { drawAxes: [(chart) => shade(chart, spans.current)] },
   });
   const known = (scores ?? [...low, ...high]).filter((value) => value != null);

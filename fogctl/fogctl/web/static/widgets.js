@@ -1,4 +1,5 @@
 // The parts that all screens are made of.
+import { inButtons } from "./advice.js";
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 
 const TONES = {
@@ -8,7 +9,7 @@ const TONES = {
   bad: ["offline", "failed", "refused", "revoked", "alarm", "unwatched"],
 };
 export const tone = (state) => Object.keys(TONES).find((name) => TONES[name].includes(state)) ?? "";
-export const badge = (state) => html`<span class="badge ${tone(state)}">${state.replaceAll("_", " ")}</span>`;
+export const badge = (state, kind = tone(state)) => html`<span class="badge ${kind}">${state.replaceAll("_", " ")}</span>`;
 export const chips = (texts) => texts.map((text) => html`<span class="chip">${text}</span>`);
 export const jobLink = (job) => html`<a href="#/jobs/${encodeURIComponent(job)}">${job}</a>`;
 export const modelLink = (name, text = name) => html`<a href="#/models/${encodeURIComponent(name)}">${text}</a>`;
@@ -19,7 +20,7 @@ export const joined = (parts, separator = ", ") => parts.flatMap((part, at) => (
 export const meter = (ratio, text) => html`<span class="meter"><progress aria-hidden="true" value=${ratio || 0} />${text}</span>`;
 
 /** The coordinator's sentences quote commands in backticks. */
-export const sentence = (text) => text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
+export const sentence = (text) => inButtons(text).split(/`([^`]+)`/).map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 export const notice = (text, kind = "warn") => text && html`<p class="notice ${kind}" role=${kind === "bad" ? "alert" : null}>${sentence(text)}</p>`;
 export const empty = (text) => html`<p class="empty">${typeof text === "string" ? sentence(text) : text}</p>`;
 
@@ -40,9 +41,9 @@ function Working({ text }) {
   return html`<p class="notice busy working" role="status"><span>${text}</span><span class="number" aria-hidden="true">${seconds} s</span></p>`;
 }
 
-export const Heading = ({ name, state, about, children }) => html`
+export const Heading = ({ name, state, stateTone, about, children }) => html`
   <div class="heading">
-    <div><div class="row"><h1>${name}</h1>${state && badge(state)}</div><p class="muted">${about}</p></div>
+    <div><div class="row"><h1>${name}</h1>${state && badge(state, stateTone)}</div><p class="muted">${about}</p></div>
     <div class="row">${children}</div>
   </div>`;
 

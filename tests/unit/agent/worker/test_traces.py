@@ -1,4 +1,4 @@
-"""The history of a machine shows a change when it happened, and its photos have their true shape."""
+"""The history of a machine shows a change or a silence when it happened, and its photos have their true shape."""
 
 import math
 from io import BytesIO
@@ -7,8 +7,11 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from fog_agent.daemon.alarm_sender import AlarmSender
+from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.worker.alarms.traces import MAX_POINTS_PER_STEP, Trace, curves
 from fog_agent.worker.labelling.examples import small_jpeg
+from fog_common.wire.serving.alarms import MachineId, MachineReport, WatchReport
 
 
 def trace_of(flow, score=lambda at: 0.3, times=range(600), step_s=60.0):
@@ -44,6 +47,14 @@ def test_a_short_silence_shows_among_fine_points_although_older_ones_are_coarse(
     fine = trace_of(lambda at: 90, times=[*range(300, 340), *range(380, 420)], step_s=1.0)
     shown = curves([coarse, fine], [], float)
     assert shown.scores.count(None) == 1 and 338 < shown.times[shown.scores.index(None)] < 345
+
+
+def test_the_last_answer_of_a_silent_machine_is_reported_by_the_fleets_clock():
+    sender = AlarmSender("node-1", AlarmClock(offsets=((0.0, 5000.0),)), [], 0)
+    silent, live = MachineReport(MachineId("a"), "unwatched", answered_at=70.0), MachineReport(MachineId("b"), "normal")
+    sender.on_update(100, WatchReport("s", 1, "", "", (silent, live)), [])
+    (worker,) = sender.take_report(100).workers
+    assert [machine.answered_at for machine in worker.machines] == [5070, None]
 
 
 @pytest.mark.parametrize(("aspect", "size"), [(None, (64, 64)), (16 / 9, (64, 36)), (0.5, (32, 64)), (1e3, (64, 1))])

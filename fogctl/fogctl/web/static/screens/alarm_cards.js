@@ -1,6 +1,6 @@
-// The cards on which alarms are looked at and answered, with one key for each answer.
+// The cards on which alarms are looked at and answered. No key that types a character answers one.
 import { Action, refusal } from "../action.js";
-import { post, refresh } from "../api.js";
+import { get, post, refresh, usePoll } from "../api.js";
 import { capital, duration, when } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../preact.js";
 import { machineLink, nodeLink, notice, sentence } from "../widgets.js";
@@ -10,13 +10,15 @@ import { noteField, noteWords, silence } from "./machine_tiles.js";
 const FIRST_CARDS = 6;
 const SETTLE_MS = 700;
 const STALE_MS = 4000; // an alarm that is still listed after this time has been reopened, or needs a decision
-const STEPS = { arrowleft: -1, arrowright: 1 };
+const STEPS = { ArrowLeft: -1, ArrowRight: 1 };
+/** The notes that are not saved yet, by the alarm's number. They outlast a visit to another screen. */
+const drafts = new Map();
 
 const isFromModel = ({ kind }) => kind === "anomaly" || kind === "class";
 export const alarmLink = ({ number }, text = `Alarm ${number}`) => html`<a href="#/alarms/${number}">${text}</a>`;
 export const placeLink = ({ kind, machine, node }) => (kind !== "unreachable" ? machineLink(machine) : node ? nodeLink(node) : machine);
 export const verdictText = ({ verdict, fault, closed_by: user, provisional }) =>
-  verdict ? `${verdict}${fault && ` (${fault})`}, says ${user}` : provisional ? "provisional" : "ended by itself";
+  verdict ? `${verdict}${fault.trim() && ` (${fault})`}, says ${user}` : provisional ? "provisional" : "ended by itself";
 const awaitsDecision = ({ effect }) => effect === "conflict" || effect === "untested";
 
 function AlarmEvidence({ alarm, now, isBrief }) {
@@ -30,8 +32,9 @@ function AlarmEvidence({ alarm, now, isBrief }) {
     if (problem) throw new Error(problem);
     setErasures(erasures + 1);
   }
+  const loss = alarm.verdict === "fault" ? "The test of this fault is lost with them: nothing then checks that later versions of the model still catch it." : "The model can then learn nothing more from this alarm.";
   const eraseButton = html`
-    <${Action} name="Erase" text="Erase…" subject="the curves and photos of alarm ${number}" about="${node} deletes them for good. The record stays."
+    <${Action} name="Erase" text="Erase…" subject="the curves and photos of alarm ${number}" about="${node} deletes them for good, and the record stays. ${loss}"
       command=${() => ["alarms", "erase", String(number)]} run=${erase} />`;
   return html`
     <div class="evidence" ref=${box}>
@@ -43,23 +46,46 @@ function AlarmEvidence({ alarm, now, isBrief }) {
 
 function Answers({ alarm, onClosed }) {
   const { number, machine, site } = alarm;
-  const [note, setNote] = useState(alarm.note);
+  const [, redraw] = useState();
   const [error, setError] = useState("");
-  const close = (verdict, more) => post("alarms.close", { alarms: [number], verdict, note, ...more }).then(({ alarms }) => onClosed(alarms[0]));
+  if (drafts.get(number)?.trim() === alarm.note && !document.activeElement.matches("input")) drafts.delete(number);
+  const note = drafts.get(number) ?? alarm.note;
+  const isSaved = note.trim() === alarm.note;
+  async function close(verdict, more) {
+    await post("alarms.close", { alarms: [number], verdict, note: drafts.get(number), ...more });
+    drafts.delete(number);
+    onClosed();
+  }
+  async function acknowledge() {
+    const sent = drafts.get(number);
+    const [saved] = (await post("alarms.ack", { alarms: [number], note: sent })).alarms;
+    if (sent && drafts.get(number) === sent && saved.note !== sent.trim()) drafts.set(number, saved.note); // it had unprintable characters
+  }
   const attempt = (run) => run().then(() => "", (caught) => caught.message).then(setError).then(refresh);
-  const answer = (name, title, run, isDone) => html`<button aria-keyshortcuts=${name[0]} title=${title} disabled=${isDone} onClick=${() => attempt(run)}>${name}</button>`;
+  const answer = (name, title, run, isDone) => html`<button aria-keyshortcuts="Alt+${name[0]}" title=${title} disabled=${isDone} onClick=${() => attempt(run)}>${name}</button>`;
   const faultFields = { fault: { label: "What was wrong", value: alarm.fault, placeholder: "clog", required: true, maxlength: 128 }, note: noteField(note) };
+  function onInput({ target }) {
+    drafts.set(number, target.value);
+    redraw({});
+  }
+  function onKeyDown({ key, target, isComposing }) {
+    if (key === "Enter" && !isSaved && !isComposing) attempt(acknowledge);
+    if (key === "Escape") target.closest("article").focus();
+  }
   return html`
     <fieldset class="answers" disabled=${Boolean(refusal("submit"))}>
-      <input aria-label="Note" placeholder="A note, saved with the verdict" maxlength="500" value=${note} onInput=${(event) => setNote(event.target.value)}
-        onKeyDown=${({ key, target }) => (key === "Enter" || key === "Escape") && target.closest("article").focus()} />
+      <div class="draft">
+        <input aria-label="Note" placeholder="A note, saved by Enter, Seen or a verdict" maxlength="500" value=${note} onInput=${onInput} onKeyDown=${onKeyDown} />
+        ${(note || !isSaved) && html`<span class="badge ${isSaved ? "" : "warn"}">${isSaved ? "saved" : "not saved"}</span>`}
+      </div>
       <div class="row">
-        ${answer("Seen", "Tell the others that you know of it. It stays open.", () => post("alarms.ack", { alarms: [number] }), Boolean(alarm.acknowledged_by))}
+        ${answer("Seen", "Tell the others that you know of it. It stays open.", acknowledge, Boolean(alarm.acknowledged_by) && isSaved)}
         ${isFromModel(alarm) && answer("Normal", "Close it: nothing was wrong, and the model is to learn that.", () => close("normal"))}
-        <${Action} name="Save" text="Fault…" shortcut="F" subject="alarm ${number} as a fault" about="Something was wrong with ${machine}. Later versions of the model must still catch it." fields=${faultFields}
-          command=${({ fault, note }) => ["alarms", "close", String(number), "--fault", fault, ...noteWords(note)]} run=${(values) => close("fault", values).then(() => setNote(values.note))} />
+        <${Action} name="Save" text="Fault…" shortcut="Alt+F" subject="alarm ${number} as a fault" about="Something was wrong with ${machine}. Later versions of the model must still catch it." fields=${faultFields}
+          check=${({ fault }) => !fault.trim() && "Say in a word or two what was wrong."}
+          command=${({ fault, note }) => ["alarms", "close", String(number), "--fault", fault, ...noteWords(note)]} run=${(values) => close("fault", values)} />
         ${answer("Expected", "Close it: it was planned, such as maintenance. Nothing is learned.", () => close("expected"))}
-        ${site && silence(alarm.kind === "unreachable" ? { site } : alarm, note, "M")}
+        ${site && silence(alarm.kind === "unreachable" ? { site } : alarm, note, "Alt+M")}
       </div>
       ${notice(error, "bad")}
     </fieldset>`;
@@ -81,10 +107,12 @@ function Effect({ alarm }) {
 
 function AlarmCard({ alarm, now, isBrief, isSelected, onSelect, onClosed }) {
   const { started_at: start, ended_at: end, acknowledged_by: seenBy } = alarm;
-  const [tone, state] = awaitsDecision(alarm) ? ["warn", "needs a decision"] : !alarm.open ? ["", "closed"] : alarm.provisional ? ["busy", "provisional"] : end == null ? ["bad", "going on"] : ["warn", "quiet now"];
+  const [tone, state] = awaitsDecision(alarm) ? ["warn", "needs a decision"] : !alarm.open ? ["", alarm.verdict ? "closed" : "ended by itself"] : alarm.provisional ? ["busy", "provisional"] : end == null ? ["bad", "going on"] : ["warn", "quiet now"];
   const remarks = [end == null ? `since ${when(start)}` : `${when(start)}, for ${duration(end - start)}`, seenBy && `seen by ${seenBy}`, alarm.silenced && "silenced"];
+  // A button that kept the focus, or got it back from its dialog, would be pressed again by the next space that is typed.
+  const leaveButton = ({ target, currentTarget }) => target.closest("button") && currentTarget.focus({ preventScroll: true });
   return html`
-    <article class="card" aria-label="Alarm ${alarm.number}" aria-current=${isSelected ? "true" : null} tabindex="-1" onfocusin=${onSelect}>
+    <article class="card" aria-label="Alarm ${alarm.number}" aria-current=${isSelected ? "true" : null} tabindex="-1" onfocusin=${onSelect} onClickCapture=${leaveButton}>
       <div>
         <h2>${placeLink(alarm)}<span class="badge ${tone}">${state}</span></h2>
         <p class="muted">${alarmLink(alarm)} · ${remarks.filter(Boolean).join(" · ")}</p>
@@ -98,12 +126,17 @@ function AlarmCard({ alarm, now, isBrief, isSelected, onSelect, onClosed }) {
 }
 
 function onKey(event, list) {
-  if (event.ctrlKey || event.altKey || event.metaKey || event.target.closest("input, select") || document.querySelector("dialog")) return;
-  const key = event.key.toLowerCase();
+  const { key, target } = event;
+  if (event.metaKey || document.querySelector("dialog")) return;
   const cards = [...list.children];
   const at = cards.findIndex((card) => card.ariaCurrent);
-  if (key in STEPS) return cards[at < 0 ? 0 : at + STEPS[key]]?.focus();
-  const button = [...(cards[at]?.querySelectorAll("button") ?? [])].find((each) => each.ariaKeyShortcuts?.toLowerCase() === key);
+  if (!event.altKey || event.getModifierState("AltGraph")) {
+    if (event.ctrlKey || target.closest("input, select")) return;
+    if (key in STEPS) cards[at < 0 ? 0 : at + STEPS[key]]?.focus();
+    else if (/^\S$/u.test(key)) target.closest("article")?.querySelector("input").focus(); // the character lands in the note
+    return;
+  }
+  const button = [...(cards[at]?.querySelectorAll("button") ?? [])].find((each) => each.ariaKeyShortcuts?.toLowerCase() === `alt+${key.toLowerCase()}`);
   if (!button || event.repeat) return;
   event.preventDefault();
   const { top, bottom } = cards[at].getBoundingClientRect();
@@ -111,14 +144,36 @@ function onKey(event, list) {
   cards[at].scrollIntoView({ block: "nearest" });
 }
 
-/** The keys go to the selected card. Only the user moves the selection, so an alarm that arrives takes no key that was meant for another. */
+/** Returns `alarms` together with those of `earlier` that are gone but still in use, each in its old place. */
+function withKept(alarms, earlier, isInUse) {
+  const all = [...alarms];
+  let place = all.length;
+  for (const alarm of earlier.toReversed()) {
+    const at = all.findIndex(({ number }) => number === alarm.number);
+    if (at >= 0) place = at;
+    else if (isInUse(alarm)) all.splice(place, 0, alarm);
+  }
+  return all;
+}
+
+/**
+ * The keys go to the selected card. Only the user moves the selection, so an alarm that arrives takes no key that was meant for another.
+ * A card in which somebody writes stays, whatever becomes of its alarm.
+ */
 export function AlarmCards({ alarms, total, now, isBrief = true }) {
-  const list = useRef();
+  const list = useRef(),
+    earlier = useRef([]);
   const [selected, setSelected] = useState(alarms[0]?.number);
   const [limit, setLimit] = useState(FIRST_CARDS);
   const [closed, setClosed] = useState([]);
-  const waiting = alarms.filter((alarm) => !closed.some(({ number, at }) => number === alarm.number && Date.now() < at + STALE_MS));
-  const shown = waiting.filter(({ number }, at) => at < limit || number === selected);
+  const isInUse = ({ number }) => drafts.has(number) || list.current?.querySelector(`[aria-label="Alarm ${number}"] :is(dialog, input:focus)`);
+  const waiting = withKept(alarms, earlier.current, isInUse).filter((alarm) => !closed.some(({ number, at }) => number === alarm.number && Date.now() < at + STALE_MS));
+  // The kept alarms and the one closed last are not in the list, and others may still change them.
+  const unlisted = [...waiting.filter((alarm) => !alarms.includes(alarm)), ...closed.slice(0, 1)].map(({ number }) => number);
+  const followed = usePoll(() => Promise.all(unlisted.map((alarm) => get("alarms.show", { alarm }))), unlisted.join()).data ?? [];
+  const latest = (number) => alarms.find((alarm) => alarm.number === number) ?? followed.find((alarm) => alarm.number === number);
+  const shown = waiting.filter((alarm, at) => at < limit || alarm.number === selected || isInUse(alarm)).map((alarm) => latest(alarm.number) ?? alarm);
+  earlier.current = shown;
   useLayoutEffect(() => {
     const listener = (event) => onKey(event, list.current);
     addEventListener("keydown", listener);
@@ -128,19 +183,19 @@ export function AlarmCards({ alarms, total, now, isBrief = true }) {
   useLayoutEffect(() => void list.current.animate({ pointerEvents: ["none", "none"] }, SETTLE_MS), [shown.map(({ number }) => number).join()]);
 
   function card(alarm, at) {
-    const onClosed = (result) => {
+    const onClosed = () => {
       if (!isBrief) return;
-      setClosed((earlier) => [{ ...result, at: Date.now() }, ...earlier]);
+      setClosed((others) => [{ number: alarm.number, at: Date.now() }, ...others]);
       setSelected((number) => (number === alarm.number ? shown[at + 1]?.number : number));
     };
     return html`
       <${AlarmCard} key=${alarm.number} alarm=${alarm} now=${now} isBrief=${isBrief} isSelected=${alarm.number === selected}
         onSelect=${() => setSelected(alarm.number)} onClosed=${onClosed} />`;
   }
-  const [last] = closed;
+  const last = latest(closed[0]?.number);
   return html`
     <div class="alarm-cards ${isBrief ? "brief" : ""}" ref=${list}>${shown.map(card)}</div>
     ${shown.length < waiting.length && html`<p class="row muted">The newest ${shown.length} of ${total}<button onClick=${() => setLimit(limit * 5)}>Show more</button></p>`}
-    ${last && html`<p class="notice busy" role="status">Alarm ${last.number} of ${last.machine} is closed with the verdict “${last.verdict}”. ${alarmLink(last, "See what comes of it, or correct it")}</p>`}
-    ${shown.length > 0 && html`<p class="muted">${refusal("submit") || "Normal: the model learns it. Expected: planned, and nothing is learned. Seen leaves it open."}${isBrief && html`<span class="keys"> ← and → choose a card.</span>`}</p>`}`;
+    ${last?.verdict && html`<p class="notice busy" role="status">Alarm ${last.number} of ${last.machine} is closed with the verdict “${last.verdict}”. ${alarmLink(last, "See what comes of it, or correct it")}</p>`}
+    ${shown.length > 0 && html`<p class="muted">${refusal("submit") || "Normal: the model learns it. Expected: planned, and nothing is learned. Seen leaves it open."}<span class="keys">${isBrief && " ← and → choose a card."} Alt with S, N, F or E answers it, and Alt with M silences it.</span></p>`}`;
 }

@@ -53,11 +53,11 @@ function photoView({ at, jpeg, box, caption }, boxName) {
     </figure>`;
 }
 
-/** With `isBrief`, only what says most: a photo, or else the strongest cause. */
-export function EvidenceView({ evidence, node, alarms, boxName, isBrief }) {
+/** With `isBrief`, only what says most: a photo, or else the strongest cause. The charts reach at least to the time `until`. */
+export function EvidenceView({ evidence, node, alarms, until, boxName, isBrief }) {
   if (!evidence) return html`<p class="empty">Asking ${node}…</p>`;
   const { problem, times, scores = [], thresholds, quantities = [], photos = [] } = evidence;
-  const chart = (curves) => html`<${MachineChart} key=${curves.name} times=${times} alarms=${alarms} height=${isBrief ? 150 : 170} ...${curves} />`;
+  const chart = (curves) => html`<${MachineChart} key=${curves.name} times=${times} alarms=${alarms} until=${until} height=${isBrief ? 150 : 170} ...${curves} />`;
   const score = scores.some((value) => value != null) ? [{ name: "Score, as a multiple of the learned threshold", scores, thresholds }] : [];
   const curves = isBrief ? [...quantities, ...score] : [...score, ...quantities];
   const figures = [...photos.map((photo) => photoView(photo, boxName)), ...curves.map(chart)];

@@ -1,23 +1,36 @@
-// A tile for each machine, and the silences.
+// A tile for each machine, the silences, and the changed sensitivities.
 import { Action } from "../action.js";
 import { post } from "../api.js";
-import { count, when } from "../format.js";
+import { capital, count, short, when } from "../format.js";
 import { html, useState } from "../preact.js";
-import { Card, Table, badge, empty, machineLink, machinePath, tone, useFilter } from "../widgets.js";
+import { Card, Table, badge, empty, machineLink, machinePath, sentence, tone, useFilter } from "../widgets.js";
 
 const FIRST_TILES = 48;
 
 export const multiple = (score) => `${score.toFixed(score < 10 ? 1 : 0)} ×`;
 
-const tile = ({ machine, job, node, model, state, reason, score, learning, standby, open_alarms: open, silenced_until: until }) => html`
-  <a key="${job} ${node} ${machine}" class=${tone(state)} href=${machinePath(machine)} title=${reason}>
-    <b>${machine}</b>
-    <span>${badge(state)} ${score != null && `${multiple(score)} the threshold`}</span>
-    <span class="muted">${model} on ${node}${standby?.length ? "" : ", no second node"}</span>
-    ${learning && html`<span>${learning}</span>`}
-    ${open > 0 && html`<span class="alarm">${count(open, "open alarm")}</span>`}
-    ${until && html`<span>silenced until ${when(until)}</span>`}
-  </a>`;
+/** Whether only a changed sensitivity keeps the machine out of alarm. */
+const isMuffled = ({ state, tuned, score, threshold }) => state === "normal" && tuned && score * threshold > 1;
+export const isNormal = (machine) => machine.state === "normal" && !isMuffled(machine);
+export const machineTone = (machine) => (isMuffled(machine) ? "warn" : tone(machine.state));
+export const silentSince = ({ camera, answered_at: at }) => at && `No ${camera ? "usable picture" : "readings"} since ${when(at)}`;
+const tuning = ({ threshold, hold_s: hold }) => `threshold ${short(threshold)} ×${hold == null ? "" : `, hold time ${short(hold)} s`}`;
+
+function tile(watch) {
+  const { machine, job, node, model, state, reason, score, learning, standby, open_alarms: open, silenced_until: until } = watch;
+  return html`
+    <a key="${job} ${node} ${machine}" class=${machineTone(watch)} href=${machinePath(machine)}>
+      <b>${machine}</b>
+      <span>${badge(state, machineTone(watch))} ${score != null && (watch.tuned ? `${multiple(score * watch.threshold)} the learned threshold` : `${multiple(score)} the threshold`)}</span>
+      ${silentSince(watch) && html`<strong>${silentSince(watch)}</strong>`}
+      ${reason && reason !== learning && html`<span>${sentence(capital(reason))}</span>`}
+      <span class="muted">${model} on ${node}${standby?.length ? "" : ", no second node"}</span>
+      ${learning && html`<span>${learning}</span>`}
+      ${open > 0 && html`<span class="alarm">${count(open, "open alarm")}</span>`}
+      ${until && html`<span>silenced until ${when(until)}</span>`}
+      ${watch.tuned && html`<span>sensitivity changed: ${tuning(watch)}</span>`}
+    </a>`;
+}
 
 export function MachineTiles({ machines }) {
   const [filter, matches] = useFilter("Name, state, site, node or model");
@@ -64,3 +77,18 @@ const SILENCE_COLUMNS = [
 
 export const silencesCard = (silences) =>
   silences.length > 0 && html`<${Card} name="Silences"><${Table} rows=${silences} first=${10} id=${({ machine, site }) => machine || site} columns=${SILENCE_COLUMNS} /><//>`;
+
+const resetSensitivity = ({ machine }) => html`
+  <${Action} name="Reset" text="Reset sensitivity…" subject="the sensitivity of ${machine}" about="It returns to the learned threshold and the job's hold time."
+    command=${() => ["alarms", "set", machine, "--reset"]} run=${() => post("machines.set", { machine, reset: true })} />`;
+
+const TUNED_COLUMNS = [
+  ["Machine", ({ machine }) => machineLink(machine), "text"],
+  ["Set to", (watch) => [tuning(watch), isMuffled(watch) && html`<p class="muted">Its score is above the learned threshold.</p>`], "text"],
+  ["", resetSensitivity, "number"],
+];
+
+export function tunedCard(machines) {
+  const tuned = machines.filter((machine) => machine.tuned);
+  return tuned.length > 0 && html`<${Card} name="Changed sensitivity"><${Table} rows=${tuned} first=${10} id=${({ job, node, machine }) => `${job} ${node} ${machine}`} columns=${TUNED_COLUMNS} /><//>`;
+}

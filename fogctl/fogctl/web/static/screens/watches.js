@@ -2,24 +2,36 @@
 import { Action } from "../action.js";
 import { get, post, postPatiently, usePoll } from "../api.js";
 import { html } from "../preact.js";
-import { Card, Table, badge, modelLink, notice, sentence } from "../widgets.js";
+import { Card, Table, badge, modelLink, notice, pending, select, sentence } from "../widgets.js";
 
 const option = (flag, value) => (value ? [flag, value] : []);
 
+/** The value is {source, events}. The lists have what the nodes offer, and the brokers are those of the chosen source's nodes. */
+function SourceChoice({ value, set, earlier }) {
+  const poll = usePoll((loaded) => loaded ?? get("watch.sources"));
+  if (!poll.data) return pending(poll);
+  const { sources } = poll.data;
+  if (!sources.length) return notice("No node has a sensor or a camera. Add one under `sources` in a node's agent.yaml, and restart its agent.");
+  const names = sources.map(({ name, nodes }) => [name, `${name}, on ${nodes.length > 1 ? `${nodes.length} nodes` : nodes[0]}`]);
+  const brokers = sources.find(({ name }) => name === value.source)?.brokers ?? [];
+  return html`
+    <label>Sensor or camera${select("Sensor or camera", value.source, (source) => set({ source, events: "" }), [["", "Choose one"], ...names])}</label>
+    <label>Broker for events${select("Broker for events", value.events, (events) => set({ ...value, events }), [["", earlier ? "as before" : "none"], ...brokers.map((name) => [name])])}</label>`;
+}
+
 /** With an `earlier` watch, it lets that go on. */
 export function startWatch(earlier) {
-  const text = { autocapitalize: "off", spellcheck: false };
   const fields = {
-    source: { label: "Sensor or camera, by its name under sources in agent.yaml", value: earlier?.source, placeholder: "pump", required: true, ...text },
-    name: { label: "Name of the model, if not that of the source", value: earlier?.model, ...text },
+    choice: { View: SourceChoice, value: { source: earlier?.source ?? "", events: "" }, earlier },
+    name: { label: "Name of the model, if not that of the source", value: earlier?.model, autocapitalize: "off", spellcheck: false },
     days: { label: "Days for which each machine is learned", placeholder: earlier ? "as before" : "7", type: "number", min: 0.0001, max: 90, step: "any" },
-    events: { label: "Broker for events, by its name under brokers in agent.yaml", placeholder: earlier ? "as before" : "none", ...text },
   };
   return html`
     <${Action} name="Watch" text=${earlier ? "Go on…" : "Watch a source…"} fields=${fields} wait="For the first camera, its base is prepared first."
-      about="The nodes record it, train a model and serve that. While a machine is learned, everything counts as normal unless you call it a fault or expected."
-      command=${({ source, name, days, events }) => ["watch", source || "SOURCE", ...option("--name", name), ...option("--learn", days && `${days}d`), ...option("--events", events)]}
-      run=${({ source, name, days, events }) => postPatiently("watch", { source, name, events, learning_s: days ? 86400 * days : null })} />`;
+      about="The nodes record it, train a model and serve that. While a machine is learned, its alarms are provisional, and each says what happens without a verdict."
+      check=${({ choice }) => !choice.source && "Choose what to watch."}
+      command=${({ choice: { source, events }, name, days }) => ["watch", source, ...option("--name", name), ...option("--learn", days && `${days}d`), ...option("--events", events)]}
+      run=${({ choice, name, days }) => postPatiently("watch", { ...choice, name, learning_s: days ? 86400 * days : null })} />`;
 }
 
 const stopWatch = ({ model }) => html`
@@ -35,7 +47,7 @@ const COLUMNS = [
   ["Model", ({ model, version }) => (version ? modelLink(model) : model)],
   ["Source", ({ source }) => source],
   ["State", ({ state }) => badge(state)],
-  ["Now", ({ line, notes }) => [sentence(line), notes.map((note) => html`<p class="muted">${note}</p>`)], "text"],
+  ["Now", ({ line, notes }) => [sentence(line), notes.map((note) => html`<p class="muted">${sentence(note)}</p>`)], "text"],
   ["", (watch) => (watch.state === "stopped" ? startWatch(watch) : stopWatch(watch)), "number"],
 ];
 
