@@ -119,7 +119,7 @@ class Alarms:
             verdict: A `baseline` learns what is `normal`, must go on catching a `fault`, and ignores what is `expected`.
             fault: What the fault was, such as `clog`.
             note: A remark for your colleagues.
-            force: Learn from it although tests of the machine have expired or are out of reach.
+            force: Learn from it although tests of the machine are gone or out of reach.
             wait: The most seconds to wait while its `effect` is `pending`.
         """
         request = with_signatures(self._client, CloseAlarms((alarm,), verdict, fault, note, force))

@@ -52,6 +52,7 @@ class SharedPumps(Pumps):
 
     def condition(self):
         machines = {name: each for name, each in self._health.machines.items() if not self.roles.mutes(name)}
+        machines = {name: each for name, each in machines.items() if self.plant[name] or name not in self.forgotten_at}
         return SensorHealth(state="live", machines=machines), PUMP_MODEL
 
     def answer(self, now):

@@ -109,7 +109,7 @@ def close(
         bool, typer.Option("--expected", help="It was planned, such as a stop for service. Nothing is learned.")
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Go on without the machine's tests that have expired or are out of reach.")
+        bool, typer.Option("--force", help="Go on without the machine's tests that are gone or out of reach.")
     ] = False,
     note: Note = "",
 ) -> None:

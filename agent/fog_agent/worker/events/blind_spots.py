@@ -61,7 +61,7 @@ class KnownMachines:
     def __init__(self, file: Path | None = None, are_named: bool = False) -> None:
         self._file = file
         self._are_named = are_named
-        self._names = (read_state(file, list[str]) if file else None) or []
+        self.names = (read_state(file, list[str]) if file else None) or []
         self.forgotten_at: Mapping[str, float] = {}
         """When a person last forgot each machine. Another thread may replace it."""
         self._dropped: Mapping[str, float] = {}
@@ -85,9 +85,9 @@ class KnownMachines:
         self._dropped = forgotten_at
         if (new := new - {""}) and isinstance(source, ListeningSource):
             source.forget(new)
-        if not new.isdisjoint(self._names):
-            self._names = [name for name in self._names if name not in new]
-            _save(self._file, self._names)
+        if not new.isdisjoint(self.names):
+            self.names = [name for name in self.names if name not in new]
+            _save(self._file, self.names)
         health = source.health()
         present = {*_machines_of(health), *[""] * (health.state == "live")}
         returned = {name: at for name, at in forgotten_at.items() if name in present or self._returned.get(name) == at}
@@ -96,10 +96,10 @@ class KnownMachines:
             _save(self._returns_file, returned)
 
     def remember(self, health: SourceHealth) -> None:
-        if not isinstance(health, SensorHealth) or not health.machines.keys() - self._names:
+        if not isinstance(health, SensorHealth) or not health.machines.keys() - self.names:
             return
-        self._names = list(health.machines)
-        _save(self._file, self._names)
+        self.names = list(health.machines)
+        _save(self._file, self.names)
 
     def added_to(
         self, health: SourceHealth, expected: Collection[str] = (), without: Collection[str] = ()
@@ -107,7 +107,7 @@ class KnownMachines:
         """`expected` are missed although the source may never have had them. Other nodes watch those in `without`."""
         forgotten = self.forgotten(health)
         machines = {name: each for name, each in _machines_of(health).items() if name not in forgotten}
-        for name in (*expected, *self._names):
+        for name in (*expected, *self.names):
             if len(machines) < MAX_MACHINES and name not in forgotten:
                 machines.setdefault(name, _NOT_BACK)
         if not (machines or without or isinstance(health, SensorHealth)):

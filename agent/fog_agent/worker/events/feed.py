@@ -312,6 +312,7 @@ class Feed:
                 source = self._make_source()
                 if isinstance(source, ListeningSource):
                     source.stand_by(self.roles.standing_by)
+                    source.expect(self._machines.names)
                 source.start()
                 self._source = source
                 self._wakeable = source if isinstance(source, WakeableSource) else None

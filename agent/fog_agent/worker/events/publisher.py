@@ -82,6 +82,7 @@ class EventPublisher:
         state_dir: The agent's state folder. The queue is outside the job's folder, so that a later job delivers it.
         hold_s: How long a change must last to be an event, or None to publish every answer.
         count_classes: The job's choice among a detector's classes, or nothing for all.
+        alarm_classes: The job's key of that name.
         machine: The source's key of that name.
         names_machines: Whether the source's filter has a placeholder.
         counts_parts: Whether each answer is for another part. It is then an event, whatever `hold_s`.
@@ -104,6 +105,7 @@ class EventPublisher:
         state_dir: Path,
         hold_s: float | None,
         count_classes: Sequence[str] = (),
+        alarm_classes: Sequence[str] = (),
         machine: str = "",
         names_machines: bool = False,
         counts_parts: bool = False,
@@ -141,7 +143,7 @@ class EventPublisher:
         self._forgotten: Collection[str] = ()
         self._to_clear: dict[str, bool] = {}
         """By the topic of its status, whether the empty messages for a machine are under way."""
-        self._filter = ChangeFilter(None if counts_parts else hold_s)
+        self._filter = ChangeFilter(None if counts_parts else hold_s, alarm_classes)
         self._parts = 0 if counts_parts else None
         self._count_classes = count_classes
         self._log_throttle = LogThrottle()

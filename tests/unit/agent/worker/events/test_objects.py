@@ -130,6 +130,7 @@ def first_report(plan: Plan, reports_counts: bool = True):
         close=lambda: None,
         delivery=lambda: None,
         set_roles=lambda _: None,
+        set_forgotten=lambda _: None,
         add=done.put,
         set_status=lambda _, problem, *__: (problem and done.put(problem)) or 0.0,
     )
