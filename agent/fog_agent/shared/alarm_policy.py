@@ -11,9 +11,15 @@ from msgspec import Meta, Struct
 class AlarmPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     evidence_days: Annotated[float, Meta(ge=0, le=3650)] = 30.0
     """How long this node keeps the readings or photos of an alarm. It keeps each machine's curves for as long, but for
-    a week at most. Only `capture.labellers` can see them, and a camera's whole picture. With 0, none is kept or shown.
+    a week at most. The evidence of a confirmed fault and the sample of any verdict do not expire: they stay until they
+    are erased, the verdict is taken back, or their room is used up. Only `capture.labellers` can see evidence, and a
+    camera's whole picture. With 0, none is kept or shown, whatever the verdict.
     """
 
 
 def alarm_store_file(state_dir: Path) -> Path:
     return state_dir / "alarms" / "alarms.sqlite"
+
+
+def lesson_store_file(state_dir: Path) -> Path:
+    return state_dir / "alarms" / "lessons.sqlite"

@@ -6,16 +6,16 @@ Workers write these. The daemon delivers the episodes and erases what has expire
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, closing
 from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
 
 from fog_agent.shared.alarm_policy import alarm_store_file
-from fog_common.compat.formats import check_format
-from fog_common.errors import FogError
+from fog_agent.shared.databases import transaction
+from fog_agent.shared.state_files import empty_set_aside
 from fog_common.wire.data.evidence import HISTORY_S
 from fog_common.wire.serving.alarms import Episode
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 STORE_FORMAT: Final = 1
 MAX_TABLE_BYTES: Final = 200_000_000
-"""Of the evidence, and of the history."""
+"""Of the evidence, of the history, and of the samples in the lesson store."""
 MAX_STORED_EPISODES: Final = 20_000
 KEEP_EPISODES_S: Final = 90 * 86_400.0
 _SCHEMA: Final = (
@@ -100,6 +100,7 @@ class AlarmStore:
     def erase_evidence(self, keys: Iterable[str]) -> None:
         with self._open() as database:
             database.executemany("DELETE FROM evidence WHERE key = ?", ((key,) for key in keys))
+            empty_set_aside(self.file)
 
     def history(self, machine: str, since: float, until: float, kind: type[T]) -> list[T]:
         with self._open() as database:
@@ -108,19 +109,23 @@ class AlarmStore:
             rows = (row for hour in hours for row in database.execute(query, (hour, machine)))
             return [msgspec.msgpack.decode(body, type=kind) for (body,) in rows]
 
-    def expire(self, at: float, evidence_days: float) -> None:
-        """Erase what is too old, and then the oldest of what is too much."""
+    def expire(self, at: float, evidence_days: float, faults: Iterable[str] = ()) -> None:
+        """Erase what is too old, and then the oldest of what is too much.
+
+        The evidence of the episodes in `faults`, which a person has confirmed, does not expire unless none is kept.
+        """
         evidence_s = evidence_days * 86_400
         with self._open() as database:
-            for table, keep_s in (("evidence", evidence_s), ("history", min(evidence_s, HISTORY_S))):
-                database.execute(f"DELETE FROM {table} WHERE at <= ?", (at - keep_s,))
-                total_bytes = 0
-                rows = database.execute(f"SELECT rowid, length(body) FROM {table} ORDER BY rowid DESC")
+            evidence = database.execute("SELECT key, at, length(body) FROM evidence ORDER BY rowid DESC")
+            erased = keys_to_erase(evidence, dict.fromkeys(faults if evidence_days else (), 1), at - evidence_s)
+            database.executemany("DELETE FROM evidence WHERE key = ?", erased)
+            database.execute("DELETE FROM history WHERE at <= ?", (at - min(evidence_s, HISTORY_S),))
+            total_bytes = 0
+            with closing(database.execute("SELECT rowid, length(body) FROM history ORDER BY rowid DESC")) as rows:
                 surplus = next(
                     (rowid for rowid, size in rows if (total_bytes := total_bytes + size) > MAX_TABLE_BYTES), 0
                 )
-                rows.close()
-                database.execute(f"DELETE FROM {table} WHERE rowid <= ?", (surplus,))
+            database.execute("DELETE FROM history WHERE rowid <= ?", (surplus,))
             database.execute("DELETE FROM episodes WHERE sent >= revision AND at < ?", (at - KEEP_EPISODES_S,))
             database.execute(
                 "DELETE FROM episodes WHERE key IN (SELECT key FROM episodes ORDER BY at DESC LIMIT -1 OFFSET ?)",
@@ -128,29 +133,23 @@ class AlarmStore:
             )
 
     def _open(self) -> AbstractContextManager[sqlite3.Connection]:
-        return transaction(self.file, _SCHEMA, STORE_FORMAT)
+        return transaction(self.file, _SCHEMA, STORE_FORMAT, "its alarms and their evidence")
 
 
-@contextmanager
-def transaction(file: Path, schema: Sequence[str], format: int) -> Iterator[sqlite3.Connection]:
-    try:
-        if not file.exists():
-            file.parent.mkdir(0o700, exist_ok=True)
-            file.touch(0o600)
-        with closing(sqlite3.connect(file, timeout=10, isolation_level=None)) as database:
-            database.execute("PRAGMA secure_delete = ON")
-            database.execute("BEGIN IMMEDIATE")
-            if format_version := database.execute("PRAGMA user_version").fetchone()[0]:
-                check_format(str(file), format_version, format)
-            else:
-                for statement in (*schema, f"PRAGMA user_version = {format}"):
-                    database.execute(statement)
-            yield database
-            database.execute("COMMIT")
-    except (sqlite3.OperationalError, OSError) as error:
-        raise FogError(
-            f"its alarms and their evidence cannot be stored ({error}); "
-            "check the space and the owner of the state folder"
-        ) from None
-    except (sqlite3.Error, msgspec.MsgspecError, TypeError, UnicodeDecodeError) as error:
-        raise FogError(f"its stored alarms are damaged ({error}); move {file} away to begin anew") from None
+def keys_to_erase(rows: Iterable[tuple[str, float, int]], ranks: Mapping[str, int], too_old: float) -> list[tuple[str]]:
+    """Choose what goes from a table whose rows are given as key, time and size, the newest first.
+
+    `ranks` has the keys of what a person has judged. That never expires, and the highest rank is the last to give way.
+    The rest always has some room, or else a full table would leave no alarm to judge.
+    """
+    erased, total_bytes, max_bytes = [], 0, MAX_TABLE_BYTES
+    for key, at, size in sorted(rows, key=lambda row: -ranks.get(row[0], 0)):
+        if total_bytes + size > (MAX_TABLE_BYTES if key in ranks else max_bytes) or (
+            key not in ranks and at <= too_old
+        ):
+            erased.append((key,))
+            continue
+        total_bytes += size
+        if key in ranks:
+            max_bytes = max(max_bytes, total_bytes + MAX_TABLE_BYTES // 4)
+    return erased

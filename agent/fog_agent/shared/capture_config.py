@@ -29,7 +29,9 @@ class CapturePolicy(Struct, frozen=True, forbid_unknown_fields=True):
     max_mb: Annotated[int, Meta(ge=1, le=100_000)] = 100
     """The size of each model's store in MB. When it is full, the oldest examples are erased, unlabelled ones first."""
     max_days: Annotated[float, Meta(gt=0, le=36_500)] = 30.0
-    """The age at which an example is erased, with or without a label."""
+    """The age at which an example without a label is erased. One with a label stays until you erase it, or until
+    `max_mb` has no room for it.
+    """
     labellers: tuple[Id, ...] = ()
     """The operators who may see the captured examples on the fleet's page and label them there (`fogctl label`), and
     who may see the values of this node's latest events and the evidence of its alarms. No role implies this right, and

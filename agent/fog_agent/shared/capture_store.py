@@ -1,8 +1,8 @@
-"""Stores the captured requests of one served model, and their labels, in a SQLite file of bounded size and age.
+"""Stores the captured requests of one served model, and their labels, in a SQLite file of bounded size.
 
 A node that serves a model may capture (keep) some of the examples that it is asked about, so that they can be labelled
-and trained on. Each call opens the file for one transaction, so the serving worker, a trainer, the node's daemon and
-`fog-agent capture` need no other lock. The file has these tables:
+and trained on. Those that get no label expire. Each call opens the file for one transaction, so the serving worker, a
+trainer, the node's daemon and `fog-agent capture` need no other lock. The file has these tables:
 
 - `rows` holds one captured example per row. `key` is its own unique name. It came from the client `device`, as example
   number `row` of the request `id`, at the Unix time `at`. `use` says why it was kept: "random", "held_out" (random, and
@@ -31,8 +31,9 @@ from msgspec.structs import replace
 from fog_agent.shared import holdout_table
 from fog_agent.shared.capture_config import CapturePolicy, store_file, stored_models
 from fog_agent.shared.captured_rows import CapturedRow, Feedback, LabelOutcome, request_and_row, short_id
+from fog_agent.shared.databases import StoreError, transaction
 from fog_agent.shared.holdout_stretches import is_drawn
-from fog_common.compat.formats import check_format
+from fog_agent.shared.state_files import empty_set_aside
 from fog_common.errors import FogError
 from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.serving.monitoring import MAX_ACCURACY_ROWS, MAX_COMPARED_ROWS, CaptureState
@@ -57,7 +58,6 @@ _SCHEMA: Final = (
     "CREATE TABLE rows (seq INTEGER PRIMARY KEY, key TEXT UNIQUE, at REAL, device TEXT, id TEXT, row INT, "
     "version INT, answer TEXT, confidence REAL, use TEXT, label TEXT, form TEXT, inputs BLOB)",
     "CREATE INDEX by_id ON rows (id, device, row)",
-    "CREATE INDEX by_age ON rows (at)",
     "CREATE INDEX labelled ON rows (form, seq, use, version, answer, label) WHERE label IS NOT NULL",
     "CREATE TABLE gone (key TEXT UNIQUE, device TEXT, id TEXT, row INT)",
     "CREATE INDEX gone_by_id ON gone (id)",
@@ -65,7 +65,6 @@ _SCHEMA: Final = (
         "CREATE TRIGGER remember AFTER DELETE ON rows BEGIN INSERT INTO gone VALUES (old.key, old.device, "
         "old.id, old.row); END"
     ),
-    f"PRAGMA user_version = {STORE_FORMAT}",
 )
 _HAS_CURRENT_INPUTS: Final = "form = (SELECT form FROM facts)"
 """Excludes the rows that were captured for a model version with different inputs."""
@@ -85,11 +84,6 @@ _SELECTIONS: Final = {
     "held_out": f"{_IS_LABELLED} AND side = 'held_out'",
     "training": f"{_IS_LABELLED} AND side = 'training'",
 }
-
-
-class StoreError(FogError):
-    """The store cannot be used at the moment. Its file is unchanged."""
-
 
 _ROW_COLUMNS: Final = ", ".join(CapturedRow.__struct_fields__)
 _PRESENT_USE: Final = "CASE WHEN side != 'training' THEN side WHEN use = 'held_out' THEN 'random' ELSE use END"
@@ -243,15 +237,9 @@ class CaptureStore:
             return replace(labelled_state, rows=row_count, size_bytes=_used_bytes(database) if row_count else 0)
 
     def expire(self) -> None:
-        """Erase the rows that are too old, as every call does, and the training snapshots that contain any.
-
-        A training snapshot is the copy of the rows that a job has made to train on.
-        """
-        with self._open() as database:
-            (max_days,) = database.execute("SELECT max_days FROM facts").fetchone()
-            for snapshot in self._training_snapshots():
-                if snapshot.stat().st_mtime < time.time() - max_days * 86_400:
-                    snapshot.unlink()
+        """Erase the unlabelled rows that are too old, as every call does."""
+        with self._open():
+            pass
 
     def erase(self, ids: Sequence[str]) -> int:
         """Erase the rows with these keys or request ids, and return their number.
@@ -263,6 +251,7 @@ class CaptureStore:
                 database.execute("DELETE FROM rows WHERE key = :id OR id = :id", {"id": short_id(key_or_id)}).rowcount
                 for key_or_id in ids
             )
+            empty_set_aside(self.file)
             if count:
                 holdout_table.rename_after_erasing(database)
                 for snapshot in self._training_snapshots():
@@ -272,13 +261,14 @@ class CaptureStore:
     def erase_all(self) -> None:
         """Delete the store and its training snapshots without reading them, so that this works on a damaged store."""
         try:
-            for file in (*self.file.parent.glob(f"{self.file.name}*"), *self._training_snapshots()):
+            damaged = self.file.with_suffix(".damaged")
+            for file in (*self.file.parent.glob(f"{self.file.name}*"), damaged, *self._training_snapshots()):
                 file.unlink(missing_ok=True)
         except OSError as error:
             raise StoreError(f"{error.filename} cannot be deleted: {error.strerror}") from None
 
     def training_snapshot_path(self, job: str) -> Path:
-        """Return where a job keeps its copy of the training rows. The file's mtime is that of its oldest row."""
+        """Return where a job keeps its copy of the training rows, its training snapshot."""
         return self.state_dir / "jobs" / job / f"captured-{self.model}.npz"
 
     def _training_snapshots(self) -> list[Path]:
@@ -312,33 +302,14 @@ class CaptureStore:
     @contextmanager
     def _open(self, create: bool = False) -> Iterator[sqlite3.Connection]:
         """Open the store for one transaction, and erase expired rows. A missing file reads as an empty store."""
-        try:
-            if create and not self.file.exists():
-                self.file.parent.mkdir(0o700, exist_ok=True)
-                self.file.touch(0o600)
-            location = self.file if self.file.exists() else ":memory:"
-            with closing(sqlite3.connect(location, timeout=30, isolation_level=None)) as database:
-                database.execute("PRAGMA secure_delete = ON")
-                database.execute("BEGIN IMMEDIATE")
-                if format_version := database.execute("PRAGMA user_version").fetchone()[0]:
-                    check_format(str(self.file), format_version, STORE_FORMAT)
-                else:
-                    for statement in _SCHEMA:
-                        database.execute(statement)
-                holdout_table.create_if_missing(database)
-                database.execute("DELETE FROM rows WHERE at < ? - 86400 * (SELECT max_days FROM facts)", (time.time(),))
-                yield database
-                database.execute("COMMIT")
-        except (sqlite3.OperationalError, OSError) as error:
-            raise StoreError(
-                f"the captured rows of {self.model} cannot be used ({error}); "
-                "check the space and the owner of the state folder"
-            ) from None
-        except (sqlite3.Error, msgspec.MsgspecError) as error:
-            raise StoreError(
-                f"the captured rows of {self.model} are damaged ({error}); "
-                f"`fog-agent capture {self.model} --erase-all` begins anew"
-            ) from None
+        contents = f"the captured rows of {self.model}"
+        with transaction(self.file, _SCHEMA, STORE_FORMAT, contents, create=create, timeout_s=30) as database:
+            holdout_table.create_if_missing(database)
+            database.execute("CREATE INDEX IF NOT EXISTS unlabelled_by_age ON rows (at) WHERE label IS NULL")
+            database.execute(
+                "DELETE FROM rows WHERE label IS NULL AND at < ? - 86400 * (SELECT max_days FROM facts)", (time.time(),)
+            )
+            yield database
 
 
 def expire_stores(state_dir: Path) -> list[str]:

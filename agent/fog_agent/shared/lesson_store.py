@@ -16,9 +16,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_agent.shared.alarm_policy import alarm_store_file
-from fog_agent.shared.alarm_store import MAX_TABLE_BYTES, transaction
+from fog_agent.shared.alarm_policy import lesson_store_file
+from fog_agent.shared.alarm_store import keys_to_erase
+from fog_agent.shared.databases import transaction
 from fog_agent.shared.disk_id import read_disk_id
+from fog_agent.shared.state_files import empty_set_aside
 from fog_common.wire.data.baselines import MachinePlace
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS, GivenVerdict, LearningPeriod
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording
@@ -52,7 +54,7 @@ class Entry(Struct, frozen=True, kw_only=True):
     key: str
     machine: StoredMachine
     at: float
-    """The steady time from which its sample's age counts."""
+    """The steady time from which its sample's age counts. That of a verdict which stands does not expire."""
     first_time: float
     last_time: float
     period: str = ""
@@ -80,7 +82,7 @@ class LessonStore:
     """Any thread or process may call it. It raises a FogError if the disk fails."""
 
     def __init__(self, state_dir: Path) -> None:
-        self.file = alarm_store_file(state_dir).with_name("lessons.sqlite")
+        self.file = lesson_store_file(state_dir)
         self._state_dir = state_dir
 
     def machines(self, model: str) -> list[MachineData]:
@@ -143,10 +145,7 @@ class LessonStore:
 
     def verdicts(self) -> list[Entry]:
         with self._open() as database:
-            return [
-                _decode_entry(body)
-                for (body,) in database.execute("SELECT body FROM entries WHERE is_verdict ORDER BY at")
-            ]
+            return _verdicts(database)
 
     def save(self, entries: Iterable[tuple[Entry, AlarmSample | None]]) -> None:
         """An entry without a sample keeps the one that it has."""
@@ -161,6 +160,12 @@ class LessonStore:
         copies = (each.key for each in self.verdicts() if each.given and {*episodes} & {*each.given.episodes})
         with self._open() as database:
             database.executemany("DELETE FROM samples WHERE key = ?", ((key,) for key in (*episodes, *copies)))
+            empty_set_aside(self.file)
+
+    def fault_episodes(self) -> set[str]:
+        """Return the keys of the episodes that a person has confirmed as faults."""
+        verdicts = [each.given for each in self.verdicts()] if self.file.exists() else []
+        return {key for given in verdicts if given and given.verdict == "fault" for key in given.episodes}
 
     def periods(self) -> list[PeriodState]:
         with self._open() as database:
@@ -189,29 +194,39 @@ class LessonStore:
         return states
 
     def expire(self, at: float, evidence_days: float) -> None:
-        """Erase what is too old, and then the oldest of what is too much. The tests of faults go last."""
+        """Erase what is too old, and then the oldest of what is too much.
+
+        The samples of verdicts do not expire unless no evidence is kept. They go last, and of them the tests of faults.
+        """
         if not self.file.exists():
             return
-        verdicts = self.verdicts()
-        faults = {each.key for each in verdicts if each.given and each.given.verdict == "fault"}
-        by_machine: dict[str, list[str]] = {}
-        for entry in sorted(verdicts, key=lambda each: each.key in faults):
-            by_machine.setdefault(entry.machine.name, []).append(entry.key)
         too_old = at - evidence_days * 86_400
         with self._open() as database:
+            verdicts = _verdicts(database)
+            ranks = {
+                each.key: 2 if each.given.verdict == "fault" else 1
+                for each in verdicts
+                if each.given and each.given.verdict
+            }
+            by_machine: dict[str, list[str]] = {}
+            for entry in sorted(verdicts, key=lambda each: ranks.get(each.key) == 2):
+                by_machine.setdefault(entry.machine.name, []).append(entry.key)
             database.execute("DELETE FROM periods WHERE at <= ?", (too_old,))
             database.execute("DELETE FROM parts WHERE name NOT IN (SELECT name FROM periods)")
             surplus = ((key,) for keys in by_machine.values() for key in keys[:-MAX_KEPT_VERDICTS])
             database.executemany("DELETE FROM entries WHERE key = ?", surplus)
-            database.execute("DELETE FROM samples WHERE key NOT IN (SELECT key FROM entries WHERE at > ?)", (too_old,))
-            sizes = database.execute(
-                "SELECT key, length(samples.body) FROM samples JOIN entries USING (key) ORDER BY at DESC"
+            database.execute("DELETE FROM samples WHERE key NOT IN (SELECT key FROM entries)")
+            samples = database.execute(
+                "SELECT key, at, length(samples.body) FROM samples JOIN entries USING (key) ORDER BY at DESC"
             )
-            total_bytes = 0
-            for key, size in sorted(sizes, key=lambda row: row[0] not in faults):
-                if (total_bytes := total_bytes + size) > MAX_TABLE_BYTES:
-                    database.execute("DELETE FROM samples WHERE key = ?", (key,))
+            erased = keys_to_erase(samples, ranks if evidence_days else {}, too_old)
+            database.executemany("DELETE FROM samples WHERE key = ?", erased)
             database.execute("DELETE FROM entries WHERE NOT is_verdict AND key NOT IN (SELECT key FROM samples)")
 
     def _open(self) -> AbstractContextManager[sqlite3.Connection]:
-        return transaction(self.file, _SCHEMA, STORE_FORMAT)
+        return transaction(self.file, _SCHEMA, STORE_FORMAT, "its verdicts and their samples")
+
+
+def _verdicts(database: sqlite3.Connection) -> list[Entry]:
+    rows = database.execute("SELECT body FROM entries WHERE is_verdict ORDER BY at")
+    return [_decode_entry(body) for (body,) in rows]

@@ -8,11 +8,12 @@ none of which can be `format_version`.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import BinaryIO, Final, TypeVar
 
 import msgspec
 
@@ -49,5 +50,36 @@ def read_state(path: Path, type: type[T]) -> T | None:
     except (OSError, msgspec.MsgspecError) as error:
         log.warning("%s unreadable, set aside path=%s error=%s", path.stem, path, error)
         with suppress(OSError):
-            os.replace(path, path.with_suffix(".damaged"))
+            set_aside(path)
         return None
+
+
+def open_lock_file(path: Path) -> BinaryIO:
+    """Open a file for `flock`, and create it if it is missing. One that exists can be locked on a read-only disk too."""
+    try:
+        return open(path, "a+b", buffering=0)
+    except OSError as error:
+        if error.errno != errno.EROFS or not path.exists():
+            raise
+        return open(path, "rb", buffering=0)
+
+
+def set_aside(path: Path) -> None:
+    """Rename a damaged file to `NAME.damaged`, with the present time as that of its last change. Raises OSError."""
+    path.replace(path.with_suffix(".damaged")).touch()
+
+
+def set_aside_at(path: Path) -> float | None:
+    """Return the Unix time at which a file of this name was set aside, or None if no such copy is there."""
+    try:
+        return path.with_suffix(".damaged").stat().st_mtime
+    except OSError:
+        return None
+
+
+def empty_set_aside(path: Path) -> None:
+    """Erase what the damaged copy of a file holds, if there is one. The empty copy still tells of the loss."""
+    copy = path.with_suffix(".damaged")
+    if (at := set_aside_at(path)) is not None and copy.stat().st_size:
+        os.truncate(copy, 0)
+        os.utime(copy, (at, at))

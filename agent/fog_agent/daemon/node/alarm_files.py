@@ -12,10 +12,12 @@ from fog_agent.daemon.alarm_sender import AlarmSender
 from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_policy import AlarmPolicy
 from fog_agent.shared.alarm_store import AlarmStore
+from fog_agent.shared.databases import SetAside
 from fog_agent.shared.lesson_store import LessonStore
 from fog_common.errors import FogError
 
 EXPIRE_EVERY_S: Final = 3600.0
+RETRY_S: Final = 30.0
 
 
 class AlarmFiles:
@@ -37,6 +39,8 @@ class AlarmFiles:
             unsent = store.unsent() if policy is not None else []
             self._policy = policy or store.fact("policy", AlarmPolicy) or AlarmPolicy()
             store.set_facts({"clock": clock, "policy": self._policy})
+        except SetAside:
+            pass  # the first save fills the new file
         except FogError as error:
             self.problem = str(error)
         self._saved_clock = clock
@@ -58,12 +62,14 @@ class AlarmFiles:
 
     def _save(self, now: float, confirmed: dict[str, int]) -> None:
         try:
-            self._store.set_facts({"clock": self._saved_clock})
+            self._store.set_facts({"clock": self._saved_clock} | ({"policy": self._policy} if self._policy else {}))
             self._store.mark_sent(confirmed)
             if self._policy is not None:
-                for store in (self._store, self._lessons):
-                    store.expire(self._saved_clock.steady(now), self._policy.evidence_days)
+                at, days = self._saved_clock.steady(now), self._policy.evidence_days
+                self._store.expire(at, days, self._lessons.fault_episodes() if days else ())
+                self._lessons.expire(at, days)
         except FogError as error:
-            self.problem = str(error)
+            self.problem = "" if isinstance(error, SetAside) else str(error)
+            self._next_expiry_at = now + RETRY_S
         else:
             self.problem = ""

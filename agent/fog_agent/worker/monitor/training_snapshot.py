@@ -7,24 +7,17 @@ snapshot, a restarted worker trains on the same rows, whatever has been labelled
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Collection
 from pathlib import Path
-from typing import Final
 
 import numpy as np
 
-from fog_agent.shared.capture_store import CaptureStore, StoreError
+from fog_agent.shared.capture_store import CaptureStore
+from fog_agent.shared.databases import StoreError
 from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.checks import DTYPES
 from fog_learning.training.captured import write_captured
-
-MIN_REMAINING_DAYS: Final = 2.0
-"""A row that expires within this many days is left out, because the snapshot is erased with its oldest row.
-
-The margin is never more than a tenth of `max_days`, the time for which the node's owner lets it keep a row.
-"""
 
 
 def training_snapshot_path(setup: WorkerSetup, model: str, skipped_labels: Collection[str] = ()) -> Path:
@@ -39,12 +32,7 @@ def training_snapshot_path(setup: WorkerSetup, model: str, skipped_labels: Colle
     if allowed and file.exists():
         return file
     signature = store.signature() if allowed else None  # the model's inputs and class names
-    max_age_days = max(setup.capture.max_days - MIN_REMAINING_DAYS, 0.9 * setup.capture.max_days)
-    cutoff = time.time() - 86_400 * max_age_days
-    rows = []
-    if signature:
-        # Oldest first. `row.at` is the time of capture.
-        rows = [row for row in reversed(store.rows("training")) if row.label in signature.classes and row.at > cutoff]
+    rows = [row for row in reversed(store.rows("training")) if row.label in signature.classes] if signature else []
     inputs_by_key = store.inputs(row.key for row in rows) if rows else {}
     if signature and signature.text:  # leave out rows that a client sent as token ids instead of text
         inputs_by_key = {key: inputs for key, inputs in inputs_by_key.items() if inputs[0].datatype == "BYTES"}
@@ -61,9 +49,6 @@ def training_snapshot_path(setup: WorkerSetup, model: str, skipped_labels: Colle
             write_captured(stream, inputs, [DTYPES[spec.datatype] for spec in specs], class_indices)
             stream.flush()
             os.fsync(stream.fileno())
-        # The file gets the age of its oldest row, so that it expires with that row.
-        oldest_at = min((row.at for row in rows), default=time.time())
-        os.utime(temporary, (oldest_at, oldest_at))
         temporary.replace(file)
     except OSError as error:
         temporary.unlink(missing_ok=True)

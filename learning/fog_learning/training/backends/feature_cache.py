@@ -6,7 +6,7 @@ import logging
 import shutil
 import sqlite3
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +20,7 @@ MAX_DISK_SHARE: Final = 0.25
 
 
 class FeatureCache:
-    """An SQLite cache of features with a limit in bytes. It is a no-op without a usable file.
+    """An SQLite cache of features with a limit in bytes. It is a no-op without a usable file, and replaces a damaged one.
 
     Only entries from before this object's first write are evicted, the oldest first. Once they are gone, a full cache
     takes nothing more. A job reads its examples in the same order in every round, so evicting its own entries would
@@ -62,7 +62,13 @@ class FeatureCache:
         try:
             yield
         except (sqlite3.Error, OSError) as error:
-            log.warning("features are not kept on disk; delete %s if it is damaged: %s", self._file, error)
+            if self._file is not None and type(error) is sqlite3.DatabaseError:  # it has subclasses for all but damage
+                with suppress(OSError):
+                    self._file.unlink(missing_ok=True)
+                    self._last_old_row = None
+                    log.warning("the cache of features %s was damaged, and begins anew", self._file)
+                    return
+            log.warning("features are not kept in %s: %s", self._file, error)
             self._file = None
 
 

@@ -99,6 +99,8 @@ def test_each_kind_of_feedback_gets_its_status(node, monkeypatch):
         ]
         assert sent(label=" B", replace=True) == (200, "accepted") and node.store.rows()[0].label == "b"
         days_later(monkeypatch, 31)
+        assert sent(label="b") == (200, "repeated")
+        node.store.erase([node.store.rows()[0].key])
         assert sent() == (410, "expired") and ROWS[0].tobytes() not in node.store.file.read_bytes()
 
 
@@ -188,10 +190,9 @@ def test_a_full_disk_or_a_damaged_file_stops_only_the_capture(node, monkeypatch)
     assert (node.state().capture.rows, node.state().capture.problem) == (1, "")
     node.store.file.write_bytes(b"x" * 5000)
     node.answer(ROWS[:500], "c")
-    assert "--erase-all" in node.state().capture.problem and node.state().drift.windows == 2
-    node.store.erase_all()
+    assert "set aside" in node.state().capture.problem and node.state().drift.windows == 2
     node.answer(ROWS[:1], "d")
-    assert node.state().capture.problem == ""
+    assert (node.state().capture.rows, node.state().capture.problem) == (1, "")
 
 
 def test_the_store_of_a_later_release_is_left_alone(node):
@@ -276,9 +277,21 @@ def test_the_training_snapshot_is_stable_and_excludes_held_out_rows(node, monkey
     assert node.store.erase(["b"]) == 100 and not file.exists()
     training_snapshot_path(replace(node.setup, capture=CapturePolicy()), "m")
     assert context.captured() == ()
-    days_later(monkeypatch, 31)
+
+
+def test_labelled_rows_outlive_the_others_and_still_train_and_test(node, monkeypatch):
+    node.answer(ROWS[:200], "a")
+    label_all(node)
+    node.answer(ROWS[200:300], "b")
+    held_out = node.store.held_out_labels()
+    days_later(monkeypatch, 3650)
     expire_stores(node.store.state_dir)
-    assert not file.exists() and ROWS[0].tobytes() not in node.store.file.read_bytes()
+    assert {row.id for row in node.store.rows()} == {"a"} and ROWS[200].tobytes() not in node.store.file.read_bytes()
+    assert held_out and node.store.held_out_labels() == held_out
+    with contextlib.closing(sqlite3.connect(node.store.file)) as database, database:
+        database.execute("UPDATE rows SET at = 0")
+    _, labels = Context(datasets={CAPTURED_DATASET_NAME: str(training_snapshot_path(node.setup, "m"))}).captured()
+    assert len(labels) == len(node.store.rows("training")) > 100
 
 
 def test_the_daemons_child_erases_old_rows_although_another_store_is_damaged(tmp_path, caplog):
@@ -292,7 +305,7 @@ def test_the_daemons_child_erases_old_rows_although_another_store_is_damaged(tmp
     expire_in_child(tmp_path)
     assert ROWS[0].tobytes() not in node.store.file.read_bytes()
     (warning,) = caplog.messages
-    assert "the captured rows of a are damaged" in warning
+    assert "the captured rows of a were in a damaged file" in warning
 
 
 @pytest.mark.parametrize("withhold", [(), ("rating", "drift")])

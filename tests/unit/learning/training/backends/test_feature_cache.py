@@ -33,7 +33,7 @@ def test_a_later_job_takes_the_place_of_an_earlier_one(tmp_path):
     assert later.get([b"a0"]) == {}
 
 
-def test_a_damaged_file_gives_no_hits_and_no_error(tmp_path):
+def test_a_damaged_file_is_replaced_without_an_error(tmp_path):
     (tmp_path / "cache").write_bytes(b"not a database" * 100)
     cache = FeatureCache(tmp_path / "cache")
-    assert [hits_in_one_pass(cache, "a", 2) for _ in range(2)] == [0, 0]
+    assert [hits_in_one_pass(cache, "a", 2) for _ in range(2)] == [0, 2]
