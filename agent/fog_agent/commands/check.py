@@ -12,6 +12,7 @@ import os
 import stat
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -121,7 +122,9 @@ def check(
 def _check_state_dir(config: AgentConfig) -> str:
     folder = state_dir(config)
     try:
-        StateDir(folder).close()
+        with closing(StateDir(folder)) as state:
+            if warning := state.read_only_warning():
+                raise ConfigError(f"state_dir: {warning}")
     except Refused as error:  # a running daemon holds the folder's lock, which is no problem
         return str(error).partition(";")[0]  # without the advice that follows the semicolon
     free = hardware_probes.disk_free_bytes(folder)

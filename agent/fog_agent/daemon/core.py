@@ -120,6 +120,8 @@ class StatsQueryHandler:
         self._effects.append(SendControl(answer))
 
 
+STORE_SUBJECTS: Final = ("alarms", "assignments")
+"""The subjects of the warnings that a failed write causes begin with these words."""
 MAX_INCARNATION_FLOOR: Final = MAX_SAFE_INTEGER // 2
 """The highest `min_incarnation` that a job may ask for. An incarnation is the start number of a job's worker, and this
 limit leaves room for those that follow.
@@ -506,6 +508,7 @@ class AgentCore:
             contents=profile.contents or old_profile.contents,
             payload_bytes=old_profile.payload_bytes,
             warnings=old_profile.warnings,
+            has_read_only_disk=old_profile.has_read_only_disk,
         )
 
     def on_warning(self, subject: str, text: str | None, now: float) -> None:
@@ -522,8 +525,24 @@ class AgentCore:
             self._effects.append(Log(text, warning=True))
         else:
             self._effects.append(Log(f"this warning has ended: {self._warnings.pop(subject)}"))
-        self.profile = replace(self.profile, warnings=tuple(self._warnings.values())[:MAX_WARNINGS])
+        is_explained = bool(self.profile.has_read_only_disk)  # one warning then stands for all failed writes
+        shown = [
+            text for name, text in self._warnings.items() if not (is_explained and name.startswith(STORE_SUBJECTS))
+        ]
+        self.profile = replace(self.profile, warnings=tuple(shown[:MAX_WARNINGS]))
         self._heartbeats.on_profile_changed(now)
+
+    @property
+    def has_write_failed(self) -> bool:
+        return any(subject.startswith(STORE_SUBJECTS) for subject in self._warnings)
+
+    def on_read_only_disk(self, warning: str | None, now: float) -> None:
+        """Take only the work that needs no writing while there is a `warning`, and tell the coordinator."""
+        if bool(warning) != bool(self.profile.has_read_only_disk):
+            self.profile = replace(self.profile, has_read_only_disk=bool(warning) or UNSET)
+            self.on_warning("read-only", warning, now)
+            refusal = "its disk is read-only; replace it" if warning else None
+            self._supervisor.suspend(now, month=self._supervisor.monthly_limit_refusal, disk=refusal)
 
     def announce_profile(self, profile: Profile, now: float) -> None:
         """Announce a changed profile, such as one with a new certificate."""
@@ -565,7 +584,7 @@ class AgentCore:
     def _on_link_changed(self, now: float) -> None:
         """Enforce the monthly traffic limit, announce a changed bandwidth, and probe the link if a transfer stalls."""
         if (refusal := self.link.traffic_counter.refusal) != self._supervisor.monthly_limit_refusal:
-            self._supervisor.on_monthly_limit(refusal, now)
+            self._supervisor.suspend(now, month=refusal, disk=self._supervisor.disk_refusal)
             self.on_warning("month", refusal, now)
         announced_rate = self.profile.bandwidth_bytes_s
         measured_rate = self.link.bandwidth_bytes_per_s
@@ -770,7 +789,9 @@ class AgentCore:
                 has_identity=bool(self.profile.certificate),
                 sealed_only=self._supervisor.limits.sealed_only,
             )
-            self._supervisor.file_cache.set_suspension(now, self._supervisor.monthly_limit_refusal)
+            self._supervisor.file_cache.set_suspension(
+                now, self._supervisor.disk_refusal or self._supervisor.monthly_limit_refusal
+            )
 
     def _has_release_files(self, release: Release) -> bool:
         """Whether the node has downloaded all files of this version of a served model."""

@@ -69,6 +69,10 @@ class JobFileCleanup:
             self._unassigned_before_s[name] = self._last_connected_at - since
         self._unassigned_since = {}
 
+    def has_started(self, job: DesiredJob) -> bool:
+        """Return whether the job has had a worker here, and so has its folder."""
+        return self._submission_times.get(job.job) in (UNKNOWN_TIME, job.submitted_at)
+
     def prepare_worker_start(self, job: DesiredJob, incarnation: int, required: bool) -> None:
         """Store a new worker's incarnation, after deleting the files of any earlier job of the same name.
 

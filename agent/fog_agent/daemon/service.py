@@ -22,6 +22,7 @@ from fog_agent.daemon.core import AgentCore
 from fog_agent.daemon.messaging import AgentMessaging, PublishEffect
 from fog_agent.daemon.node.assignment_files import AssignmentFiles
 from fog_agent.daemon.node.capture_expiry import expire_in_child
+from fog_agent.daemon.node.damaged_stores import check_damaged_stores
 from fog_agent.daemon.node.data_stats import measure_in_background
 from fog_agent.daemon.node.dataset_contents import DatasetsInspected, inspect_in_background
 from fog_agent.daemon.node.gauges import NodeSampler
@@ -154,6 +155,7 @@ class Daemon:
             inspect_in_background(self._configured_datasets, self._inbox.put, config.memory_mb)
         self._on_recorded_datasets(find_recorded_datasets(config, self._state_dir.folder), time.monotonic())
         self._open_alarms()
+        self._check_disk(time.monotonic())
         self._core.on_start(self._assignment_files.read(), time.monotonic())
         if self._recorded.names:
             self._recording_manager()  # goes on with those that have not ended
@@ -366,7 +368,7 @@ class Daemon:
             if has_memory_limit:
                 self._workers.share_memory_limit(recorder_pids)
             self._core.privacy_ledgers = self._privacy_ledgers.states()
-            self._core.on_warning("disk", self._state_dir.disk_full_warning(), now)
+            self._check_disk(now)
             local_time = time.localtime()
             minute_of_day = 60 * local_time.tm_hour + local_time.tm_min
             gauges = self._core.sample.gauges  # the node's latest measurements, by name
@@ -391,6 +393,12 @@ class Daemon:
         if status != self._systemd_status:
             self._systemd_status = status
             notify(status)
+
+    def _check_disk(self, now: float) -> None:
+        core, state_dir = self._core, self._state_dir
+        core.on_warning("disk", state_dir.disk_full_warning(), now)
+        core.on_read_only_disk(state_dir.read_only_warning(core.has_write_failed), now)
+        core.on_warning("damage", check_damaged_stores(state_dir.folder, self._config.policy, time.time()), now)
 
     def _measure_link(self, now: float) -> None:
         stats = self._bus.stats

@@ -10,7 +10,6 @@ import os
 import signal
 import socket
 import subprocess
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -20,6 +19,7 @@ from typing import Final
 
 from fog_agent.daemon.node.worker_logs import MAX_LINE_BYTES
 from fog_agent.shared.pipe_frames import BUSY_FLAG_BYTES
+from fog_common.system.memory_files import memory_file
 
 KILL_GRACE_S: Final = 15.0
 """A thread cannot be killed. If a worker has not ended this long after its socket was closed, the process is."""
@@ -122,7 +122,7 @@ class Guest:
         self._kill_timer: threading.Timer | None = None
         with contextlib.ExitStack() as stack:
             self._sock = stack.enter_context(sock.dup())
-            self._busy_flags = stack.enter_context(_memory_file())
+            self._busy_flags = stack.enter_context(memory_file())
             self._busy_flags.truncate(BUSY_FLAG_BYTES)
             self._exit_socket, theirs = map(stack.enter_context, socket.socketpair())
             socket.send_fds(run.control, [b"w"], [sock.fileno(), log_fd, theirs.fileno(), self._busy_flags.fileno()])
@@ -173,10 +173,3 @@ class Guest:
     def _kill_process(self) -> None:
         self._run.strikes.add(self.job, time.monotonic())
         self._run.kill()
-
-
-def _memory_file() -> FileIO:
-    """Return a file that is never written to an SD card, if the system has such files."""
-    if hasattr(os, "memfd_create"):
-        return FileIO(os.memfd_create("busy"), "r+")
-    return tempfile.TemporaryFile(buffering=0)

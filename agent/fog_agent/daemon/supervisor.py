@@ -135,7 +135,7 @@ node's disk or software and not with the job.
 MAX_INCARNATION_JUMP: Final = 1 << 16
 """The bound of the random amount that is added to an incarnation that might not be stored.
 
-A serving worker starts even if the disk is full. The jump keeps the first worker after a power cut from reusing its
+A serving worker starts even if the disk is full or read-only. The jump keeps the first worker after a power cut from reusing its
 number.
 """
 
@@ -213,6 +213,8 @@ class Supervisor:
         """The node's file cache. `AgentCore` sets it when a job first needs a file."""
         self.monthly_limit_refusal: str | None = None
         """The reason why only serving jobs may run, or None while the monthly traffic limit has not been reached."""
+        self.disk_refusal: str | None = None
+        """The reason why only serving jobs that have run here before may run, or None while the disk can be written."""
         self.draining = False
         self.shutting_down = False
         self.exited = False
@@ -338,14 +340,14 @@ class Supervisor:
         self._reconcile(now)
         return changed
 
-    def on_monthly_limit(self, refusal: str | None, now: float) -> None:
-        """Suspend training and downloads for the reason `refusal`, or resume them if it is None."""
+    def suspend(self, now: float, *, month: str | None, disk: str | None) -> None:
+        """Suspend training and downloads for these reasons, or resume them if both are None."""
         for supervised in self.jobs.values():
-            if self.monthly_limit_refusal and supervised.reason == self.monthly_limit_refusal:
+            if supervised.reason in (self.monthly_limit_refusal, self.disk_refusal):
                 supervised.retry_at = 0.0
-        self.monthly_limit_refusal = refusal
+        self.monthly_limit_refusal, self.disk_refusal = month, disk
         if self.file_cache is not None:
-            self.file_cache.set_suspension(now, refusal)
+            self.file_cache.set_suspension(now, disk or month)
         self._reconcile(now)
 
     def on_files_changed(self, now: float) -> None:
@@ -543,7 +545,7 @@ class Supervisor:
             if not supervised.running or supervised.stop_deadline is not None:
                 continue
             unwanted = supervised.desired is None or self.shutting_down
-            if unwanted or daily_refusal or self._monthly_limit_refusal_for(supervised):
+            if unwanted or daily_refusal or self._suspension_of(supervised):
                 supervised.stop_deadline = now + self.limits.stop_s
                 self._effects.append(StopWorker(supervised.job))
         if self.shutting_down:
@@ -565,7 +567,7 @@ class Supervisor:
                 supervised.refused = True
                 supervised.state = None
                 continue
-            policy_refusal = self.enforcer.refusal(supervised.desired) or self._monthly_limit_refusal_for(supervised)
+            policy_refusal = self.enforcer.refusal(supervised.desired) or self._suspension_of(supervised)
             supervised.denied_by_policy = bool(policy_refusal)
             blocker = policy_refusal
             is_refusal = True
@@ -582,8 +584,10 @@ class Supervisor:
                 continue
             self._start_worker(supervised, supervised.desired, now)
 
-    def _monthly_limit_refusal_for(self, supervised: SupervisedJob) -> str | None:
-        return None if supervised.is_serving_job else self.monthly_limit_refusal
+    def _suspension_of(self, supervised: SupervisedJob) -> str | None:
+        if not supervised.is_serving_job:
+            return self.disk_refusal or self.monthly_limit_refusal
+        return None if supervised.desired and self._cleanup.has_started(supervised.desired) else self.disk_refusal
 
     def _start_blocker(self, supervised: SupervisedJob, now: float) -> tuple[str | None, bool]:
         """Return why the job cannot start now (None if it can), and whether that is a refusal rather than a wait."""
@@ -639,7 +643,7 @@ class Supervisor:
         supervised.incarnation = (
             max(self.incarnations.get(supervised.job, 0), supervised.incarnation, desired.min_incarnation) + 1
         )
-        jumps_incarnation = supervised.is_serving_job and supervised.failed_to_start
+        jumps_incarnation = supervised.is_serving_job and (supervised.failed_to_start or bool(self.disk_refusal))
         supervised.failed_to_start = False
         if jumps_incarnation:
             supervised.incarnation += self._rng.randrange(MAX_INCARNATION_JUMP)

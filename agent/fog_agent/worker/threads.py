@@ -49,6 +49,7 @@ from fog_agent.shared.pipe_frames import (
     Throttle,
     WorkerSetup,
 )
+from fog_agent.shared.state_files import open_lock_file
 from fog_agent.worker import hosting
 from fog_agent.worker.backend_choice import open_initial_backend, with_providers
 from fog_agent.worker.checkpoint_store import (
@@ -817,7 +818,7 @@ def _log(log_message: LogMessage) -> None:
 
 
 def _lock_file(path: Path) -> Any:
-    file = open(path, "w")  # noqa: SIM115 - held for the life of the worker
+    file = open_lock_file(path)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -203,6 +203,8 @@ def _run_checks(node: Node, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, 
     # A job that serves a model for inference (`serves`) is exempt from the monthly limit.
     if node.link is not None and node.link.month_used_up and not job.serves:
         yield Refusal("constraint", "has used up its bytes of the month (policy.month in its agent's configuration)")
+    if node.profile.has_read_only_disk and not job.serves:
+        yield Refusal("constraint", "has a read-only disk (`fogctl status` says what to do)")
     if task.constraints is not None and not meets_constraints(task.constraints, node):
         section_name = "nodes.select" if task.binding == "slot" else "placement"
         yield Refusal("constraint", f"not {describe_constraints(task.constraints)} ({section_name})")

@@ -281,6 +281,7 @@ def node_report(
     crashing = node.node in job.worker_crashes and job.worker_crashes[node.node].count >= MAX_CRASHES
     # The absence refusal says why a node can take no work: it is offline, is draining, or has not been seen yet.
     available = absence_refusal(node) in (None, NOT_SEEN_YET) and (worker is None or worker.phase != REFUSED)
+    available &= not node.profile.has_read_only_disk  # it can fetch no version, and must not hold the others up
     if worker is None or state is None or job.serving is None or job.is_stale(node.node, worker.incarnation):
         # Lost means that the node fell silent without shutting down properly, while the coordinator was listening.
         lost = node.state == OFFLINE and not node.stopped and node.silent_since > listening_since

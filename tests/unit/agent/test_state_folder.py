@@ -1,4 +1,4 @@
-"""The agent's state folder on a full disk, and with a damaged certificate."""
+"""The agent's state folder on a full or read-only disk, and with a damaged certificate."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from fog_common.identity.keyring import Keyring
 from fog_common.identity.keys import certificate_pem
 from fog_common.identity.pem_files import read_certificate_der
 from fog_common.system.credentials import write_text_atomically
+from fog_common.system.memory_files import memory_file
 from foglearn.fleet.identities import Identities
 from support.identities import FAR_FUTURE
 
@@ -53,6 +54,16 @@ def test_a_disk_is_full_without_free_bytes_or_free_inodes(
     )
     with closing(StateDir(tmp_path)) as state:
         assert bool(state.disk_full_warning()) == full
+
+
+def test_a_disk_that_opens_files_but_takes_no_write_is_read_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    def read_only(**_: object) -> None:
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    with closing(StateDir(tmp_path)) as state:
+        assert state.read_only_warning(has_write_failed=True) is None
+        monkeypatch.setattr("tempfile.TemporaryFile", read_only)
+        assert state.read_only_warning() is None and "read-only" in state.read_only_warning(has_write_failed=True)
 
 
 def test_a_certificate_without_room_for_its_copy_can_still_be_renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -94,3 +105,11 @@ def test_a_damaged_key_does_not_cost_the_renewed_certificate(tmp_path: Path):
     Path(files.key).write_text("")
     prepare_for_renewal(config, tmp_path)
     assert (kept.read_text(), Path(files.key).read_text()) == (text, "")
+
+
+def test_a_file_in_memory_needs_no_temporary_folder(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tempfile.TemporaryFile", no_room)
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    with memory_file() as file:
+        assert file.write(b"flags") == 5 and os.pread(file.fileno(), 9, 0) == b"flags"
+        assert not os.get_inheritable(file.fileno())

@@ -7,9 +7,11 @@ jobs of the same name) and, if it serves a model, its HTTP port.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import shutil
+import tempfile
 from collections.abc import Collection, Mapping
 from itertools import count
 from pathlib import Path
@@ -18,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import Struct
 
 from fog_agent.daemon.node.worker_logs import LogFile
-from fog_agent.shared.state_files import encode_state, read_state
+from fog_agent.shared.state_files import encode_state, open_lock_file, read_state
 from fog_common.compat.formats import FormatError
 from fog_common.errors import ConfigError, Refused
 from fog_common.system.disk_full import DISK_FULL_ERRNOS, is_full
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
 
 SUBMISSION_TIMES_FILE: Final = "submitted.json"
 PORTS_FILE: Final = "ports.json"
+LOCK_FILE: Final = "agent.lock"
 
 
 class JobPort(Struct, frozen=True):
@@ -72,7 +75,7 @@ class StateDir:
         try:
             self._acquire_lock()
         except OSError as error:
-            if error.errno not in DISK_FULL_ERRNOS:
+            if error.errno not in DISK_FULL_ERRNOS and not (error.errno == errno.EROFS and folder.is_dir()):
                 raise ConfigError(
                     f"state_dir: cannot use {folder}: {error.strerror}; choose a folder that this user may write"
                 ) from None
@@ -93,7 +96,7 @@ class StateDir:
         if self._lock is not None:
             return
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o750)
-        lock = open(self.folder / "agent.lock", "a+b", buffering=0)  # noqa: SIM115 - held until close()
+        lock = open_lock_file(self.folder / LOCK_FILE)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -119,6 +122,25 @@ class StateDir:
             f"the disk of its state folder {self.folder} is full, so it cannot start jobs or save checkpoints; "
             "free some space there"
         )
+
+    def read_only_warning(self, has_write_failed: bool = False) -> str | None:
+        """Return a warning if the disk is read-only, or None.
+
+        The flags of the mount do not tell: since Linux 6.12, ext4 stops writing after an error without setting one. It
+        may even let files be opened. To spare an SD card, a file is created only if a write has failed.
+        """
+        try:
+            open(self.folder / LOCK_FILE, "ab").close()
+            if has_write_failed:
+                tempfile.TemporaryFile(dir=self.folder).close()
+        except OSError as error:
+            if error.errno == errno.EROFS:
+                return (
+                    f"the disk of its state folder {self.folder} is read-only. It goes on with the models that it has, "
+                    "but stores and learns nothing, and takes no new job or version. Replace its SD card or disk "
+                    "(`fogctl docs agent`)"
+                )
+        return None
 
     def open_file_store(self) -> FileStore:
         """Open the store of downloaded files. It is imported late, because most agents never need it."""

@@ -89,7 +89,7 @@ class DiskQueue:
         self._size = 0
         self._take_offset = 0
         """Where `take` goes on in the oldest segment."""
-        self._write_problem: str | None = None
+        self._write_error: OSError | None = None
         self._read_problem: str | None = None
         self._noted_unsaved = 0
         self.added = 0
@@ -103,7 +103,11 @@ class DiskQueue:
 
     @property
     def problem(self) -> str | None:
-        return self._write_problem or self._read_problem
+        """A read-only disk is left out, since events still arrive, and the agent warns of it with the remedy."""
+        if self._write_error is None or self._write_error.errno == errno.EROFS:
+            return self._read_problem
+        reason = self._write_error.strerror
+        return f"cannot write to {self._folder}: {reason}; events wait in memory, and a restart loses them"
 
     def append(self, payloads: Sequence[bytes]) -> None:
         """Store events, which must have no line breaks. If the queue is then too large, drop the oldest."""
@@ -123,7 +127,7 @@ class DiskQueue:
             self._store(self._growing)
         while self._size > self._max_bytes and len(self._segments) > 1:
             self._remove_oldest_segment()
-        if self._write_problem is not None:
+        if self._write_error is not None:
             self._note_unsaved()
 
     def take(self, limit: int) -> list[QueuedEvent]:
@@ -176,10 +180,10 @@ class DiskQueue:
 
     def save(self, *, sync: bool) -> None:
         """Store what is acknowledged, and repeat failed writes. With `sync`, make the events survive a power cut."""
-        self._write_problem = None
+        self._write_error = None
         for segment in self._segments:
             self._store(segment, sync=sync and segment.count > 0)
-            if self._write_problem is not None:
+            if self._write_error is not None:
                 break
         self._note_unsaved()
 
@@ -271,9 +275,7 @@ class DiskQueue:
         try:
             self._write(segment, sync)
         except OSError as error:
-            self._write_problem = (
-                f"cannot write to {self._folder}: {error.strerror}; events wait in memory, and a restart loses them"
-            )
+            self._write_error = error
             return
         if segment is not self._growing and segment is not self._segments[0]:
             segment.content = None

@@ -145,6 +145,8 @@ class Profile(NodeFacts, frozen=True):
     source_topics: Annotated[dict[Id, AnnouncedFilters], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
     """The topic filters of the node's sensors, by name, except those with very many or long ones."""
     named_sources: Annotated[dict[Id, NamedSource], Meta(max_length=MAX_SOURCES)] | UnsetType = UNSET
+    has_read_only_disk: bool | UnsetType = UNSET
+    """The node can only go on serving the versions that it has. It is unset while the disk can be written."""
 
     @property
     def reports_alarms(self) -> bool:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 import os
-import tempfile
 from typing import Any, Final
 
 import onnxruntime
 
 from fog_common.errors import OpError
+from fog_common.system.memory_files import memory_file
 from fog_learning.serving.inference.onnx_sessions import (
     LOG_LEVEL_FATAL,
     RUNTIME_NAMES,
@@ -35,7 +35,7 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
     if provider == "openvino":  # it optimises the graph itself, and does not know all of the runtime's fused operators
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
-    with tempfile.TemporaryFile("w+", errors="replace") as log:
+    with memory_file() as log:
         os.dup2(log.fileno(), 2)  # only the runtime's log says why a provider did not start
         onnxruntime.set_default_logger_severity(LOG_LEVEL_ERROR)
         try:
@@ -45,7 +45,9 @@ def provider_session(content: bytes, provider: str, threads: int) -> Any:
             os.dup2(1, 2)  # back to /dev/null, where this process was started with both streams
         log.seek(0)
         if name not in session.get_providers():
-            raise OpError(log.read().strip() or "ONNX Runtime could not start it, and gave no reason")
+            raise OpError(
+                log.read().decode(errors="replace").strip() or "ONNX Runtime could not start it, and gave no reason"
+            )
     get_assignments = getattr(session, "get_provider_graph_assignment_info", None)  # ONNX Runtime 1.24 and later
     if get_assignments is not None and all(subgraph.ep_name != name for subgraph in get_assignments()):
         raise OpError("it supports none of the model's operators")

@@ -116,3 +116,17 @@ def test_a_node_at_its_monthly_limit_gets_no_new_job():
     world.submit()
     world.run(2.0)
     assert "pi-2" not in {task.node for task in status_of(world).tasks}
+
+
+class ReadOnly(FakeNode):
+    @property
+    def profile(self):
+        return replace(super().profile, has_read_only_disk=True)
+
+
+def test_a_node_with_a_read_only_disk_gets_no_new_job():
+    world = CoordinatorWorld(FakeNode("cloud-1", "cloud", "cloud"), FakeNode("pi-1"), ReadOnly("pi-2"))
+    world.run(1.0)
+    world.submit()
+    world.run(2.0)
+    assert {task.node for task in status_of(world).tasks} == {"cloud-1", "pi-1"}

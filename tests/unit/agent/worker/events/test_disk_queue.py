@@ -205,3 +205,14 @@ def test_a_restart_counts_the_events_that_a_full_disk_has_lost(
     assert (restarted.dropped, len(restarted)) == (100 - len(delivered), 0)
     restarted.close()
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_read_only_disk_is_no_problem_of_the_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_only(*_: object) -> None:
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    queue = DiskQueue(tmp_path)
+    monkeypatch.setattr(os, "pwrite", read_only)
+    queue.append([b"1", b"2"])
+    queue.save(sync=True)
+    assert [event.payload for event in queue.take(9)] == [b"1", b"2"] and queue.problem is None
