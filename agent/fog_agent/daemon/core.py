@@ -60,6 +60,7 @@ from fog_common.wire.control.messages import (
     Profile,
     WorkerState,
 )
+from fog_common.wire.control.retained_jobs import JobEnd
 from fog_common.wire.control.table_delta import expand_table
 from fog_common.wire.data.contents import DatasetContents
 from fog_common.wire.data.data_stats import StatsAnswer, StatsQuery
@@ -531,6 +532,10 @@ class AgentCore:
         ]
         self.profile = replace(self.profile, warnings=tuple(shown[:MAX_WARNINGS]))
         self._heartbeats.on_profile_changed(now)
+
+    @property
+    def job_ends(self) -> tuple[JobEnd, ...]:
+        return self._assignments.job_ends
 
     @property
     def has_write_failed(self) -> bool:

@@ -28,6 +28,7 @@ from fog_agent.daemon.node.dataset_contents import DatasetsInspected, inspect_in
 from fog_agent.daemon.node.gauges import NodeSampler
 from fog_agent.daemon.node.log_sender import LogSender
 from fog_agent.daemon.node.privacy_ledgers import PrivacyLedgerReader
+from fog_agent.daemon.node.retained_cleaner import RetainedCleaner
 from fog_agent.daemon.node.revocation_check import check_in_background
 from fog_agent.daemon.node.state_folder import StateDir
 from fog_agent.daemon.node.traffic_file import BOOT_ID_PATH, TrafficFile
@@ -146,6 +147,7 @@ class Daemon:
         self._rejection_log_throttle = LogThrottle()
         self._sample_error_log_throttle = LogThrottle()
         self._renewer = CertificateRenewer(config.identity, inbox.put)
+        self._retained_cleaner = RetainedCleaner(config.node, config.brokers, state_dir.folder)
 
     def run(self) -> int:
         """Run until SIGTERM has arrived and the node has drained (handed over its work), and return the exit code 0."""
@@ -180,6 +182,7 @@ class Daemon:
                     self._recordings.readers = self._core.dataset_readers
                 self._perform_effects(now)
                 self._report_alarms(now)
+                self._retained_cleaner.follow(self._core.job_ends, self._core.jobs.values())
         finally:
             self._workers.kill_all()
             if self._alarms is not None:

@@ -626,7 +626,7 @@ class Worker:
         if serving_settings.sources:
             from fog_agent.worker.events.feeds import Feeds
 
-            self._feeds = Feeds(self, self._setup, deployment.model, serving_settings)
+            self._feeds = Feeds(self, self._setup, deployment.model, serving_settings, self.core.desired.submitted_at)
             self._set_machine_roles()
             if self._setup.alarms is not None:
                 from fog_agent.worker.alarms.service import AlarmService
