@@ -173,7 +173,9 @@ class ChangeFilter:
     def _changes(self, series: _Series, answer: Answer) -> bool:
         """Follow a series by one answer, and return whether `series.current` has a new state."""
         step_s, is_bad = series.pace.step_s(answer), self._is_bad(answer)
-        adds_up = series.hold_s > 0 and series.brief_faults.follow(is_bad, step_s, series.hold_s)
+        adds_up = series.hold_s > 0 and series.brief_faults.follow(
+            is_bad, step_s, series.pace.ordinary_s, series.hold_s
+        )
         is_due = adds_up and not (series.current and self._is_bad(series.current))
         hold_s = 0.0 if is_due else series.hold_s
         is_between_faults = series.brief_faults.are_recurring and not is_bad

@@ -31,7 +31,7 @@ def changes(flags: list[bool], hold_s: float = 2, rate: float = RATE) -> list[tu
 
 @pytest.mark.parametrize(
     ("hold_s", "period_s", "length_s", "begins_at"),
-    [(2, 4, 1, 18), (2, 0.4, 0.2, 13.6), (2, 10, 0.4, 50.2), (2, 25, 1, 60), (120, 100, 60, 210)],
+    [(2, 4, 1, 18.4), (2, 0.4, 0.2, 14.8), (2, 8, 0.4, 58), (2, 25, 1, 60.4), (120, 100, 60, 210.4)],
 )
 def test_recurring_faults_are_one_alarm_that_ends_after_the_last(hold_s, period_s, length_s, begins_at):
     normal = [False] * round(5 * hold_s * RATE)
@@ -42,7 +42,7 @@ def test_recurring_faults_are_one_alarm_that_ends_after_the_last(hold_s, period_
 
 @pytest.mark.parametrize(
     "flags",
-    [every(10, 0.2), every(40, 1), every(4, 1.6, duration_s=8)],
+    [every(10, 0.2), every(40, 1), every(4, 1, duration_s=8)],
     ids=["too short", "too seldom", "only two"],
 )
 def test_a_few_stray_answers_are_no_alarm(flags):
@@ -50,14 +50,21 @@ def test_a_few_stray_answers_are_no_alarm(flags):
 
 
 @pytest.mark.parametrize(("period", "expected"), [(3, [False, True, False]), (6, [False])])
-def test_a_slow_sensor_alarms_with_three_stray_answers_among_ten(period, expected):
+def test_a_slow_sensor_alarms_with_four_bad_answers_among_twelve(period, expected):
     flags = [False] * 3 + [index % period == 0 for index in range(60)] + [False] * 15
     assert [state for state, _ in changes(flags, rate=1 / 60)] == expected
 
 
 def test_a_fault_that_has_lasted_ends_after_the_hold_time_however_it_began():
     flags = every(4, 1, duration_s=20)[: 30 * RATE] + [True] * 10 * RATE + [False] * 10 * RATE
-    assert changes(flags) == [(False, 2), (True, 18), (False, 42)]
+    assert changes(flags) == [(False, 2), (True, 18.4), (False, 42)]
+
+
+@pytest.mark.parametrize("rate", [0.1, 1, 2, 5])
+def test_a_model_that_errs_once_in_a_hundred_answers_hardly_ever_alarms(rate):
+    rng = random.Random(0)
+    found = changes([rng.random() < 0.01 for _ in range(round(3600 * rate))], rate=rate)
+    assert sum(state for state, _ in found) <= 1
 
 
 @pytest.mark.parametrize("share", [0.02, 0.04, 0.1, 0.3])

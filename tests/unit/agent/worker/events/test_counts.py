@@ -121,7 +121,7 @@ def test_few_large_events_are_under_way_at_a_time_and_all_arrive(tmp_path, monke
         if topic == EVENTS:
             under_way.append((len(payload), on_puback))
 
-    def make_bus(config, name, on_event, will, backoff):
+    def make_bus(config, name, on_event, will, **options):
         listeners.append(on_event)
         return SimpleNamespace(publish_confirmed=publish_confirmed, close=lambda will: None)
 
