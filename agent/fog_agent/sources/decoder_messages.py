@@ -111,7 +111,7 @@ class Report(Struct, tag=True):
     last_fault: str = ""
     parts: int = 0
     blindness: str = ""
-    """Why a camera that waits for parts sees nothing at present."""
+    """Why the camera sees nothing at present, if its picture is frozen or it waits for parts."""
 
 
 class Crashed(Struct, frozen=True, tag=True):

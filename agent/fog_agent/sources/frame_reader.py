@@ -15,6 +15,7 @@ import av
 from av.container import InputContainer
 
 from fog_agent.sources.decoder_messages import MAX_WAITING_PARTS, PartSettings, Report, VideoKind
+from fog_agent.sources.frozen_pictures import FrozenPicture
 from fog_agent.sources.part_frames import PartFinder
 from fog_agent.sources.video_input import (
     HTTP_STREAM_FORMATS,
@@ -54,6 +55,8 @@ class ArrivedFrame(NamedTuple):
     number: int = 0
     """It counts the parts, or else the frames that have been due."""
     is_part: bool = False
+    problem: str = ""
+    """It says so if the picture is frozen."""
 
 
 class NewestFrame:
@@ -171,6 +174,7 @@ class FrameReader:
         self.last_frame: av.VideoFrame | None = None
         """The newest frame of this connection, whether or not it went into `frames`."""
         self._finder = PartFinder[ArrivedFrame](parts.region, parts.rate, self._count) if parts else None
+        self._frozen = FrozenPicture()
         self._part_count = parts.counted if parts else 0
         self._played_s = 0.0
         """The length of a file's earlier loops. Its parts are found by its own time, whatever the node's load."""
@@ -298,10 +302,14 @@ class FrameReader:
         self._report.problem = ""
         self._report.live_until = now + self._silence_limit_s()
         self._report.received += 1
-        if is_back:  # so that the source is live by the time that its frame is taken
+        seconds, earlier_problem = now if file_s is None else file_s, self._frozen.problem
+        self._frozen.follow(seconds, frame, is_rewound=file_s == self._played_s)
+        if self._frozen.problem and not earlier_problem:
+            self._count("no_picture", self._frozen.problem)
+        if is_back or self._frozen.problem != earlier_problem:  # so that the state is known before the frame is taken
             self._send_report()
-        arrived = ArrivedFrame(frame, time.time() - age_s, now)
-        part = self._finder.follow(now if file_s is None else file_s, frame, arrived) if self._finder else None
+        arrived = ArrivedFrame(frame, time.time() - age_s, now, problem=self._frozen.problem)
+        part = self._finder.follow(seconds, frame, arrived) if self._finder else None
         self.last_frame = frame  # only now, because two threads must not convert one frame at once
         if self._finder:
             self._keep_part(part)
@@ -333,7 +341,7 @@ class FrameReader:
 
     def _send_report(self) -> None:
         report = self._report
-        report.blindness = self._finder.problem if self._finder else ""
+        report.blindness = (self._finder and self._finder.problem) or self._frozen.problem
         self._report = Report(problem=report.problem, live_until=report.live_until)
         self._reported_at = time.monotonic()
         self._on_report(report)

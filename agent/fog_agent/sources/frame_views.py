@@ -44,7 +44,7 @@ class FrameView:
             return self._converted
         converter, frame = self._converter, arrived.frame
         taken = Taken(b"", arrived.time, arrived.arrived_at, number=arrived.number, converted_at=arrived.arrived_at)
-        problem = "" if arrived.is_part else converter.problem(frame)
+        problem = "" if arrived.is_part else self._problem(arrived)
         if self._image_input is None:
             image = converter.image(frame)
             self._converted = replace(taken, content=jpeg_bytes(image), size=image.size, problem=problem)
@@ -73,8 +73,11 @@ class FrameView:
             not 0 <= arrived.arrived_at - reference.taken.arrived_at < LOOK_AGAIN_S
             or np.abs(cells - reference.cells).max() > MAX_UNCHANGED_LEVELS
             or self._converter.framing(arrived.frame, self._image_input).size != reference.taken.size
-            or self._converter.problem(arrived.frame) != reference.taken.problem
+            or self._problem(arrived) != reference.taken.problem
         )
+
+    def _problem(self, arrived: ArrivedFrame) -> str:
+        return arrived.problem or self._converter.problem(arrived.frame)
 
 
 def _is_of(taken: Taken, arrived: ArrivedFrame) -> bool:

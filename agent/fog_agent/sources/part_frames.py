@@ -1,7 +1,7 @@
 """Finds the parts in decoded frames, alike for serving, recording and `fogctl predict`.
 
 A plain belt without a part looks like a covered lens. So a blank frame is a problem only if the empty scene was not
-like it, or if it is black or white and no part has passed yet.
+like it, or if it is black, white or a pure colour and no part has passed yet.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ from typing import Final, Generic
 
 import numpy as np
 from av import VideoFrame
+from numpy.typing import NDArray
 
 from fog_agent.sources.blank_pictures import MAX_DARK_LEVEL, MAX_NOISE, MIN_BLIND_S
 from fog_agent.sources.frame_converter import FrameConverter
 from fog_agent.sources.part_gate import MAX_PASSAGE_S, Frame, PartGate
-from fog_agent.sources.scene_changes import THUMBNAIL_SIZE, Thumbnail
+from fog_agent.sources.scene_changes import THUMBNAIL_SIZE, Thumbnail, middle
 from fog_learning.data.images.pixels import Region
 
 MIN_PLAIN_SHARE: Final = 0.75
@@ -50,12 +51,12 @@ class PartFinder(Generic[Frame]):
         self._period = period
         picture = self._converter.thumbnail(frame, THUMBNAIL_SIZE)
         gate = self._gate = self._gate or PartGate(seconds, picture)
-        level = _plain_level(picture)
-        blank = "" if level is None else self._converter.problem(frame)
-        if level is not None and blank:
-            if not _is_plain_at(gate.scene, level):
+        colour = _plain_colour(picture)
+        blank = "" if colour is None else self._converter.problem(frame)
+        if colour is not None and blank:
+            if not _is_plain_in(gate.scene, colour):
                 return self._follow_cover(gate, seconds, blank)
-            if self._has_seen_part or MAX_DARK_LEVEL <= level <= 255 - MAX_DARK_LEVEL:
+            if self._has_seen_part or MAX_DARK_LEVEL <= colour.min() <= colour.max() <= 255 - MAX_DARK_LEVEL:
                 blank = ""
         self._follow_blindness(seconds, blank)
         overruns = gate.overruns
@@ -87,13 +88,15 @@ class PartFinder(Generic[Frame]):
         self.problem = problem
 
 
-def _plain_level(picture: Thumbnail) -> float | None:
-    """Return the brightness that most of the picture has, if there is one."""
-    grey = picture[:, ::2, ::2].mean(0)
-    level = float(np.median(grey))
-    return level if (np.abs(grey - level) <= MAX_NOISE).mean() >= MIN_PLAIN_SHARE else None
+def _plain_colour(picture: Thumbnail) -> NDArray[np.float32] | None:
+    """Return the colour that most of the picture has, if there is one."""
+    pixels = picture[:, ::2, ::2].reshape(3, -1)
+    grey = pixels.mean(0)
+    return middle(pixels) if (np.abs(grey - middle(grey)) <= MAX_NOISE).mean() >= MIN_PLAIN_SHARE else None
 
 
-def _is_plain_at(scene: Thumbnail, level: float) -> bool:
-    usual = _plain_level(scene)
-    return usual is not None and max(usual, level) <= MAX_LIGHT_RATIO * min(usual, level) + MAX_NOISE
+def _is_plain_in(scene: Thumbnail, colour: NDArray[np.float32]) -> bool:
+    usual = _plain_colour(scene)
+    if usual is None:
+        return False
+    return bool((np.maximum(usual, colour) <= MAX_LIGHT_RATIO * np.minimum(usual, colour) + MAX_NOISE).all())

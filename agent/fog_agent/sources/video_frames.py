@@ -140,7 +140,7 @@ def _live_frames(
         nonlocal problem, first_at
         if parts and report.received:
             first_at = first_at or time.monotonic()
-        if parts and report.faults.keys() & {"no_gap", "no_picture"}:
+        if report.faults.keys() & {"no_gap", "no_picture"}:
             log.warning("%s: %s", shown, report.last_fault)
         if report.problem and not problem and first_at is not None:
             log.warning("%s: %s", shown, report.problem)

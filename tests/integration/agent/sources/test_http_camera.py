@@ -91,7 +91,7 @@ def test_a_camera_is_followed_through_an_outage_and_into_the_dark(server, tmp_pa
         assert wait_for_health(camera, lambda health: "(404)" in health.problem).state == "failed"
         server.colour = BLUE
         wait_for_colour(camera, BLUE)
-        assert not camera.read(TIMEOUT_S)[0].problem and camera.health().state == "live"
+        assert "one colour" in camera.read(TIMEOUT_S)[0].problem and camera.health().state == "live"
         server.colour = (3, 3, 3)
         wait_for_colour(camera, (3, 3, 3))
         assert "all black" in camera.read(TIMEOUT_S)[0].problem

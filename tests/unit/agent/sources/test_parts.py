@@ -16,6 +16,7 @@ from support.cameras import image_signature
 from support.source import ROOT
 
 GREY, BLACK = np.full_like(BELT, 100), np.full_like(BELT, 5)
+GREEN_BELT, BLUE_SCREEN = np.full_like(BELT, (50, 130, 80)), np.full_like(BELT, (10, 20, 230))
 SIDE_LIGHT = BELT * np.linspace(0.6, 1.4, 128)[:, None]
 WITH_TOOL = with_part(BELT, 30, 80, side=22)
 SHIFTED = np.roll(BELT, (6, 9), (0, 1))
@@ -61,6 +62,7 @@ CASES = {
     "the camera is moved": (lambda: [BELT] * 5 + [SHIFTED] * 25 + moving(SHIFTED), [44]),
     "a running belt with a pattern": (patterned_belt, [14, 43]),
     "a plain belt": (lambda: [GREY] * 30 + moving(GREY) + [GREY] * 30, [44]),
+    "a green belt": (lambda: [GREEN_BELT] * 30 + moving(GREEN_BELT) + [GREEN_BELT] * 30, [44]),
     "a black belt": (lambda: moving(BLACK) + [BLACK] * 30, [14]),
 }
 
@@ -79,7 +81,7 @@ def test_an_hour_of_an_empty_belt_at_dusk_is_no_part_and_no_problem():
     assert watch([BELT * light for light in np.linspace(1, 0.5, 60)], rate=1 / 60) == ([], [], "")
 
 
-@pytest.mark.parametrize(("belt", "cover"), [(BELT, BLACK), (BELT, GREY), (GREY, BLACK)])
+@pytest.mark.parametrize(("belt", "cover"), [(BELT, BLACK), (BELT, GREY), (GREY, BLACK), (GREY, BLUE_SCREEN)])
 def test_a_covered_lens_is_a_problem_until_it_sees_again_and_is_no_part(belt, cover):
     covered = [belt] * 5 + [cover] * 25
     assert "the picture is all" in watch(covered)[2]
@@ -88,6 +90,7 @@ def test_a_covered_lens_is_a_problem_until_it_sees_again_and_is_no_part(belt, co
 
 def test_a_lens_that_is_covered_from_the_start_is_a_problem():
     assert "all black" in watch([BLACK] * 25)[2]
+    assert "all one colour" in watch([BLUE_SCREEN] * 25)[2]
     assert watch([BLACK] * 25 + [BELT] * 25 + moving()) == ([64], ["no_picture"], "")
 
 

@@ -274,9 +274,9 @@ def with_patch(pixels, rows, columns):
         (encoded(NOISE, "BMP")[:-20_000] + bytes(20_000), "only in part"),
         (encoded(with_patch(NOISE * 0, slice(40, 44), slice(20, 24)), "BMP"), ""),
         (encoded(100 + NOISE // 5, "PNG"), ""),
-        (encoded(plain_image(RED)), ""),
+        (encoded(plain_image(RED)), "all one colour"),
     ],
-    ids=["dark noise", "caption", "grey", "white", "half copied", "small part", "fine texture", "lamp"],
+    ids=["dark noise", "caption", "grey", "white", "half copied", "small part", "fine texture", "red"],
 )
 def test_a_photo_without_a_picture_says_so_whatever_its_region_shows(tmp_path, content, problem):
     folder = Watched(tmp_path, region=(0.5, 0, 1, 1))
