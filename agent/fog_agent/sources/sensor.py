@@ -72,6 +72,8 @@ class Sensor:
             self._store = SensorStore(file, bool(topics.time))
         self._working = threading.Lock()
         """Lets `close` save the state while another thread reads."""
+        self._taken_over: list[Message] = []
+        """Those that were kept while standing by. They come all at once, but are no flood."""
         self._filters = SensorFilters(topics.filters)
         self._status = self._state.status(time.monotonic())
         self._status_at = self._message_at = -inf
@@ -136,7 +138,7 @@ class Sensor:
                 earlier, self._standby.machines = {*self._standby.machines}, machines
                 self._state.drop_windows(earlier.symmetric_difference(machines))
                 for name in earlier.difference(machines):
-                    self._inbox.items += self._standby.take(name, time.monotonic(), time.time())
+                    self._taken_over += self._standby.take(name, time.monotonic(), time.time())
             self._state.roster.expected.update(machines)
             self._update_status(time.monotonic())
 
@@ -227,6 +229,9 @@ class Sensor:
             items, lost = self._inbox.take()
             is_connected = self._is_connected
             now, wall_time = time.monotonic(), time.time()
+        for message in self._taken_over:
+            self._receive(message)
+        self._taken_over.clear()
         self._state.on_messages_lost(lost, now)
         if unread := self._read_in_turns(items):
             with self._changed:
@@ -239,17 +244,19 @@ class Sensor:
         """Return the number of messages on each topic that were left out, because their sender had used up its time."""
         unread: Counter[str] = Counter()
         spent_s: dict[str, float] = {}
+        max_cpu_s = time.thread_time() + MAX_TURN_S / 2  # so that nobody is blamed for a stall of the node
         for item in items:
             if isinstance(item, Outage):
                 self._state.on_reconnected(item.ended_at, item.ended_at - item.began_at)
                 continue
             sender = self._inbox.sender(item.topic)
-            if spent_s.get(sender, 0.0) > MAX_TURN_S and self._inbox.has_other_senders(sender):
+            is_over = spent_s.get(sender, 0.0) > MAX_TURN_S and self._inbox.has_other_senders(sender)
+            if is_over and time.thread_time() >= max_cpu_s:
                 unread[item.topic] += 1
                 continue
-            began_s = time.thread_time()
+            began_at = time.monotonic()
             self._receive(item)
-            spent_s[sender] = spent_s.get(sender, 0.0) + time.thread_time() - began_s
+            spent_s[sender] = spent_s.get(sender, 0.0) + time.monotonic() - began_at
         return unread
 
     def _receive(self, message: Message) -> None:

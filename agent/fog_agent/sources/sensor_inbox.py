@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from fog_agent.sources.sensor_messages import MAX_TOPICS, Message
 
 MAX_INBOX_BYTES: Final = 16 << 20
-MAX_TURN_S: Final = 0.5
-"""The CPU time that the waiting messages of one sender may take, while all others wait for their answers."""
+MAX_TURN_S: Final = 1.0
+"""The time that the waiting messages of one sender may take, while all others wait for their answers."""
 SHUT_OUT_S: Final = 10.0
 """How long a topic is not read after that."""
 

@@ -94,10 +94,11 @@ class Rhythm:
 
     def record(self, now: float) -> None:
         pause_s = now - self.last_at
-        shorter_s = min(pause_s, self._last_pause_s)
-        jitter_s = min(max(shorter_s / 2, _MIN_JITTER_S), _MAX_JITTER_S) + _JITTER_SHARE * shorter_s
-        is_even = abs(pause_s - self._last_pause_s) <= jitter_s
-        self.even_pauses = min(self.even_pauses + 1, 2 * _REGULAR_PAUSES) if is_even else self.even_pauses * 7 // 8
+        change_s = abs(pause_s - self._last_pause_s)
+        if change_s <= _MIN_JITTER_S or change_s <= _jitter_s(min(pause_s, self._last_pause_s)):
+            self.even_pauses += self.even_pauses < 2 * _REGULAR_PAUSES
+        else:
+            self.even_pauses = self.even_pauses * 7 // 8
         self._last_pause_s = pause_s
         if pause_s >= _MIN_PAUSE_S:
             if self.count:
@@ -136,6 +137,9 @@ class Rhythm:
         is_fast_timer = self.is_regular and len(self._pauses) < 2 and self._last_pause_s < _MIN_PAUSE_S
         return max(_MIN_PAUSE_S, 3 * (self._last_pause_s if is_fast_timer else self.usual_pause_s))
 
+    def is_overdue(self, now: float) -> bool:
+        return now - self.last_at > _MIN_PAUSE_S and now - self.last_at > self.overdue_s
+
     @property
     def known_pause_s(self) -> float:
         """The usual pause, which is short unless long ones have been seen."""
@@ -145,6 +149,10 @@ class Rhythm:
     def patience_s(self) -> float:
         """How long a pause may last before it is a silence."""
         return max(_MIN_PATIENCE_S, 3 * self.usual_pause_s)
+
+
+def _jitter_s(pause_s: float) -> float:
+    return min(max(pause_s / 2, _MIN_JITTER_S), _MAX_JITTER_S) + _JITTER_SHARE * pause_s
 
 
 def format_seconds(seconds: float) -> str:

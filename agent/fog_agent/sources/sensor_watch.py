@@ -397,7 +397,7 @@ class MachineWatch:
             return -inf, quantity.doubt
         rhythm = quantity.rhythm
         quiet_s = now - rhythm.last_at
-        if not rhythm.count or quiet_s <= rhythm.overdue_s:
+        if not rhythm.count or not rhythm.is_overdue(now):
             return None
         subject, quiet_at = f"{column} on {quantity.topic}", rhythm.last_at + QUIET_PAUSES * rhythm.usual_pause_s
         if _is_missing(quantity.value):  # resampling would hold the number before it
@@ -432,7 +432,7 @@ class MachineWatch:
         """Whether a busy machine has fallen quiet altogether. Its held values would look like a fault, or like health."""
         quiet_s = now - self.readings.last_at
         is_busy = self.readings.count >= MIN_BUSY_READINGS and isinstance(self._series, ResampledSeries)
-        return is_busy and quiet_s > self.readings.overdue_s and quiet_s > self._allowed_silence_s(self.readings)
+        return is_busy and self.readings.is_overdue(now) and quiet_s > self._allowed_silence_s(self.readings)
 
     def _allowed_silence_s(self, rhythm: Rhythm) -> float:
         """Values may be steady for a gap that the job has set, or after one of them has just fallen to 0."""

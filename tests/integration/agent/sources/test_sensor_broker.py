@@ -111,6 +111,20 @@ def test_a_topic_that_has_used_up_its_turn_is_shut_out_while_the_others_are_answ
         assert (health.machines["loud"].state, health.machines["calm"].state) == ("silent", "live")
 
 
+def test_the_messages_that_were_kept_for_a_takeover_are_no_flood(broker, monkeypatch):
+    model = signature_of("flow")
+    monkeypatch.setattr(sensor_module, "MAX_TURN_S", 0.0)
+    with listening(broker, "{machine}/#") as (sensor, publisher):
+        sensor.stand_by(["moved"])
+        sensor.expect(["own"])
+        for machine in ["moved"] * 5 + ["own"]:
+            publisher.publish(f"{machine}/flow", 1)
+        wait_until(lambda: sensor.health().received == 2)
+        assert len(sensor.examples(model, 0, 99)) == 1
+        sensor.stand_by([])
+        assert (len(sensor.examples(model, 0, 99)), sensor.health().dropped) == (5, 0)
+
+
 def test_a_forgotten_machine_leaves_nothing_behind_and_its_retained_reading_does_not_bring_it_back(broker, tmp_path):
     model, file = signature_of("flow", windows=Windowing(3, 1, "time", period=600.0)), tmp_path / "job/sources/pump"
     config = SourceConfig(mqtt=SensorTopics("plant", "p/{machine}"))
