@@ -439,7 +439,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
         if self.record.sources:
             parts.append(f"records {_format_names(self.record.sources)} up to {self.record.max_mb:g} MB")
         if self.alarms is not None:
-            parts.append(f"reports alarms, with evidence for {self.alarms.evidence_days:g} days")
+            longer = " or, after a verdict, until it is erased" if self.alarms.evidence_days else ""
+            parts.append(f"reports alarms, with evidence for {self.alarms.evidence_days:g} days{longer}")
         if self.training != TrainingPolicy():
             parts.append("training yields")
         if not parts:

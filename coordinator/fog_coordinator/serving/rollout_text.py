@@ -20,7 +20,7 @@ MAX_WORSE_NODES_NAMED = 20
 MAX_FAULTS_NAMED = 5
 _OBSTACLES = {
     "lost": "it misses the fault of {}",
-    "expired": "the evidence of {} has expired or was erased",
+    "expired": "the evidence of {} was erased or lost",
     "unfit": "it cannot be tested on the evidence of {}",
     "pending": "the evidence of {} is out of reach",
 }

@@ -219,7 +219,7 @@ def test_a_person_decides_where_no_machine_can_be_held_back(world, name, series,
 
 @pytest.mark.parametrize(
     ("lose", "text"),
-    [(lambda store: store.erase(["e"]), "has expired"), (lambda store: store.file.unlink(), "is out of reach")],
+    [(lambda store: store.erase(["e"]), "was erased or lost"), (lambda store: store.file.unlink(), "is out of reach")],
 )
 def test_a_person_is_asked_once_about_a_test_that_is_gone(world, lose, text):
     lose(world.confirm(SLOW))
