@@ -177,6 +177,10 @@ def is_available(node: Node | None) -> bool:
     return absence_refusal(node) is None
 
 
+def can_train(node: Node | None) -> bool:
+    return node is not None and is_available(node) and not node.profile.has_read_only_disk
+
+
 def refusals(node: Node | None, task: TaskNeeds, job: Job, busy_nodes: Mapping[str, str]) -> tuple[Refusal, ...]:
     """Return every reason why the node cannot take the task, or () if it can.
 
