@@ -220,7 +220,7 @@ ALLOWED = {
     "api/foglearn/demo/plant.py": {"time.time"},  # the made-up pump stamps its readings
     "agent/fog_agent/sources/folder_index.py": {"time.time_ns"},  # compared with the times of files
     "agent/fog_agent/shared/capture_store.py": {"time.time"},  # the age of captured rows, as in the next line
-    **{f"agent/fog_agent/worker/monitor/{name}.py": {"time.time"} for name in ("sampling", "training_snapshot")},
+    "agent/fog_agent/worker/monitor/sampling.py": {"time.time"},
     "agent/fog_agent/shared/withheld_errors.py": {"time.time"},  # the date of an error, for `fog-agent check`
     "agent/fog_agent/commands/capture.py": {"time.strftime", "time.localtime"},  # their list
     "fogctl/fogctl/commands/doctor.py": {"time.time"},  # compared with the other clocks
