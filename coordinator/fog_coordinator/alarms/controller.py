@@ -12,6 +12,7 @@ from typing import Final
 from fog_common.wire.api.states import OFFLINE, RUNNING
 from fog_common.wire.protocol import PROTOCOL
 from fog_common.wire.serving.alarms import AlarmReceipt, AlarmReport, Episode, WatchReport
+from fog_common.wire.serving.verdicts import LearningPeriod
 from fog_common.wire.text import duration_words, format_list
 from fog_coordinator.alarms import machine_table, notifier, records, watch_table
 from fog_coordinator.alarms.machine_states import WATCHED_STATES, Condition, MachineStates
@@ -20,7 +21,7 @@ from fog_coordinator.alarms.node_settings import NodeSettings
 from fog_coordinator.alarms.notifier import Notifier
 from fog_coordinator.alarms.records import AlarmRecord, AlarmRecords, Witness
 from fog_coordinator.alarms.verdicts import Verdicts
-from fog_coordinator.alarms.watch_table import WatchTable
+from fog_coordinator.alarms.watch_table import MachinePeriod, WatchTable, short_digest
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.state.effects import JournalTables, Notice, SendToNode
 from fog_coordinator.state.jobs.source_reports import sources_on
@@ -47,7 +48,7 @@ class AlarmController:
 
         self._effects = effects = fleet_state.effects
         self._nodes, self._jobs = fleet_state.node_table, fleet_state.job_table
-        self._wall_clock = wall_clock
+        self._models, self._wall_clock = fleet_state.models, wall_clock
         self.records = AlarmRecords(rows(records.TABLE), effects)
         self.table = MachineTable(rows(machine_table.TABLE), effects)
         self.notifier = Notifier(nonce, rows(notifier.TABLE), effects)
@@ -88,9 +89,9 @@ class AlarmController:
             for episode in report.episodes:
                 if episode.machine.source in sources and (episode.machine, episode.kind) not in unmissed:
                     machine = episode.machine.full_name(node.node, node.profile.site)
-                    periods = self.watches.periods.get(episode.model, {}) if self.watches.running(episode.model) else {}
+                    period = self._period_of(machine, episode)
                     witness = self._witness(node, episode, self._alarmed_at.get((machine, episode.model), time))
-                    self.records.add_episode(node.node, node.profile.site, episode, time, periods.get(machine), witness)
+                    self.records.add_episode(node.node, node.profile.site, episode, time, period, witness)
             self._announce(time)
             self.notifier.send_due(now)
         outdated = (each for each in workers.values() if not self.settings.are_applied(time, node.node, each))
@@ -134,6 +135,13 @@ class AlarmController:
         self._next_ask_at = now + ASK_EVERY_S
         time = self.unix_time(now)
         due = {}
+        ongoing = {(each.machine, each.model) for each in self.records.recent.values() if each.ended_at is None}
+        # A restore loses the records of alarms that still stand, and the nodes repeat those when they are asked.
+        unrecorded = {
+            watch.node
+            for watch, condition in self.conditions.items()
+            if condition.state == "alarm" and (watch.machine, watch.model) not in ongoing
+        }
         placed = (entry.job for entry in self._jobs.placed)
         sharing = ((job.id, name) for job in placed if job.serving for name in job.serving.machines.roles)
         for job, name in dict.fromkeys((*self.table.watches, *sharing)):
@@ -146,7 +154,7 @@ class AlarmController:
                 and (node.workers[job].sources or node.workers[job].role_states)
             ):
                 report = self.states.fresh_report(now, job, node)
-                if report is None or not self.settings.are_applied(time, name, report.worker):
+                if report is None or name in unrecorded or not self.settings.are_applied(time, name, report.worker):
                     due[name] = node
         self._asked = {name: self._asked.get(name, 0) * is_repetition + 1 for name in due if self.states.is_connected}
         for name, count in self._asked.items():
@@ -160,7 +168,30 @@ class AlarmController:
             if report.state in WATCHED_STATES and (each := known.get(report.machine)):
                 watch = self.watches.running(each.model)
                 if watch and watch.job == each.job and each.machine not in self.watches.periods.get(each.model, ()):
-                    self.watches.begin_period(each.model, each.machine, time, watch.learning_s)
+                    # With the same key after a restore, the node goes on with what it has of the period.
+                    key = f"p{short_digest(each.model, each.machine, self._jobs[each.job].job.submitted_at)}"
+                    period = LearningPeriod(key, time, time + watch.learning_s, is_first=True)
+                    self.watches.save(MachinePeriod(model=each.model, machine=each.machine, period=period))
+                    self.watches.progress(each.model).version = 0  # the served version may have finished it
+
+    def _period_of(self, machine: str, episode: Episode) -> MachinePeriod | None:
+        """After a restore, a version that the registry lacks may have finished a period that seems to go on."""
+        model = episode.model
+        period = self.watches.periods.get(model, {}).get(machine) if self.watches.running(model) else None
+        if (
+            period is None
+            or self._models.get(model, episode.version)
+            or self._models.was_removed(model, episode.version)
+        ):
+            return period
+        entry = self._jobs.serving_entry(model)
+        active = entry.job.serving.active if entry and entry.job.serving else None
+        baselines = active.export.signature.baselines if active and active.version == episode.version else None
+        return (
+            period
+            if baselines and all(each.finished_period != period.period.key for each in baselines.machines)
+            else None
+        )
 
     def _witness(self, node: Node, episode: Episode, alarmed_at: float) -> Witness | None:
         entry = self._jobs.serving_entry(episode.model)

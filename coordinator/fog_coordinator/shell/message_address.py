@@ -92,7 +92,8 @@ class MessageAddress:
         """Send one message, and return why that has failed, or "". It blocks, and any thread may call it."""
         # requests has a list of CAs of its own, and takes only one file or folder in its place.
         system = ssl.get_default_verify_paths()
-        for store in (*filter(None, (system.cafile, system.capath)), True):
+        stores: list[str | bool] = [system.cafile, system.capath, True]
+        for store in filter(None, stores):
             if (problem := self._send(notices, store)) != _REASONS[ssl.SSLCertVerificationError]:
                 break
         return problem

@@ -22,6 +22,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.placement.node_selection import matching_nodes
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.watching.lost_version import served_data_keys
 from fog_learning.job import sensor_choices
 from fog_learning.job.sections import Nodes
 
@@ -117,6 +118,9 @@ class FirstModel:
             self._table.save(watch)
         elif datasets and all(each.recordings[-1].state != "recording" for each in datasets.values()):
             return self._retry(next(iter(progress.problems.values()), ""))
+        elif not datasets and any(not (each.refusal or each.absent) for each in report.nodes):
+            watch.record_again()  # it was made and deleted, as before a restore, and a node obeys an order only once
+            self._table.save(watch)
         recorders = format_list(sorted(datasets) or names, 3)
         return f"records {watch.source} on {recorders}, and has {min(best, 1):.0%} of what a first model needs"
 
@@ -142,6 +146,7 @@ class FirstModel:
         try:
             if datasets[ready[0]].kind == "sensor":
                 watch.chosen_data, watch.notes = _choose_data([datasets[node] for node in ready], watch)
+                watch.chosen_data |= served_data_keys(self._core, watch)
         except ConfigError as error:
             return self._retry(str(error))
         watch.phase, watch.trains_on = "training", ready

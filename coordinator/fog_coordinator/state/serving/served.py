@@ -78,6 +78,8 @@ class ServingJobState(Struct):
     drift_acceptances: Annotated[dict[Id, SentAcceptance], Meta(max_length=MAX_FLEET_ITEMS)] = {}
     """The last acceptance that each node was sent."""
     machines: MachinePlacement = field(default_factory=MachinePlacement)
+    refitted_nodes: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] | None = None
+    """The nodes that have refitted since a restore lost its served version. It is None without such a loss."""
 
     @property
     def all_versions(self) -> tuple[ServedVersion, ...]:
