@@ -12,6 +12,7 @@ from fog_coordinator.api import job_commands
 from fog_coordinator.core import Core
 from fog_coordinator.serving.rollout_controller import NODES_PER_S
 from fog_coordinator.watching.first_model import FirstModel
+from fog_coordinator.watching.lost_version import recovered_job
 from fog_coordinator.watching.refits import Refits
 
 STEP_INTERVAL_S: Final = 0.5
@@ -26,6 +27,8 @@ def step_watches(core: Core, now: float) -> None:
         step_watch(core, now, watch)
     for job in [entry.job for entry in core.job_table.placed if entry.job.source_names]:
         if job.serving is not None and job.state == RUNNING:
+            if (running := table.running(job.serving.model)) and running.phase != "serving":
+                continue  # it was restored, and is making a first model to refit
             progress = table.progress(job.serving.model)
             try:
                 progress.line = Refits(core, now, job).step()
@@ -63,8 +66,8 @@ def stop(core: Core, now: float, watch: SourceWatch, failure: str = "") -> None:
 
 def _follow_serving(core: Core, now: float, watch: SourceWatch) -> None:
     if not watch.job:
-        request = SubmitJob(watch.serving, watch.token(f"serve {watch.starts}"))
-        watch.job = job_commands.submit(core, now, watch.user, "", request).job
+        request, job = SubmitJob(watch.serving, watch.token(f"serve {watch.starts}")), recovered_job(core, watch)
+        watch.job = job.id if job else job_commands.submit(core, now, watch.user, "", request).job
         core.alarms.watches.save(watch)
     elif (entry := core.job_table.get(watch.job)) is None or entry.job.state in ENDED_STATES:
         reason = f": {entry.job.reason}" if entry and entry.job.reason else ""
