@@ -17,6 +17,7 @@ from fog_common.wire.serving.alarms import (
     AlarmReceipt,
     AlarmReport,
     Episode,
+    MachineId,
     WatchReport,
 )
 
@@ -40,6 +41,8 @@ class AlarmSender:
         """The revisions that the coordinator has, until the caller takes them."""
         self._node = node
         self._pending = {episode.key: episode for episode in unsent}
+        self._ongoing: dict[tuple[str, MachineId, str], Episode] = {}
+        """By model, machine and kind. A coordinator that was restored from a backup asks for them again."""
         self._workers: dict[str, tuple[float, WatchReport]] = {}
         self._number = first_number
         self._unconfirmed: dict[int, tuple[float, list[Episode]]] = {}
@@ -56,6 +59,11 @@ class AlarmSender:
         self._has_changed |= before is None or _states(before) != _states(worker)
         for episode in episodes:
             self._pending[episode.key] = episode
+            subject = (episode.model, episode.machine, episode.kind)
+            if episode.ended_at is None:
+                self._ongoing[subject] = episode
+            elif (earlier := self._ongoing.get(subject)) and earlier.key == episode.key:
+                del self._ongoing[subject]
             self._has_changed = True
             self._is_urgent |= episode.revision == 1
             if len(self._pending) > MAX_PENDING_EPISODES:
@@ -67,6 +75,10 @@ class AlarmSender:
     def on_receipt(self, now: float, wall: float, receipt: AlarmReceipt) -> None:
         if not receipt.number:
             self.on_connected()
+            machines = {each.machine for _, worker in self._workers.values() for each in worker.machines}
+            self._pending = {
+                each.key: each for each in self._ongoing.values() if each.machine in machines
+            } | self._pending
         if receipt.number not in self._unconfirmed:
             return
         sent_at, episodes = self._unconfirmed[receipt.number]
