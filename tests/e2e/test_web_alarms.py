@@ -15,6 +15,8 @@ from playwright.sync_api import expect
 import fog_coordinator
 from fog_common.wire.data.evidence import Evidence, EvidencePhoto, QuantityCurve
 from fog_common.wire.serving.alarms import AlarmReport, Episode, MachineId, MachineReport, WatchReport
+from fog_common.wire.serving.verdicts import Outcome
+from fog_coordinator.alarms.verdict_state import Served
 from fog_coordinator.security.operators import Operators
 from fog_sim.coordinator import USER
 from foglearn.labelling import Labeller
@@ -368,7 +370,9 @@ def test_a_watch_starts_and_stops_and_a_conflict_leads_to_the_other_verdict(visi
 
     api.data("alarms.close", {"alarms": [2], "verdict": "normal"})
     with api.pool.client():
-        api.world.alarms.verdicts.set_stage(api.world.alarms.records.by_number[2], "conflict", 2, (1,))
+        record = api.world.alarms.records.by_number[2]
+        given = record.verdict_state.given
+        api.world.alarms.verdicts.step(record, Served(2, True, Outcome(given.key, given.at, "conflict"), (1,)))
     expect(card(visitor, 2)).to_contain_text("would hide the fault of alarm 1")
     expect(card(visitor, 2)).to_contain_text("“Take back…”")
     check_screen(visitor, "alarms-conflict")
