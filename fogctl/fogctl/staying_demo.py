@@ -97,7 +97,7 @@ def welcome_lines(fleet: LocalFleet, next_commands: Sequence[str], keeps_state: 
     if last_node in fleet.processes:
         lines.append(f"to see {last_node} fail: kill {fleet.processes[last_node].pid}")
     if not keeps_state:
-        lines.append("Ctrl-C deletes the models; a demo with --state FOLDER keeps them")
+        lines.append("Ctrl-C deletes the models, unless you have given verdicts or labels; --state FOLDER keeps them")
     return [
         *lines,
         "to submit your own training code there, also:",

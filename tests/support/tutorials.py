@@ -199,7 +199,7 @@ def reader(tmp_path: Path) -> Iterator[TutorialReader]:
 
 @contextmanager
 def reading_in(folder: Path, **environment: str) -> Iterator[TutorialReader]:
-    """Yield a reader. Afterwards, stop the demo and check that it leaves nothing behind."""
+    """Yield a reader. Afterwards, stop the demo and check that it leaves nothing behind unsaid."""
     cache = os.environ["XDG_CACHE_HOME"]  # so that the stories download and export a base only once
     with CommandRunner(folder, {"no_proxy": "127.0.0.1", "XDG_CACHE_HOME": cache, **environment}) as commands:
         reader = TutorialReader(commands)
@@ -213,4 +213,5 @@ def reading_in(folder: Path, **environment: str) -> Iterator[TutorialReader]:
         reader.demo.wait(TIMEOUT_S)
         assert reader.demo.returncode == 0
         assert commands.leftover_processes() == []
-        assert not list((folder / "tmp").glob("foglearn-demo-*"))
+        for kept in (folder / "tmp").glob("foglearn-demo-*"):
+            reader.wait_for_demo(f"verdicts and labels are kept in {re.escape(str(kept))}")

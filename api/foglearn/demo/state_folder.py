@@ -9,12 +9,12 @@ import fcntl
 import json
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, FogError
 from fog_common.system.ports import HOST
 
 LOCK_FILE: Final = "demo.lock"
@@ -49,13 +49,37 @@ def open_state_folder(folder: Path) -> Iterator[EarlierDemo]:
         yield _read_earlier_demo(folder)
 
 
+def holds_verdicts_or_labels(folder: Path, own_verdicts: int = 0) -> bool:
+    """Whether a person has given any to the stopped demo, beyond the `own_verdicts` of its story."""
+    from fog_agent.shared.capture_config import stored_models
+    from fog_agent.shared.capture_store import CaptureStore
+    from fog_coordinator.alarms import records
+    from fog_coordinator.shell.journal import JOURNAL_FILE, Journal
+
+    if not (folder / "coordinator" / JOURNAL_FILE).exists():
+        return False
+    try:
+        with closing(Journal.in_folder(folder / "coordinator")) as journal:
+            alarms = [records.decode_alarm(body) for _, body in journal.load().get(records.TABLE, ())]
+        states = (CaptureStore(node, model).state(0) for node in folder.iterdir() for model in stored_models(node))
+        has_verdicts = sum(alarm.verdict is not None for alarm in alarms) > own_verdicts
+        return has_verdicts or any(state.labelled or state.labels_total for state in states)
+    except FogError:
+        return True  # what cannot be read may hold some
+
+
 def _read_earlier_demo(folder: Path) -> EarlierDemo:
     datasets: dict[str, dict[str, str]] = {}
     port = 0
     for file in sorted(folder.glob("agent-*.yaml")):
         try:
             config = json.loads(file.read_bytes())
-            datasets[file.stem] = dict(config.get("datasets", {}))
+            # The folder may have been moved, with the links that share out the photos.
+            old_links = f"{Path(config.get('state_dir', '')).parent / 'data'}/"
+            datasets[file.stem] = {
+                name: str(folder / "data" / path.removeprefix(old_links)) if path.startswith(old_links) else path
+                for name, path in config.get("datasets", {}).items()
+            }
             port = int(config["broker"]["port"])
         except (ValueError, LookupError, TypeError, AttributeError):
             raise ConfigError(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import shlex
 import shutil
 import tempfile
 import time
@@ -33,10 +34,10 @@ from fogctl.commands.serving import COMMAND_NAME
 from fogctl.commands.ui import WriteOption, require_web_packages, start_web_server
 from fogctl.jobfile import AllowModelOption, NameOption, SetOption, read_job_spec
 from fogctl.session import Session
-from fogctl.show.output import Output, align_columns, format_bytes
+from fogctl.show.output import Output, align_columns, format_bytes, write_note
 from fogctl.stopping import interrupt_on_signals
 from foglearn.bundled_files import examples_folder
-from foglearn.demo.state_folder import EarlierDemo, open_state_folder
+from foglearn.demo.state_folder import holds_verdicts_or_labels, open_state_folder
 from foglearn.job_polling import require_finished
 from foglearn.settings import Settings
 
@@ -172,12 +173,12 @@ def demo(
     with interrupt_on_signals(), contextlib.ExitStack() as stack:
         if state is None:
             require_utf8_path(tempfile.gettempdir(), "TMPDIR")
-            folder, earlier = Path(tempfile.mkdtemp(prefix="foglearn-demo-")), EarlierDemo()
+            folder = Path(tempfile.mkdtemp(prefix="foglearn-demo-"))
             if not keep:
-                stack.callback(shutil.rmtree, folder, ignore_errors=True)
+                stack.callback(_clear_up, folder, stays, is_story=sensor)
         else:
             folder = require_utf8_path(state.expanduser().absolute(), "--state")
-            earlier = stack.enter_context(open_state_folder(folder))
+        earlier = stack.enter_context(open_state_folder(folder))
         if sensor and state is None:
             _run_sensor_demo(
                 session, folder, broker, seed or 0, notify or (), keep=keep, stay=stays, ui=ui, write=write
@@ -246,6 +247,14 @@ def demo(
                 staying_demo.show_events_for_ever(fleet, session.out, show_welcome)
             return
     session.out.result(data, lines)
+
+
+def _clear_up(folder: Path, has_stayed: bool, is_story: bool) -> None:
+    if has_stayed and holds_verdicts_or_labels(folder, own_verdicts=int(is_story)):
+        write_note(f"Your verdicts and labels are kept in {folder}, which the system may empty. To go on with them:")
+        write_note(f"  mv {shlex.quote(str(folder))} . && fogctl demo --state {folder.name}")
+    else:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _refuse_options(reason: str, values: dict[str, Any]) -> None:

@@ -4,15 +4,27 @@ from __future__ import annotations
 
 import json
 import socket
+import time
+from contextlib import closing
 from pathlib import Path
 
+import msgspec
+import numpy as np
 import pytest
 
 from fog_agent.shared.capture_config import CapturePolicy
+from fog_agent.shared.capture_store import CaptureStore
+from fog_agent.shared.captured_rows import CapturedRow, Feedback
 from fog_common import config
 from fog_common.errors import ConfigError
+from fog_coordinator.alarms import records
+from fog_coordinator.shell.journal import Journal
+from fog_coordinator.state.effects import JournalRow
+from fog_learning.serving.inference.arrays import array_tensor
+from fogctl.commands.demo import _clear_up
 from foglearn.demo.own_data import node_count_of, parse_data_options, share_among
 from foglearn.demo.state_folder import EarlierDemo, open_state_folder
+from support.serving import SIGNATURE
 
 NODES = ["agent-1", "agent-2", "agent-3", "agent-4"]
 
@@ -98,6 +110,47 @@ def test_a_state_folder_remembers_the_data_gives_up_a_taken_port_and_serves_one_
                 pass
         with open_state_folder(folder) as earlier:
             assert earlier == EarlierDemo({"agent-1": {"a": "/a"}}, port=0)
+
+
+def test_a_state_folder_that_was_moved_finds_its_shares_of_the_photos(tmp_path: Path):
+    with open_state_folder(tmp_path):
+        datasets = {"a": "/old/data/a/agent-1", "b": "/old/database"}
+        keys = {"broker": {"port": 0}, "state_dir": "/old/agent-1", "datasets": datasets}
+        (tmp_path / "agent-1.yaml").write_text(json.dumps(keys))
+    with open_state_folder(tmp_path) as earlier:
+        assert earlier.datasets == {"agent-1": {"a": f"{tmp_path}/data/a/agent-1", "b": "/old/database"}}
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "has_label", "is_story", "is_kept"),
+    [
+        (0, False, False, False),
+        (1, False, False, True),
+        (0, True, False, True),
+        (1, False, True, False),
+        (2, False, True, True),
+    ],
+)
+def test_a_demo_keeps_its_folder_only_for_a_persons_work(
+    tmp_path: Path, capsys, verdicts, has_label, is_story, is_kept
+):
+    (folder := tmp_path / "demo" / "coordinator").mkdir(parents=True)
+    with closing(Journal.in_folder(folder)) as journal:
+        for number in range(3):
+            alarm = records.AlarmRecord(number=number, kind="anomaly", machine="a", node="n", site="s", started_at=0)
+            alarm.verdict = "fault" if number < verdicts else None
+            journal.write((JournalRow(records.TABLE, (number,), msgspec.msgpack.encode(alarm)),), 0)
+    (node := folder.parent / "agent-2").mkdir()
+    store = CaptureStore(node, "m")
+    inputs = (array_tensor(SIGNATURE.inputs[0], np.zeros((1, 4), np.float32)),)
+    store.add(
+        [(CapturedRow("k", time.time(), "", None, None, 1, "a", 0.9, "random", None), inputs)],
+        SIGNATURE,
+        CapturePolicy(),
+    )
+    store.add_labels([Feedback("k", "a")] * has_label)
+    _clear_up(folder.parent, has_stayed=True, is_story=is_story)
+    assert folder.exists() == ("fogctl demo --state demo" in capsys.readouterr().err) == is_kept
 
 
 def test_a_folder_with_other_files_is_left_alone(tmp_path: Path):
