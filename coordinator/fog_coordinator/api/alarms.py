@@ -181,7 +181,14 @@ def forget(core: Core, now: float, user: str, request: ForgetMachine) -> Forgott
     table, conditions = core.alarms.table, core.alarms.sweep(now)
     watched = {(each.model, each.machine, each.id) for each in conditions if conditions[each].state in WATCHED_STATES}
     watches = table.all_watches()
-    names = _names_for(request.machine, {watch.machine for watch in watches})
+    try:
+        names = _names_for(request.machine, {watch.machine for watch in watches})
+    except ConfigError as error:
+        nodes = filter(None, map(core.node_table.get, sorted({watch.node for watch in watches})))
+        if withholding := format_list([node.node for node in nodes if not node.profile.reports_alarms]):
+            remedy = "stop its job and serve the model again, since its machines are unknown without `policy.alarms`"
+            raise ConfigError(f"{error}. If it is on {withholding}, {remedy}") from None
+        raise
     missed = [each for each in watches if each.machine in names and (each.model, each.machine, each.id) not in watched]
     if not missed:
         are, them, their = ("is", "it", "its") if len(names) == 1 else ("are", "them", "their")

@@ -75,6 +75,11 @@ def test_a_machine_that_came_and_went_while_its_node_was_cut_off_is_missed(world
     assert world.states()["b"] == "unwatched" and len(world.alarms("open")) == 1
 
 
+def test_the_remedy_is_named_for_a_node_that_withholds_its_machines(monkeypatch, tmp_path):
+    world = WatchedWorld(monkeypatch, tmp_path, withholding=True)
+    assert "If it is on node-3, stop its job" in world.coordinator.reply(ForgetMachine.command, {"machine": "z"}).error
+
+
 def test_the_nodes_that_stand_by_are_told_too(monkeypatch, tmp_path):
     world = TakeoverWorld(monkeypatch, tmp_path)
     world.plant["a"] = None
