@@ -255,9 +255,8 @@ class MachineStates:
             return Condition("unknown", f"{node.node} has not reported on it", RESTART_GRACE_S)
         if (machine := report.machines.get(watch.id)) is None:
             return Condition("unwatched", f"{node.node} gets nothing from it", _connecting_grace_s(watch, job))
-        return Condition(
-            machine.state, _REASONS.get(machine.state, ""), score=machine.score, answered_at=machine.answered_at
-        )
+        reason = printable(machine.reason, MAX_PROBLEM_CHARS) or _REASONS.get(machine.state, "")
+        return Condition(machine.state, reason, score=machine.score, answered_at=machine.answered_at)
 
 
 def _condition_of_source(watch: Watch, job: Job, node: Node, worker: WorkerState) -> Condition:

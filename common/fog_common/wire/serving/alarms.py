@@ -89,6 +89,8 @@ class MachineReport(Struct, frozen=True, array_like=True):
     score: Score | None = None
     answered_at: Time | None = None
     """For an unwatched machine, when the model last had an input from it."""
+    reason: Problem = ""
+    """For an unwatched machine, why the model gets no input from it."""
 
 
 class WatchReport(Struct, frozen=True, array_like=True):
