@@ -74,6 +74,12 @@ class Plant(FedWorld):
         worker = WatchReport("s", incarnation, "", "", machines)
         self._on_report(self.kernel.now, AlarmReport("node-1", 1, (worker,), episodes))
 
+    def serve_effect(self, number, effect, others=()):
+        """Let a new version say what has come of an alarm's verdict."""
+        record = self.alarms.records.by_number[number]
+        given = record.verdict_state.given
+        self.alarms.verdicts.step(record, Served(2, True, Outcome(given.key, given.at, effect), others))
+
     def _evidence(self, machine, asked):
         self.fetched.append(asked)
         now = self.silent_since if machine.endswith("fan-1") else self.alarms.unix_time(self.kernel.now)
@@ -257,7 +263,15 @@ def test_a_blank_fault_and_a_wrong_address_are_explained_and_erasing_names_its_l
     expect(visitor.row("History", "Alarm 2")).to_contain_text("fault (clog),")
     visitor.open("alarms/2")
     visitor.button("Erase…").click()
-    expect(dialog).to_contain_text("The test of this fault is lost")
+    expect(dialog).to_contain_text("the test of this fault is lost")
+    with api.pool.client():
+        api.world.serve_effect(2, "test")
+    expect(card(visitor, 2)).to_contain_text("must still catch this")
+    answer_with(visitor, "alarms.erase", {})
+    answer_with(visitor, "alarms.evidence", {"problem": "the evidence was erased or lost"})
+    confirm(visitor)
+    expect(card(visitor, 2)).to_contain_text("the test of this fault is lost")
+    expect(card(visitor, 2)).not_to_contain_text("must still catch this")
     for name in ("abc", "-1", "1e3", "9" * 30):
         visitor.open(f"alarms/{name}")
         expect(visitor.page.locator("main")).to_contain_text(f"“{name}” is not the number of an alarm")
@@ -370,9 +384,7 @@ def test_a_watch_starts_and_stops_and_a_conflict_leads_to_the_other_verdict(visi
 
     api.data("alarms.close", {"alarms": [2], "verdict": "normal"})
     with api.pool.client():
-        record = api.world.alarms.records.by_number[2]
-        given = record.verdict_state.given
-        api.world.alarms.verdicts.step(record, Served(2, True, Outcome(given.key, given.at, "conflict"), (1,)))
+        api.world.serve_effect(2, "conflict", (1,))
     expect(card(visitor, 2)).to_contain_text("would hide the fault of alarm 1")
     expect(card(visitor, 2)).to_contain_text("“Take back…”")
     check_screen(visitor, "alarms-conflict")

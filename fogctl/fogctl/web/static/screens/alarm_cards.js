@@ -11,6 +11,7 @@ const FIRST_CARDS = 6;
 const SETTLE_MS = 700;
 const STALE_MS = 4000; // an alarm that is still listed after this time has been reopened, or needs a decision
 const STEPS = { ArrowLeft: -1, ArrowRight: 1 };
+const LOST_TEST = "without its evidence, the test of this fault is lost, and nothing checks that later versions of the model still catch it";
 /** The notes that are not saved yet, by the alarm's number. They outlast a visit to another screen. */
 const drafts = new Map();
 
@@ -21,18 +22,19 @@ export const verdictText = ({ verdict, fault, closed_by: user, provisional }) =>
   verdict ? `${verdict}${fault.trim() && ` (${fault})`}, says ${user}` : provisional ? "provisional" : "ended by itself";
 const awaitsDecision = ({ effect }) => effect === "conflict" || effect === "untested";
 
-function AlarmEvidence({ alarm, now, isBrief }) {
+function AlarmEvidence({ alarm, now, isBrief, onErased }) {
   const { number, node } = alarm;
   const [erasures, setErasures] = useState(0);
-  // It is fetched again whenever the alarm's length has doubled, which is a dozen times in a day.
-  const doublings = Math.floor(Math.log2(1 + Math.max(0, (alarm.ended_at ?? now) - alarm.started_at) / 20));
+  // It is fetched again whenever the alarm's length has doubled, which is 14 times in a day. The causes settle in its first seconds.
+  const doublings = Math.floor(Math.log2(1 + Math.max(0, (alarm.ended_at ?? now) - alarm.started_at) / 4));
   const [evidence, box, again] = useEvidence("alarms.evidence", { alarm: number }, node, `${doublings} ${erasures}`);
+  useLayoutEffect(() => onErased(Boolean(evidence?.problem?.includes("evidence was erased"))), [evidence]);
   async function erase() {
     const { problem } = await post("alarms.erase", { alarm: number });
     if (problem) throw new Error(problem);
     setErasures(erasures + 1);
   }
-  const loss = alarm.verdict === "fault" ? "The test of this fault is lost with them: nothing then checks that later versions of the model still catch it." : "The model can then learn nothing more from this alarm.";
+  const loss = alarm.verdict === "fault" ? `${capital(LOST_TEST)}.` : "The model can then learn nothing more from this alarm.";
   const eraseButton = html`
     <${Action} name="Erase" text="Erase…" subject="the curves and photos of alarm ${number}" about="${node} deletes them for good, and the record stays. ${loss}"
       command=${() => ["alarms", "erase", String(number)]} run=${erase} />`;
@@ -92,8 +94,9 @@ function Answers({ alarm, onClosed }) {
 }
 
 /** What has come of a verdict, and the ways on where the model cannot follow it. */
-function Effect({ alarm }) {
-  const { number, verdict, effect, effect_text: text, conflicts } = alarm;
+function Effect({ alarm, isErased }) {
+  const { number, verdict, effect, conflicts } = alarm;
+  const text = isErased && effect === "test" ? LOST_TEST : alarm.effect_text; // only the node knows that before the next refit
   const takeBack = html`
     <${Action} name="Take back" text="Take back…" subject="the verdict on alarm ${number}" about="The alarm is open again, and the model drops what it has learned from it."
       command=${() => ["alarms", "reopen", String(number)]} run=${() => post("alarms.reopen", { alarms: [number] })} />`;
@@ -107,6 +110,7 @@ function Effect({ alarm }) {
 
 function AlarmCard({ alarm, now, isBrief, isSelected, onSelect, onClosed }) {
   const { started_at: start, ended_at: end, acknowledged_by: seenBy } = alarm;
+  const [isErased, setErased] = useState(false);
   const [tone, state] = awaitsDecision(alarm) ? ["warn", "needs a decision"] : !alarm.open ? ["", alarm.verdict ? "closed" : "ended by itself"] : alarm.provisional ? ["busy", "provisional"] : end == null ? ["bad", "going on"] : ["warn", "quiet now"];
   const remarks = [end == null ? `since ${when(start)}` : `${when(start)}, for ${duration(end - start)}`, seenBy && `seen by ${seenBy}`, alarm.silenced && "silenced"];
   // A button that kept the focus, or got it back from its dialog, would be pressed again by the next space that is typed.
@@ -119,8 +123,8 @@ function AlarmCard({ alarm, now, isBrief, isSelected, onSelect, onClosed }) {
         <p>${sentence(alarm.text)}</p>
       </div>
       ${alarm.verdict && html`<p class="notice busy">Verdict: ${verdictText(alarm)}. Another answer corrects it.${alarm.note && `\nNote: ${alarm.note}`}</p>`}
-      <${Effect} alarm=${alarm} />
-      ${isFromModel(alarm) ? html`<${AlarmEvidence} alarm=${alarm} now=${now} isBrief=${isBrief} />` : alarm.open && html`<p class="muted">Mend it, and the alarm ends by itself.</p>`}
+      <${Effect} alarm=${alarm} isErased=${isErased} />
+      ${isFromModel(alarm) ? html`<${AlarmEvidence} alarm=${alarm} now=${now} isBrief=${isBrief} onErased=${setErased} />` : alarm.open && html`<p class="muted">Mend it, and the alarm ends by itself.</p>`}
       <${Answers} alarm=${alarm} onClosed=${onClosed} />
     </article>`;
 }

@@ -1,7 +1,7 @@
 // A tile for each machine, the silences, and the changed sensitivities.
 import { Action } from "../action.js";
 import { post } from "../api.js";
-import { capital, count, short, when } from "../format.js";
+import { count, short, when } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Table, badge, empty, machineLink, machinePath, sentence, tone, useFilter } from "../widgets.js";
 
@@ -23,7 +23,7 @@ function tile(watch) {
       <b>${machine}</b>
       <span>${badge(state, machineTone(watch))} ${score != null && (watch.tuned ? `${multiple(score * watch.threshold)} the learned threshold` : `${multiple(score)} the threshold`)}</span>
       ${silentSince(watch) && html`<strong>${silentSince(watch)}</strong>`}
-      ${reason && reason !== learning && html`<span>${sentence(capital(reason))}</span>`}
+      ${reason && reason !== learning && html`<span>${sentence(reason)}</span>`}
       <span class="muted">${model} on ${node}${standby?.length ? "" : ", no second node"}</span>
       ${learning && html`<span>${learning}</span>`}
       ${open > 0 && html`<span class="alarm">${count(open, "open alarm")}</span>`}
