@@ -25,6 +25,7 @@ MAX_DARK_NOISE: Final = 12.0
 MAX_NOISE: Final = 4.0
 MAX_SHADING: Final = 3.0
 MAX_TINT: Final = 16.0
+MAX_TINTED_NOISE: Final = 6.5
 MIN_VIVID_TINT: Final = 112.0
 """No lens shows so strong a colour evenly, so thin marks on it are a caption. On black or grey they may be a scratch."""
 MIN_CAPTION_CONTRAST: Final = 32.0
@@ -50,7 +51,7 @@ def blank_problem(sample: NDArray[Any]) -> str:
         _erase_caption(pixels, colour)
     grey = pixels @ _GREY
     level, noise = grey.mean(), grey.std()
-    if noise > (MAX_DARK_NOISE if level < MAX_DARK_LEVEL or tint >= MIN_VIVID_TINT else MAX_NOISE):
+    if noise > (MAX_DARK_NOISE if level < MAX_DARK_LEVEL else MAX_TINTED_NOISE if tint > MAX_TINT else MAX_NOISE):
         return ""
     blocks = pixels.reshape(-1, BLOCK_SIDE, SAMPLE_SIDE // BLOCK_SIDE, BLOCK_SIDE, 3).mean((1, 3))
     if tint > MAX_TINT:  # compression keeps the brightness better than the colour

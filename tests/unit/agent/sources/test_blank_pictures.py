@@ -36,6 +36,7 @@ def drawn(colour, caption="", part=None, side=24, shading=0.0, noise=2.0):
         pytest.param({"colour": BLUE, "part": "white"}, False, id="a part"),
         pytest.param({"colour": BLUE, "part": (40, 50, 200)}, False, id="a faint part"),
         pytest.param({"colour": (30, 70, 190), "shading": 0.15}, False, id="an empty belt"),
+        pytest.param({"colour": (200, 40, 40), "noise": 16}, False, id="a fine texture"),
         pytest.param({"colour": DULL, "caption": "LOT 1234"}, False, id="a label"),
         pytest.param({"colour": (0, 0, 0), "caption": "/"}, False, id="a scratch in the dark"),
     ],

@@ -71,6 +71,13 @@ def test_equal_frames_between_rare_keyframes_prove_nothing():
     assert not frozen_at(frames, fps=1)
 
 
+@pytest.mark.parametrize(("order", "is_frozen"), [((0, 1, 1, 1), True), ((0, 1, 2, 3), False)])
+def test_keyframes_that_come_back_are_frozen_only_if_many_repeat_the_one_before(order, is_frozen):
+    pictures = filmed([BELT] * 4)
+    frames = [raw(pictures[number], is_keyframe) for number in order for is_keyframe in (True, False)]
+    assert bool(frozen_at(frames * 20, fps=2)) == is_frozen
+
+
 def test_a_belt_that_compression_has_made_plain_is_not_frozen():
     assert not frozen_at([raw(np.full_like(PICTURE, 100))] * 70, fps=1)
 
@@ -117,5 +124,5 @@ def test_still_stretches_of_real_clips_are_not_frozen_at_a_low_bit_rate(tmp_path
     pictures = [frame.to_ndarray(format="rgb24", threads=1) for frame in stretch]
     for frames in (stretch, decoded(tmp_path, pictures, fps=10, quality=40)):
         assert not frozen_at(islice(cycle(frames), 900), fps=10)
-    repeated = decoded(tmp_path, pictures[:1] * 50, fps=10, quality=28)[30:]
+    repeated = decoded(tmp_path, pictures[:1] * 50, fps=10, quality=28)
     assert frozen_at(islice(cycle(repeated), 900), fps=10)
