@@ -215,8 +215,11 @@ def forget(
 def erase(session: Session, number: Number) -> None:
     """Erase the readings or photos of an alarm on its node. Its record stays."""
     with session.client() as client:
-        Alarms(client).erase_evidence(number)
-    session.out.result({"alarm": number}, [f"The evidence of alarm {number} is erased."])
+        alarms = Alarms(client)
+        was_test = alarms.show(number).verdict == "fault"
+        alarms.erase_evidence(number)
+    loss = " Nothing checks any more that later versions of the model still catch this fault." if was_test else ""
+    session.out.result({"alarm": number}, [f"The evidence of alarm {number} is erased.{loss}"])
 
 
 @command(app, "test")
