@@ -46,7 +46,8 @@ class Roster:
 
     def hear(self, name: str, reading: RawReading) -> str | None:
         """Count a reading of a name that is not watched. Return another such name that has given way to it."""
-        newcomer = self._newcomers[name] = self._newcomers.pop(name, None) or _Newcomer()
+        newcomer = self._newcomers.pop(name) if name in self._newcomers else _Newcomer()
+        self._newcomers[name] = newcomer
         if not reading.retained and newcomer.latest != (reading.topic, reading.serial):
             newcomer.latest = (reading.topic, reading.serial)
             newcomer.rhythm.record(reading.arrived_at)
