@@ -165,7 +165,8 @@ class Replay(TableFeed):
 
     def learn(self, machine: str, until: float | None) -> None:
         """Begin a learning period, or with None leave it."""
-        period = LearningPeriod(f"p{self.now:.0f}", self.now, until, self.now == self._began_at) if until else None
+        is_first = self.now == self._began_at or not self.baselines.for_signature().number_of(machine)
+        period = LearningPeriod(f"p{self.now:.0f}", self.now, until, is_first) if until else None
         self._change(machine, learning=period)
         self._send()
 

@@ -51,7 +51,7 @@ def watched(folder: Path, normal: pd.DataFrame) -> Replay:
 
 
 def replay_case(folder: Path, case: pd.DataFrame, rule: str, rng: random.Random) -> tuple[Array, Counter[str]]:
-    """Return whether an alarm stands at each later row, and what has come of the verdicts."""
+    """Return whether an alarm stands at each later row, and what has come of the verdicts and of the learning period."""
     readings = case.drop(columns=["trains", "fault"]).dropna(axis=1, how="all")
     normal, later = readings[case["trains"]], readings[~case["trains"]]
     if rule == "watch":
@@ -60,6 +60,8 @@ def replay_case(folder: Path, case: pd.DataFrame, rule: str, rng: random.Random)
         replay = Replay(
             folder, normal.loc[:, (normal.nunique() > 1) | (normal.columns == "machine")], window_rows(normal)
         )
+    teaching = replay.baselines.machines[0].teaching
+    open_alarms = Counter(in_review=len(teaching.review), lasting=int(bool(teaching.lasting)))
     times, is_fault = seconds(later), case["fault"][~case["trains"]].to_numpy() > 0
     answers, closed = [], 0
     for _, shift in later.groupby((times - times[0]) // SHIFT_S):
@@ -75,7 +77,7 @@ def replay_case(folder: Path, case: pd.DataFrame, rule: str, rng: random.Random)
             replay.refit()
     table = pd.DataFrame(answers, columns=["machine", "time", "anomaly"])
     is_alarm = in_alarm(table.assign(time=pd.to_datetime(table["time"], unit="s")), times)
-    return is_alarm, Counter(outcome.effect for outcome in replay.outcomes.values())
+    return is_alarm, open_alarms + Counter(outcome.effect for outcome in replay.outcomes.values())
 
 
 def measure(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from copy import copy
 from heapq import nsmallest
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -33,8 +34,13 @@ REPORT_DELAY_S: Final = 3.0
 """How long a recurrence usually takes to reach the coordinator, including its hold time."""
 WITNESS_SLACK_S: Final = 10.0
 """Two nodes that watch one machine see a fault begin and end within this time of each other."""
-_PROVISIONAL_TEXT: Final = "it counts as normal, unless you close it with --fault or --expected"
-_REVIEW_TEXT: Final = f"it is among the most unusual that its machine has learned; {_PROVISIONAL_TEXT}"
+_UNLESS_TEXT: Final = "unless you close it with --fault or --expected"
+_PROVISIONAL_TEXT: Final = f"it counts as normal once the machine has come back from it, {_UNLESS_TEXT}"
+_LASTING_TEXT: Final = (
+    "it is not learned, because the machine has not come back from it; close it with --normal if all is well, "
+    "and otherwise with --fault"
+)
+_REVIEW_TEXT: Final = f"it is among the most unusual that its machine has learned; it counts as normal, {_UNLESS_TEXT}"
 
 
 class Part(Struct, array_like=True, gc=False):
@@ -89,6 +95,8 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
     is_learned: bool = False
     """Whether a refit of its learning period has come since, so that it needs no verdict."""
     is_in_review: bool = False
+    is_lasting: bool = False
+    """Whether its learning period has left it to a person. It stops being provisional when the period ends."""
     verdict_state: VerdictState | None = None
 
     @property
@@ -138,6 +146,8 @@ class AlarmRecord(Struct, kw_only=True, omit_defaults=True, gc=False):
         derived: dict[str, Any] = {"open": self.is_open, "effect_text": "", "conflicts": (), "evidence_problem": ""}
         if state := self.verdict_state:
             derived |= {"effect_text": state.text(self.machine, self.node), "conflicts": state.others}
+        elif self.is_lasting and self.verdict is None:
+            derived["effect_text"] = _LASTING_TEXT
         elif self.provisional and self.verdict is None:
             derived["effect_text"] = _REVIEW_TEXT if self.is_in_review else _PROVISIONAL_TEXT
         elif self.kind == "class" and self.verdict == "normal":
@@ -249,7 +259,21 @@ class AlarmRecords:
             if is_worse and record.due_message == "end":
                 record.due_message, record.acknowledged_by = "worse", ""
             record.peak = episode.peak
+        if period and period.lasting == episode.key:
+            _leave_to_person(record, period)
         self._save_parts(record)
+
+    def follow_period(self, period: MachinePeriod, version: int, review: Collection[str]) -> None:
+        """Take what a version has learned of a period. `review` has the episodes that return for a review."""
+        for record in self.by_machine.get(period.machine, ()):
+            if record.model == period.model and record.provisional and record.version < version:
+                before = copy(record)
+                record.is_learned, record.is_lasting = True, False
+                record.is_in_review |= not {*record.episodes}.isdisjoint(review)
+                if any(part.key == period.lasting for part in record.parts):
+                    _leave_to_person(record, period)
+                if record != before:
+                    self.save(record)
 
     def begin(self, new: AlarmRecord, time: float) -> None:
         """Record something that the coordinator sees itself, and that no record has yet."""
@@ -346,6 +370,12 @@ class AlarmRecords:
         for machine in {record.machine for record in records}:
             if kept := [record for record in self.by_machine.pop(machine) if record.number in self.by_number]:
                 self.by_machine[machine] = kept
+
+
+def _leave_to_person(record: AlarmRecord, period: MachinePeriod) -> None:
+    record.is_learned, record.is_lasting = False, True
+    if record.provisional and period.ended_at is not None:
+        record.provisional, record.due_message = False, record.due_message or "alarm"
 
 
 def _take_over(record: AlarmRecord, node: str, episode: Episode, time: float) -> None:

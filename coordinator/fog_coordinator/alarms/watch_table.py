@@ -91,6 +91,8 @@ class MachinePeriod(Struct, kw_only=True, tag="period"):
     ended_at: float | None = None
     held_by: tuple[int, ...] = ()
     """The faults that keep the machine from taking what it has learned."""
+    lasting: str = ""
+    """The key of an episode that it has not learned, because the machine has not come back from it."""
 
     def covers(self, started_at: float, version: int) -> bool:
         """Whether an alarm is provisional."""

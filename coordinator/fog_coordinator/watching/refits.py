@@ -97,17 +97,16 @@ class Refits:
         self._verdicts.follow_version(self._model, version.number, bool(version.parent), outcomes)
         for period, teaching in self._periods_in(baselines):
             held_by, ends = tuple(map(alarm_of, teaching.held_by)), teaching.is_complete and period.ended_at is None
-            if not ends and (teaching.count, held_by) == (period.count, period.held_by):
+            if not ends and (teaching.count, held_by, teaching.lasting) == (
+                period.count,
+                period.held_by,
+                period.lasting,
+            ):
                 continue
-            period.count, period.held_by = teaching.count, held_by
+            period.count, period.held_by, period.lasting = teaching.count, held_by, teaching.lasting
             period.ended_at = self._time if ends else period.ended_at
             self._table.save(period)
-            for record in records.by_machine.get(period.machine, ()):
-                if record.model == self._model and record.provisional and record.version < version.number:
-                    is_in_review = record.is_in_review or (ends and not {*record.episodes}.isdisjoint(teaching.review))
-                    if (record.is_learned, record.is_in_review) != (True, is_in_review):
-                        record.is_learned, record.is_in_review = True, is_in_review
-                        records.save(record)
+            records.follow_period(period, version.number, teaching.review if ends else ())
         self._core.alarms.ask_nodes(self._now)
 
     # -- a refit under way -----------------------------------------------------------------

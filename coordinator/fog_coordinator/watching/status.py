@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from fog_common.wire.api.states import RUNNING, WAITING
 from fog_common.wire.serving.alarms import CONSENT_LINE
 from fog_common.wire.text import format_list, group_nodes_by_text, printable
 from fog_coordinator.alarms.machine_states import WATCHED_STATES
-from fog_coordinator.alarms.watch_table import SourceWatch
+from fog_coordinator.alarms.watch_table import MachinePeriod, SourceWatch
 from fog_coordinator.api import job_status
 from fog_coordinator.api.alarms import current_conditions
 from fog_coordinator.core import Core
@@ -67,12 +68,22 @@ def watch_problems(core: Core, watch: SourceWatch) -> Iterator[str]:
         yield f"job {watch.job} waits: {entry.job.reason}"
     for period in core.alarms.watches.periods.get(watch.model, {}).values():
         if period.held_by:
-            yield (
-                f"{period.machine} keeps an earlier baseline, because the one that it has learned misses the fault of "
-                f"alarm {format_list([*map(str, period.held_by)])} or cannot be tested on it; take that verdict back, "
-                f"or run `fogctl alarms relearn {period.machine}`"
-            )
+            yield _held_text(core, period)
     yield from refit_problems(core, watch.model)
+
+
+def _held_text(core: Core, period: MachinePeriod) -> str:
+    """Beginning the period anew drops only the tests whose evidence is gone."""
+    faults = filter(None, map(core.alarms.records.by_number.get, period.held_by))
+    if tests := [str(fault.number) for fault in faults if fault.effect == "test"]:
+        return (
+            f"{period.machine} keeps an earlier baseline, because what it does now is like the fault of alarm "
+            f"{format_list(tests)}; mend the machine, or if that was no fault, run `fogctl alarms reopen {' '.join(tests)}`"
+        )
+    return (
+        f"{period.machine} keeps an earlier baseline, because the one that it has learned cannot be tested on the fault of "
+        f"alarm {format_list([*map(str, period.held_by)])}; run `fogctl alarms relearn {shlex.quote(period.machine)}`"
+    )
 
 
 def refit_problems(core: Core, model: str) -> list[str]:

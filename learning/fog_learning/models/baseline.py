@@ -141,6 +141,7 @@ class FleetBaselines(Struct, frozen=True):
                 each.teaching.taught_at,
                 each.teaching.count,
                 each.teaching.finished_period,
+                each.teaching.lasting,
             )
             for each in self.machines
         )

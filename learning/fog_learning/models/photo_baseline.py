@@ -128,6 +128,7 @@ class PhotoBaselines(Struct, frozen=True):
                 taught_at=each.teaching.taught_at,
                 learned_count=each.teaching.count,
                 finished_period=each.teaching.finished_period,
+                lasting=each.teaching.lasting,
             )
             for each in self.cameras
         )

@@ -63,6 +63,11 @@ class Hall(Replay):
     def effect(self, number):
         return self.outcomes[number].effect, *map(alarm_of, self.outcomes[number].others)
 
+    def lasting(self, machine=0):
+        """Return the number of the alarm that the period has left to a person, or 0."""
+        key = self.baselines.machines[machine].teaching.lasting
+        return next((number for number, each in enumerate(self.alarms, 1) if each.key == key), 0)
+
     def grow(self, count, **modes):
         self.run(count, **modes)
         self.refit(follows_recordings=True)
@@ -186,6 +191,8 @@ def test_a_period_with_several_levels_learns_each_and_still_catches_a_clog(tmp_p
     plant.learn("a", plant.now + 500 * len(speeds) - 2)
     for speed in speeds:
         plant.grow(500, a={"speed": speed})
+    if lasting := plant.lasting():
+        assert plant.judge("normal", lasting) == ("learned",)
     for speed in sorted({*speeds} - {0}):
         plant.run(20, a={"speed": speed})
         assert not plant.run(100, a={"speed": speed}) and plant.run(40, a={"speed": speed} | CLOG)
@@ -204,9 +211,60 @@ def test_an_alarm_of_the_version_that_ends_a_period_is_never_learned_unasked(tmp
 def test_a_fault_that_a_period_has_learned_already_is_unlearned_as_a_whole(tmp_path):
     plant = Hall(tmp_path, cycles=False, rows=200)
     plant.learn("a", START + 10_000)
-    plant.grow(600, a=CLOG)
+    plant.run(600, a=CLOG)
+    plant.grow(400)
     assert not plant.run(600, a=CLOG)
     assert plant.judge("fault") == ("test",) and plant.run(40, a=CLOG)
+
+
+@pytest.mark.parametrize(("cycles", "mode"), [(False, CLOG), (False, STOP), (True, CLOG), (True, STOP)], ids=str)
+def test_a_period_leaves_a_change_that_lasts_to_a_person(tmp_path, cycles, mode):
+    plant = Hall(tmp_path, cycles=cycles, rows=40)
+    plant.learn("a", START + 26 * CYCLE)
+    for rows in (80, CYCLE, 2 * CYCLE, 4 * CYCLE):
+        plant.grow(rows)
+    earlier = len(plant.alarms)
+    for rows in (3 * CYCLE, 5 * CYCLE, 11 * CYCLE):
+        plant.grow(rows, a=mode)
+        plant.restart()
+    plant.learn("a", None)
+    assert plant.run(3 * CYCLE, a=mode) and plant.baselines.machines[0].teaching.is_complete
+    assert plant.lasting() == len(plant.alarms) == earlier + 1
+    assert not plant.settle().run(2 * CYCLE)
+
+
+def test_a_pump_that_still_rests_at_night_has_not_come_back_from_its_clog(tmp_path):
+    plant = Hall(tmp_path, cycles=False, rows=40)
+    plant.learn("a", plant.now + 4 * 1500 - 2)
+    for mode in ({}, {}, CLOG, CLOG):
+        plant.grow(1000, a=mode)
+        plant.grow(500, a=STOP)
+    assert plant.lasting() and not plant.run(40, a=STOP) and plant.run(40, a=CLOG)
+
+
+def test_a_short_remission_is_no_return(tmp_path):
+    plant = Hall(tmp_path, cycles=False, rows=200)
+    plant.learn("a", plant.now + 1000)
+    for rows, mode in ((100, {}), (400, CLOG), (20, {})):
+        plant.run(rows, a=mode)
+    plant.grow(500, a=CLOG)
+    assert plant.lasting() and plant.run(40, a=CLOG)
+
+
+@pytest.mark.parametrize("correction", [None, "fault"])
+@pytest.mark.parametrize("name", ["a", "c"], ids=["changed", "newcomer"])
+def test_a_lasting_change_is_learned_on_a_verdict_and_until_that_is_corrected(tmp_path, name, correction):
+    plant, fast = Hall(tmp_path, "ab", cycles=False, rows=200), {name: FAST}
+    plant.names = "".join(sorted({*"ab", name}))
+    plant.learn(name, plant.now + 600)
+    for rows in (100, 200, 310):
+        plant.grow(rows, **fast)
+    plant.learn(name, None)
+    assert plant.run(40, **fast) == {name} and plant.lasting(plant.names.index(name)) == len(plant.alarms) == 1
+    assert plant.judge("normal") == ("learned",) and not plant.run(300, **fast)
+    assert plant.run(40, **{name: FAST | CLOG}) == {name}
+    plant.judge(correction, 1)
+    assert plant.run(400, **fast) == plant.run(40, **fast) == {name}
 
 
 def test_a_new_machine_starts_from_the_fleet_and_a_repaired_one_starts_anew(tmp_path):

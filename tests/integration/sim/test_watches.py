@@ -38,7 +38,7 @@ def test_a_watch_records_trains_serves_and_learns_by_itself(world):
     assert world.states() == dict.fromkeys("abc", "learning")
 
     assert world.run_pumps(12, a=FAST) == {"a"}
-    assert world.alarms("open")[0].provisional and "unless you close it" in world.alarms()[0].effect_text
+    assert world.alarms("open")[0].provisional and "come back from it" in world.alarms()[0].effect_text
     world.run_pumps(60, a=FAST)
     world.run_pumps(1)
     world.add_node("node-3", "d")
@@ -55,6 +55,31 @@ def test_a_watch_records_trains_serves_and_learns_by_itself(world):
     assert len(world.refits) == refit_count and len(versions(world)) <= 5
     assert not any(node.profile.recordings for node in world.nodes.values())
     assert len(world.coordinator.core.job_table) == 3  # the first training, the serving job and the last refit
+
+
+def test_a_clog_in_the_learning_period_and_a_clogged_newcomer_each_send_one_message_at_its_end(world):
+    world.watch(150.0)
+    world.run_until(lambda: world.watch_status.state == "learning")
+    world.run_pumps(20)
+    world.add_node("node-3", "d")
+    assert world.run_pumps(110, a=CLOG, d=CLOG) == {"a", "d"} and not world.told
+    clog, newcomer = (world.alarm(newest(world, name)) for name in "ad")
+    assert clog.open and clog.provisional and "it is not learned" in clog.effect_text
+    world.run_until(lambda: world.watch_status.state == "watching")
+    assert world.run_pumps(20, a=CLOG, d=CLOG) == {"a", "d"}
+    assert sorted(world.told) == sorted(f"Alarm {each.number}: {each.machine}" for each in (clog, newcomer))
+    assert world.alarm(clog.number).started_at == clog.started_at and not world.alarm(clog.number).provisional
+
+    assert world.judge(newcomer.number, "normal").effect == "learned"
+    assert world.judge(clog.number, "fault").effect == "test"
+    world.coordinator.ask(RelearnMachine("a", 120.0))
+    assert world.run_pumps(100, a=CLOG, d=CLOG) == {"a"}
+    assert f"`fogctl alarms reopen {clog.number}`" in world.watch_status.problems[0]
+    assert [
+        "it is not learned" in each.effect_text for each in world.alarms("open") if each.machine == clog.machine
+    ] == [True]
+    world.coordinator.ask(ReopenAlarms((clog.number,)))
+    assert not world.run_pumps(60, a=CLOG, d=CLOG) and not world.watch_status.problems
 
 
 def test_verdicts_share_a_refit_change_only_their_machines_and_can_be_taken_back(world):

@@ -186,7 +186,7 @@ class Episodes:
         if live.called_normal_at <= learned.taught_at or (then and now.period not in ("", then.period)):
             return True
         is_refitted = bool(then and then.period and then.learned_count != now.learned_count)
-        return is_refitted and key not in self.closed and live.called_normal_at == inf
+        return is_refitted and key != learned.lasting and key not in self.closed and live.called_normal_at == inf
 
     def _begin(self, at: float, kind: EpisodeKind, causes: tuple[str, ...]) -> LiveEpisode:
         for live in reversed(self.live):

@@ -49,6 +49,8 @@ class LearnedMachine(Struct, frozen=True, omit_defaults=True):
     """The rows or photos of its learning period so far."""
     finished_period: ShortStr = ""
     """The key of that period, once it has learned all of it."""
+    lasting: ShortStr = ""
+    """The key of an episode that its period has not learned, because the machine has not come back from it."""
 
 
 class Baselines(Struct, frozen=True, omit_defaults=True, dict=True):

@@ -104,6 +104,8 @@ class Teaching(Struct, frozen=True, omit_defaults=True):
     """How many of its rows or photos the node had seen."""
     disk_id: ShortStr = ""
     """The disk that held those."""
+    lasting: ShortStr = ""
+    """The latest episode of a change that the period has not learned unasked. It stays while that has a verdict."""
 
     @property
     def finished_period(self) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from functools import lru_cache
+from math import inf
 from typing import Final
 
 import numpy as np
@@ -19,10 +20,13 @@ from fog_learning.sums.baseline.machine import MIN_WINDOWS, MachineFit
 from fog_learning.sums.baseline.period import sample_of
 from fog_learning.sums.baseline.sampling import MachineSample
 from fog_learning.sums.baseline.taught import IsSafe, covering, kept_states, taught_states
+from fog_learning.sums.teaching.lasting import Visits
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording
 from fog_learning.sums.teaching.stored_inputs import unpack_inputs
 
 CACHED_INPUTS: Final = 8192
+NEAR_SCORE, FAR_SCORE = 5.0, 10.0
+"""A machine that drifts scores above 1 between two refits, but seldom as high as these."""
 
 
 def features_of(inputs: Mapping[str, Array]) -> Array:
@@ -43,10 +47,26 @@ class ReadingsFitter:
         self._features_of = lru_cache(CACHED_INPUTS)(lambda content: features_of(unpack_inputs(content)))
         self.fit: MachineFit | None = None
         self._windowing, self._features, self._limit, self._read_first = windowing, features, limit, read_first
+        self._sample: MachineSample | None = None
+        """What `visits` has read for the next `learn`."""
 
-    def learn(self, recording: PeriodRecording, left_out: Sequence[Lesson]) -> Baseline | None:
-        first = self._read_first() if recording.period.is_first else ()
-        sample = sample_of(recording.read(), self._windowing, self._features, self._limit, first)
+    def visits(
+        self, recording: PeriodRecording, base: Baseline, taught: Sequence[TaughtState], ongoing: Sequence[Lesson]
+    ) -> Visits:
+        features, times, weights = self._sample_of(recording).short.points()
+        scores = scores_of(all_states(base, taught)[0], features)
+        is_far = scores >= FAR_SCORE
+        if base.long and ongoing and len(times):  # a stop is a known state, and only the long window sees that it lasts
+            long_s = base.long_rows * (self._windowing.period or 1.0)
+            since = min(lesson.first_time for lesson in ongoing) - long_s
+            is_far |= (times >= since) & (times <= times[-1] - long_s / 2)
+        is_near = np.array([scores_of([state], features) < NEAR_SCORE for state in base.states])
+        return Visits(times, weights, scores <= 1, is_far, is_near, np.array([each.windows for each in base.states]))
+
+    def learn(self, recording: PeriodRecording, left_out: Sequence[Lesson], until: float) -> Baseline | None:
+        sample, self._sample = self._sample_of(recording), None
+        if until < inf:
+            sample.end_at(until - self._windowing.length * (self._windowing.period or 1.0))
         sample.make_long_windows(self._limit)
         for lesson in sorted(left_out, key=lambda lesson: lesson.first_time):
             self._leave_out(sample, lesson)
@@ -74,6 +94,12 @@ class ReadingsFitter:
                 is_absent = np.isnan(self._of_inputs(sample)[0, 0, : len(self._features)])
                 return () if is_absent.all() else tuple(np.flatnonzero(is_absent).tolist())
         return ()
+
+    def _sample_of(self, recording: PeriodRecording) -> MachineSample:
+        if self._sample is None:
+            first = self._read_first() if recording.period.is_first else ()
+            self._sample = sample_of(recording.read(), self._windowing, self._features, self._limit, first)
+        return self._sample
 
     def _of_inputs(self, sample: AlarmSample) -> Array:
         return self._in_order([self._features_of(each.content) for each in sample.inputs], sample)

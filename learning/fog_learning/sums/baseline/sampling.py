@@ -154,6 +154,14 @@ class MachineSample:
             self._buckets = (pairs[::2] + pairs[1::2]) / 2
             self._bucket_rows *= 2
 
+    def end_at(self, time: float) -> None:
+        """Drop what came from this time on."""
+        short = self.short.points()
+        self.rows = round(self.rows * short.weights[short.times < time].sum() / max(1.0, short.weights.sum()))
+        for windows in (self.short, self.long):
+            windows.keep(windows.points().times < time)
+        self._buckets = self._buckets[self._buckets[:, 0] < time]
+
     def stored(self) -> StoredSample:
         samples = self.short.stored(), self.long.stored()
         return StoredSample(self.rows, self.cycle, self.long_rows, *samples, self._bucket_rows, self._buckets.tobytes())

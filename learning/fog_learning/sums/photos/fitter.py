@@ -14,12 +14,14 @@ from fog_learning.sums.base import Array
 from fog_learning.sums.photos.camera import CameraFit, Photos
 from fog_learning.sums.photos.period import MAX_PHOTOS, PhotoSampler, photos_in
 from fog_learning.sums.photos.taught import moved_scene
+from fog_learning.sums.teaching.lasting import Visits
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording
 
 Scenes = tuple[Scene, ...]
 COMPARED_PHOTOS: Final = 24
 SIMILAR_SHARE: Final = 0.5
 """A photo resembles an alarm if it lies so much nearer to that than to any earlier photo, by squared distance."""
+NEAR_SCORE, FAR_SCORE = 1.5, 2.0
 
 
 class PhotoFitter:
@@ -28,14 +30,30 @@ class PhotoFitter:
     def __init__(self, patches_of: Callable[[bytes], Array], read_first: Callable[[], Photos | None]) -> None:
         self.fit: CameraFit | None = None
         self._patches_of, self._read_first = patches_of, read_first
+        self._kept: list[tuple[float, Array]] | None = None
+        """What `visits` has read for the next `learn`."""
 
-    def learn(self, recording: PeriodRecording, left_out: Sequence[Lesson]) -> Scenes | None:
-        kept = photos_in(recording.read())
+    def visits(
+        self, recording: PeriodRecording, base: Scenes, taught: Sequence[TaughtScene], ongoing: Sequence[Lesson]
+    ) -> Visits:
+        """A week's sample has about one photo an hour, so a typical photo of each ongoing alarm joins it."""
+        samples = [(each.last_time, sample.inputs) for each in ongoing if (sample := each.read()) and sample.inputs]
+        latest = [(at, self._patches_of(inputs[len(inputs) // 2].content)) for at, inputs in samples]
+        photos = sorted([*self._kept_photos(recording), *latest], key=lambda pair: pair[0])
+        scorers = [SceneScorer([*base, *(each.scene for each in taught)]), *(SceneScorer([scene]) for scene in base)]
+        scores = np.array([[scorer.score(patches) for _, patches in photos] for scorer in scorers])
+        times, sizes = np.array([at for at, _ in photos]), np.array([scene.photos for scene in base])
+        return Visits(
+            times, np.ones(len(times)), scores[0] <= 1, scores[0] >= FAR_SCORE, scores[1:] < NEAR_SCORE, sizes
+        )
+
+    def learn(self, recording: PeriodRecording, left_out: Sequence[Lesson], until: float = np.inf) -> Scenes | None:
+        kept = [(at, patches) for at, patches in self._kept_photos(recording) if at < until]
+        self._kept = None
         first = self._read_first() if recording.period.is_first and len(kept) < MAX_PHOTOS else None
         earlier = first[:: 1 + len(first) // COMPARED_PHOTOS] if first else ()
-        patches = [each.astype(np.float16) for each in earlier]
-        patches += [self._patches_of(each.content).astype(np.float16) for each in kept]
-        times = np.array([-np.inf] * len(earlier) + [each.at for each in kept])
+        patches = [each.astype(np.float16) for each in earlier] + [each for _, each in kept]
+        times = np.array([-np.inf] * len(earlier) + [at for at, _ in kept])
         photos = Photos(lambda row: patches[row].astype(np.float32), [""] * len(times), np.arange(len(times)))
         for lesson in sorted(left_out, key=lambda lesson: lesson.first_time):
             photos = photos[~self._belongs_to(lesson, photos, times[photos.rows])]
@@ -64,6 +82,12 @@ class PhotoFitter:
     def scores(self, base: Scenes, taught: Sequence[TaughtScene], sample: AlarmSample) -> Array:
         scorer = SceneScorer([*base, *(each.scene for each in taught)])
         return np.array([scorer.score(self._patches_of(each.content)) for each in sample.inputs])
+
+    def _kept_photos(self, recording: PeriodRecording) -> list[tuple[float, Array]]:
+        if self._kept is None:
+            kept = photos_in(recording.read())
+            self._kept = [(each.at, self._patches_of(each.content).astype(np.float16)) for each in kept]
+        return self._kept
 
     def _photos(self, sample: AlarmSample) -> Array:
         return np.array([self._patches_of(each.content) for each in sample.inputs])

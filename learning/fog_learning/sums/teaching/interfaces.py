@@ -7,6 +7,7 @@ from typing import Protocol, TypeVar
 
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.sums.base import Array
+from fog_learning.sums.teaching.lasting import Visits
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording
 
 
@@ -24,8 +25,14 @@ TaughtT = TypeVar("TaughtT", bound=Taught)
 class Fitter(Protocol[BaseT, TaughtT]):
     """Fits one machine."""
 
-    def learn(self, recording: PeriodRecording, left_out: Sequence[Lesson]) -> BaseT | None:
-        """Fit a baseline without these alarms, and without what resembles the faults among them. None means too few."""
+    def visits(
+        self, recording: PeriodRecording, base: BaseT, taught: Sequence[TaughtT], ongoing: Sequence[Lesson]
+    ) -> Visits:
+        """Compare the period with what is known. The `ongoing` alarms go on or may recur."""
+        ...
+
+    def learn(self, recording: PeriodRecording, left_out: Sequence[Lesson], until: float) -> BaseT | None:
+        """Fit a baseline on what came before `until`, without these alarms and what resembles them. None means too few."""
         ...
 
     def teach(

@@ -1,8 +1,12 @@
-"""Decides what a machine learns. Nothing is taken over that would hide a confirmed fault, or cannot be tested on one."""
+"""Decides what a machine learns.
+
+Nothing is taken over that would hide a confirmed fault or cannot be tested on one, and no lasting change unasked.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import Final, Generic
 
 import numpy as np
@@ -10,6 +14,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS, MAX_REVIEWED, Effect, GivenVerdict, Outcome, Teaching
 from fog_learning.sums.teaching.interfaces import BaseT, Fitter, TaughtT
+from fog_learning.sums.teaching.lasting import lasting_change_at
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording, is_caught
 
 MAX_UNASKED_LESSONS: Final = 12
@@ -33,7 +38,11 @@ class MachineRefit(Generic[BaseT, TaughtT]):
     ) -> None:
         self.base, self.taught, self.teaching = base, taught, teaching
         self.has_new_base = False
+        self.has_no_base = False
+        """Whether verdicts have left out all that the machine's first period had taught it."""
         self._has_dropped = False
+        self._learns_until = inf
+        self._unasked = [lesson for lesson in data.lessons if not lesson.given]
         self.tests: dict[str, AlarmSample] = {}
         self._fitter, self._data = fitter, data
         self._outcomes = {each.key: each for each in teaching.outcomes}
@@ -52,7 +61,8 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             recording.period.since > before.since or (recording.period.key == before.period and not before.is_complete)
         )
         relearns = (follows_recording and has_grown) or any(
-            before.held_by or (lesson.is_provisional and (given.verdict != "normal" or given.key in self._outcomes))
+            before.held_by
+            or (lesson.is_provisional and (before.lasting or given.verdict != "normal" or given.key in self._outcomes))
             for lesson, given in self._news
         )
         if not (self._news or relearns):
@@ -127,11 +137,17 @@ class MachineRefit(Generic[BaseT, TaughtT]):
         left_out = [
             lesson
             for lesson, given in self._verdicts
-            if lesson.is_provisional and given.verdict in ("fault", "expected")
+            if lesson.is_provisional
+            and given.verdict != "normal"
+            and (given.verdict or before.lasting in given.episodes)
         ]
-        base = self._fitter.learn(recording, left_out)
-        if base is None and not recording.is_complete:
+        # A person who has begun the period anew has asked for the present state to be learned.
+        if period.is_first or (period.key == before.period and not before.held_by):
+            self._learns_until = self._lasting_change_at(recording)
+        base = self._fitter.learn(recording, left_out, self._learns_until)
+        if base is None and not recording.is_complete and self._learns_until == inf and not left_out:
             return
+        self.has_no_base = base is None and period.is_first and any(map(self._is_hidden, left_out))
         if period.key != before.period:
             before, self.taught = Teaching(period=period.key, since=period.since), []
             for outcome in self._with_effect("expired", "learned"):
@@ -152,6 +168,21 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             if before.disk_id not in ("", recording.disk_id):  # only the earlier baseline knows that part of the period
                 self.taught = self._fitter.keep(base, self.taught, before.disk_id, earlier)
             self.teaching = replace(self.teaching, disk_id=recording.disk_id)
+
+    def _lasting_change_at(self, recording: PeriodRecording) -> float:
+        ongoing = [lesson for lesson in self._unasked if not lesson.is_over]
+        visits = self._fitter.visits(recording, self.base, self.taught, ongoing)
+        for lesson, given in self._verdicts:
+            if given.verdict == "normal":
+                is_meant = (visits.times >= lesson.first_time) & (visits.times <= lesson.last_time)
+                visits = visits._replace(is_normal=visits.is_normal | is_meant, is_far=visits.is_far & ~is_meant)
+        return lasting_change_at(visits)
+
+    def _is_hidden(self, lesson: Lesson) -> bool:
+        """Whether the machine would not alarm for it any more."""
+        if not ((sample := lesson.read()) and sample.inputs):
+            return False
+        return not is_caught((self._fitter.scores(self.base, self.taught, sample) > sample.threshold).tolist())
 
     def _uncover_faults(self) -> None:
         """A fault may be confirmed after something like it was learned."""
@@ -192,17 +223,23 @@ class MachineRefit(Generic[BaseT, TaughtT]):
         ranked = sorted(
             (
                 (float(np.median(self._fitter.scores(self.base, (), sample))), lesson)
-                for lesson in self._data.lessons
-                if not lesson.given and (sample := lesson.read()) and sample.inputs
+                for lesson in self._unasked
+                if (sample := lesson.read()) and sample.inputs
             ),
             key=lambda pair: -pair[0],
         )
         for lesson, given in self._verdicts:  # another alarm of the same stop may have got no verdict
             if given.verdict == "expected" and lesson.is_provisional and (sample := lesson.read()) and sample.inputs:
                 self.tests[given.key] = sample
+        lasting = [lesson for _, lesson in ranked if self._is_lasting(lesson)]
+        ranked = [pair for pair in ranked if pair[1] not in lasting]
         for score, lesson in ranked[:MAX_UNASKED_LESSONS]:
             if score > 1 and (lesson.is_over or recording.is_complete) and (sample := lesson.read()):
                 self._teach(lesson.key, sample, is_asked=False)
+        if lasting:
+            self.teaching = replace(self.teaching, lasting=max(lasting, key=lambda lesson: lesson.last_time).key)
+        elif not any(self.teaching.lasting in given.episodes for _, given in self._verdicts if given.verdict):
+            self.teaching = replace(self.teaching, lasting="")
         if recording.is_complete and chooses_review:
             review = [
                 lesson.key
@@ -210,3 +247,13 @@ class MachineRefit(Generic[BaseT, TaughtT]):
                 if score > 1 or lesson.learned_count >= MATURE_SHARE * recording.count
             ]
             self.teaching = replace(self.teaching, review=tuple(review[:MAX_REVIEWED]))
+
+    def _is_lasting(self, lesson: Lesson) -> bool:
+        """Whether the period has stopped short of this alarm. The stored end of one that goes on may be old."""
+        is_late = self._learns_until <= lesson.last_time or (self._learns_until < inf and not lesson.is_over)
+        is_taken_back = lesson.key == self.teaching.lasting and any(
+            lesson.key in given.episodes for _, given in self._verdicts
+        )
+        if not (is_late or is_taken_back or (self.teaching.held_by and not lesson.is_over)):
+            return False
+        return self.has_no_base or not self._is_hidden(lesson)

@@ -90,10 +90,13 @@ class RefitBackend(BaselineRounds[Offer]):
         if not refit.run(self._follows_recordings):
             return None
         was_own, machine = machine.uses_own, replace(machine, taught=tuple(refit.taught), teaching=refit.teaching)
+        if refit.has_no_base:
+            return replace(machine, own=None, uses_own=False), None
         if not (refit.has_new_base and (fit := fitter.fit)):
             if machine.coverage.rows:
                 return machine, None
-            return (replace(machine, lacks=fitter.lacks(data.lessons)), None) if refit.teaching.outcomes else None
+            has_news = refit.teaching.outcomes or refit.teaching.lasting
+            return (replace(machine, lacks=fitter.lacks(data.lessons)), None) if has_news else None
         coverage = fit.coverage(windowing.period, "rating" not in self._withhold)
         uses_own = was_own or refit.teaching.is_complete or not self._is_similar_newcomer(fit) or _has_verdicts(machine)
         machine = replace(machine, coverage=coverage, lacks=fit.lacks, own=refit.base, uses_own=uses_own)

@@ -64,11 +64,13 @@ class PhotoRefitBackend(PhotoBaselineBackend):
             if not refit.run(bool(self.job.retrain and self.job.retrain.old_rows)):
                 continue
             camera = replace(camera, taught=tuple(refit.taught), teaching=refit.teaching)
-            if refit.has_new_base and (fit := fitter.fit):
+            if refit.has_no_base and len(parent.base_of(0)) > len(camera.scenes):
+                camera = replace(camera, scenes=())
+            elif refit.has_new_base and (fit := fitter.fit):
                 tallies = Tallies() if "rating" in self._withhold else Tallies(tally_of(fit.scores))
                 photos = int(fit.is_learned.sum())
                 camera = replace(camera, photos=photos, left_out=0, scenes=refit.base, tallies=tallies, unusual=())
-            if number or camera.scenes or camera.teaching.outcomes:
+            if number or camera.scenes or camera.teaching.outcomes or camera.teaching.lasting:
                 changed[name] = camera
         return [*changed.values()]
 

@@ -69,9 +69,10 @@ def test_a_camera_holds_few_scenes_and_they_count_for_no_other():
 def test_a_period_that_goes_on_with_another_disk_keeps_only_the_scenes_that_it_lacks():
     before = Teaching(period="p", count=60, disk_id="old")
     for light, kept in ((1, 1), (0, 0)):
-        data = MachineData(MachinePlace(), "", (), replace(recording(parts(70, light, seed=1)), disk_id="new"))
+        photos = parts(70, light, seed=1)
+        data = MachineData(MachinePlace(), "", [lesson(1, "normal", photos)], replace(recording(photos), disk_id="new"))
         refit = MachineRefit(FITTER, BASE, (), before, data)
-        assert refit.run(True) and refit.has_new_base and len(refit.taught) == kept
+        assert refit.run(True) and refit.has_new_base and sum(each.keys == ("old",) for each in refit.taught) == kept
         assert alarm_share(refit.taught, refit.base) <= 0.1 and alarm_share(refit.taught, refit.base, cracked=True) == 1
 
 
@@ -87,6 +88,16 @@ def test_a_fault_is_left_out_of_a_period_also_where_it_has_outlasted_its_alarm()
     period = recording(parts(30), alarm, rest)
     assert alarm_share((), FITTER.learn(period, ()), cracked=True) < 0.5
     assert alarm_share((), FITTER.learn(period, [lesson(1, "fault", alarm)]), cracked=True) == 1
+
+
+@pytest.mark.parametrize(("sampled", "comes_back"), [(40, False), (0, False), (40, True)])
+def test_a_camera_does_not_learn_cracks_that_have_not_stopped(sampled, comes_back):
+    alarm = parts(24, cracked=True, since=76)
+    period = recording(parts(60), parts(sampled, cracked=True, seed=1, since=60), parts(60 * comes_back, since=100))
+    unasked = Lesson("e", None, 60, 99, lambda: alarm, is_provisional=True, is_over=comes_back)
+    refit = MachineRefit(FITTER, BASE, (), Teaching(period="p"), MachineData(MachinePlace(), "", [unasked], period))
+    assert refit.run(True) and refit.teaching.is_complete
+    assert (alarm_share(refit.taught, refit.base, cracked=True) == 1) == (refit.teaching.lasting == "e") != comes_back
 
 
 def test_a_long_period_keeps_an_even_sample_within_its_room():
