@@ -143,6 +143,15 @@ class AlarmKeeper:
                 with self._lock:
                     self._ledger.on_failure(now, save)
 
+    def on_loss(self) -> None:
+        """A store was set aside, so save again what is still in memory."""
+        with self._lock:
+            self.problem = ""
+            self._ledger.on_loss()
+            for machine in self._all_machines():
+                for sampler in filter(None, (each.sampler for each in machine.evidence.by_key.values())):
+                    sampler.is_saved = False
+
     def take_verdict(self, now: float, given: GivenVerdict) -> None:
         """Raises Refused if there is no evidence, and another FogError if the disk fails."""
         at = self.clock.steady(now)

@@ -59,6 +59,10 @@ class LearningRecorder:
         """`paused` has the names of the stored machines whose periods another node goes on with."""
         self._new_periods, self._paused = periods, paused
 
+    def on_loss(self) -> None:
+        """The stored rows are gone, so each period counts anew once it is set again."""
+        self._machines = {}
+
     def _open_periods(self, at: float, periods: Mapping[StoredMachine, LearningPeriod]) -> None:
         states = self._store.periods() if periods or self._paused else []
         stored = {(each.machine.name, each.period.key): replace(each, is_paused=False) for each in states}

@@ -101,6 +101,12 @@ class Ledger:
         for episode in save.episodes:
             self._by_key[episode.key].saved = None
 
+    def on_loss(self) -> None:
+        """The disk has lost what was saved."""
+        self._retry_at = -inf
+        for each in self._by_key.values():
+            each.saved = None
+
     def _copies(self, live: LiveEpisode) -> _Copies:
         """A change gets a new revision only if the last one has left the worker."""
         state = live.episode

@@ -19,6 +19,7 @@ from fog_agent.shared.alarm_clock import AlarmClock
 from fog_agent.shared.alarm_store import AlarmStore
 from fog_agent.shared.lesson_store import LessonStore, StoredMachine
 from fog_agent.shared.pipe_frames import AlarmUpdate, WorkerSetup
+from fog_agent.shared.state_files import set_aside_at
 from fog_agent.sources.base import Example
 from fog_agent.worker.alarms.keeper import AlarmKeeper
 from fog_agent.worker.alarms.learning import LearningRecorder
@@ -87,6 +88,7 @@ class AlarmService:
             for name in feeds
         }
         store, lessons = AlarmStore(Path(setup.state_dir)), LessonStore(Path(setup.state_dir))
+        self._set_aside_at = {file: set_aside_at(file) for file in (store.file, lessons.file)}
         cameras = [name for name in feeds if setup.sources[name].traits.gives == "photos"]
         self._recorder = LearningRecorder(lessons, setup.record.max_mb, cameras)
         self._learning_refusal = ""
@@ -139,6 +141,7 @@ class AlarmService:
                 self._settings.save()
         if any(feed.roles is not self._roles.get(name) for name, feed in self._feeds.items()):
             self._apply(now)
+        self._follow_losses(now)
         machines = []
         for name, feed in self._feeds.items():
             health, signature = feed.condition()
@@ -164,6 +167,16 @@ class AlarmService:
             )
             self._send(AlarmUpdate(report, episodes, self._keeper.problem or self._settings.problem))
         self._save(now)
+
+    def _follow_losses(self, now: float) -> None:
+        """Any process of the node may have set a damaged store aside."""
+        if (latest := {file: set_aside_at(file) for file in self._set_aside_at}) != self._set_aside_at:
+            self._set_aside_at, self._receipts = latest, {}
+            self._keeper.on_loss()
+            self._recorder.on_loss()
+            self._apply(now)
+            with self._keeper.noting_problems():
+                self._settings.save()
 
     def _save(self, now: float, is_last: bool = False) -> None:
         self._keeper.save(now, is_last)

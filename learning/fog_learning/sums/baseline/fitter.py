@@ -25,7 +25,7 @@ from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecord
 from fog_learning.sums.teaching.stored_inputs import unpack_inputs
 
 CACHED_INPUTS: Final = 8192
-NEAR_SCORE, FAR_SCORE = 5.0, 10.0
+NEAR_SCORE, FAR_SCORE = 2.0, 4.0
 """A machine that drifts scores above 1 between two refits, but seldom as high as these."""
 
 

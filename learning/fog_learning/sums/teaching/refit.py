@@ -131,6 +131,9 @@ class MachineRefit(Generic[BaseT, TaughtT]):
 
     def _relearn(self, recording: PeriodRecording) -> None:
         period, before = recording.period, self.teaching
+        # A person who has begun the period anew has asked for the present state to be learned.
+        if period.is_first or (period.key == before.period and not before.held_by):
+            self._learns_until = self._lasting_change_at(recording)
         if period.key == before.period and recording.count < before.count:  # the node has lost a part of it
             self.teaching = replace(before, is_complete=before.is_complete or recording.is_complete)
             return
@@ -141,9 +144,6 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             and given.verdict != "normal"
             and (given.verdict or before.lasting in given.episodes)
         ]
-        # A person who has begun the period anew has asked for the present state to be learned.
-        if period.is_first or (period.key == before.period and not before.held_by):
-            self._learns_until = self._lasting_change_at(recording)
         base = self._fitter.learn(recording, left_out, self._learns_until)
         if base is None and not recording.is_complete and self._learns_until == inf and not left_out:
             return

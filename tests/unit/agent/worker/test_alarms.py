@@ -205,15 +205,20 @@ def test_the_oldest_evidence_goes_when_there_is_too_much(tmp_path, monkeypatch):
     assert [bool(store.evidence(key, str)) for key in "xyz"] == [False, True, True]
 
 
-@pytest.mark.parametrize("problem", ["damaged", "format version 2"])
-def test_a_store_that_cannot_be_used_is_left_alone_and_stops_no_alarm(tmp_path, problem):
-    file = AlarmStore(tmp_path).file
+@pytest.mark.parametrize("store", [AlarmStore, LessonStore])
+def test_what_a_damaged_store_had_of_an_ongoing_alarm_is_saved_again(tmp_path, store):
+    node = Node(tmp_path).run(3.0, 20)
+    store(tmp_path).file.write_bytes(b"x" * 5000)
+    (key,) = node.run(3.0, 30).keys
+    assert [each.key for each in AlarmStore(tmp_path).unsent()] == [key] and LessonStore(tmp_path).sample(key).inputs
+    assert not node.updates[-1].problem
+
+
+def test_a_store_of_a_later_release_is_left_alone_and_stops_no_alarm(tmp_path):
+    file, problem = AlarmStore(tmp_path).file, "format version 2"
     file.parent.mkdir()
-    if problem == "damaged":
-        file.write_bytes(b"x" * 5000)
-    else:
-        with closing(sqlite3.connect(file)) as database:
-            database.execute("PRAGMA user_version = 2")
+    with closing(sqlite3.connect(file)) as database:
+        database.execute("PRAGMA user_version = 2")
     before = file.read_bytes()
     node = Node(tmp_path).run(3.0, 20)
     assert len(node.keys) == 1 and problem in node.updates[-1].problem and node.show("evidence").times

@@ -90,12 +90,15 @@ def test_a_fault_is_left_out_of_a_period_also_where_it_has_outlasted_its_alarm()
     assert alarm_share((), FITTER.learn(period, [lesson(1, "fault", alarm)]), cracked=True) == 1
 
 
+@pytest.mark.parametrize("seen_elsewhere", [0, 500])
 @pytest.mark.parametrize(("sampled", "comes_back"), [(40, False), (0, False), (40, True)])
-def test_a_camera_does_not_learn_cracks_that_have_not_stopped(sampled, comes_back):
+def test_a_camera_does_not_learn_cracks_that_have_not_stopped(sampled, comes_back, seen_elsewhere):
     alarm = parts(24, cracked=True, since=76)
     period = recording(parts(60), parts(sampled, cracked=True, seed=1, since=60), parts(60 * comes_back, since=100))
     unasked = Lesson("e", None, 60, 99, lambda: alarm, is_provisional=True, is_over=comes_back)
-    refit = MachineRefit(FITTER, BASE, (), Teaching(period="p"), MachineData(MachinePlace(), "", [unasked], period))
+    refit = MachineRefit(
+        FITTER, BASE, (), Teaching(period="p", count=seen_elsewhere), MachineData(MachinePlace(), "", [unasked], period)
+    )
     assert refit.run(True) and refit.teaching.is_complete
     assert (alarm_share(refit.taught, refit.base, cracked=True) == 1) == (refit.teaching.lasting == "e") != comes_back
 
