@@ -24,12 +24,13 @@ from fog_coordinator.alarms.verdict_state import PassedOver
 from fog_coordinator.alarms.watch_table import MachinePeriod, RefitFailure, is_refit_job, refit_token
 from fog_coordinator.api import job_commands, job_status
 from fog_coordinator.core import Core
-from fog_coordinator.placement.eligible import is_available
+from fog_coordinator.placement.eligible import can_train
 from fog_coordinator.serving.rollout_candidate import validate_candidate
 from fog_coordinator.serving.rollout_splice import baselines_in
 from fog_coordinator.serving.rollout_text import rollout_line
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.serving.rollout import Rollout
+from fog_coordinator.watching import lost_version
 from fog_learning.models.baseline import FleetBaselines
 from fog_learning.models.photo_baseline import PhotoBaselines
 
@@ -53,16 +54,18 @@ class Refits:
         self._time, self._model = core.alarms.unix_time(now), job.serving.model
         self._verdicts, self._table = core.alarms.verdicts, core.alarms.watches
         self._progress = self._table.progress(self._model)
+        self._is_lost = lost_version.is_lost(core, job.serving)
 
     def step(self) -> str:
         """Return what is under way, if anything."""
         core, serving = self._core, self._serving
         baselines = serving.active.export.signature.baselines
-        if not (baselines and baselines.machines and (version := core.models.get(self._model, serving.active.version))):
+        if not (baselines and baselines.machines):
             for record, _ in list(self._verdicts.waiting(self._model, "stored")):
                 self._verdicts.step(record, PassedOver("unteachable"))
             return ""
-        if self._progress.version != version.number:
+        version = lost_version.parent_version(core, serving)
+        if self._progress.version != version.number and not self._is_lost:
             self._follow_version(version)
             self._progress.version = version.number
         if serving.rollout is not None and not serving.rollout.settled:
@@ -94,6 +97,7 @@ class Refits:
     def _follow_version(self, version: ModelVersion) -> None:
         baselines, records = self._read(version), self._core.alarms.records
         outcomes = {each.key: each for machine in baselines.machines for each in machine.teaching.outcomes}
+        lost_version.restore_verdicts(records, self._model, outcomes.values())
         self._verdicts.follow_version(self._model, version.number, bool(version.parent), outcomes)
         for period, teaching in self._periods_in(baselines):
             held_by, ends = tuple(map(alarm_of, teaching.held_by)), teaching.is_complete and period.ended_at is None
@@ -117,7 +121,7 @@ class Refits:
         if job.state not in ENDED_STATES:
             return self._await(job)
         if job.state != FINISHED:
-            if all(is_available(core.node_table.get(node)) for node in job.roster):
+            if all(can_train(core.node_table.get(node)) for node in job.roster):
                 raise FogError(f"job {job.id}: {job.reason or job.state}")
             return ""
         version = core.models.get(self._model, job.registered_as)
@@ -137,7 +141,7 @@ class Refits:
 
     def _await(self, job: Job) -> str:
         """A node that is away must not hold up the verdicts of the others."""
-        are_there = [is_available(self._core.node_table.get(node)) for node in job.roster]
+        are_there = [can_train(self._core.node_table.get(node)) for node in job.roster]
         line = f"job {job.id} refits {self._model}: {job_status.summary(self._core, self._now, job).line}"
         if self._is_starting():
             return line
@@ -151,7 +155,8 @@ class Refits:
     def _roll_out(self, job: Job, version: ModelVersion, served: ModelVersion) -> str:
         """The nodes have tested each change already, so it needs no further gate."""
         core, baselines, policy = self._core, self._read(version), RolloutPolicy(canary=0.0)
-        if replace(baselines, slots=()) == replace(self._read(served), slots=()) and not version.tags:
+        is_same = replace(baselines, slots=()) == replace(self._read(served), slots=())
+        if is_same and not (version.tags or self._is_lost):
             core.models.remove(self._model, version.number)
             self._finish(job, [job.roster[slot] for slot in baselines.slots])
             return ""
@@ -163,7 +168,7 @@ class Refits:
         last = self._serving.rollout
         needs_it = {*job.roster, *(last.lagging.keys() - last.spared if last else ())}
         others = filter(None, map(core.node_table.get, sorted({*self._job.roster} - needs_it)))
-        rollout = Rollout(served.number, version.number, policy, self._now, request_id=job.token)
+        rollout = Rollout(self._serving.active.version, version.number, policy, self._now, request_id=job.token)
         rollout.spared = tuple(node.node for node in others if node.has_metered_link)
         core.rollout_controller.start(self._now, self._job, rollout, job.user)
         return rollout_line(self._model, rollout)
@@ -173,6 +178,7 @@ class Refits:
         for record, state in list(self._verdicts.waiting(self._model, "stored")):
             if record.node in nodes and state.stored_at <= job.submitted_at:
                 self._verdicts.step(record, PassedOver("rolled_back" if was_rolled_back else "no_evidence"))
+        lost_version.note_refit(self._serving, job)
         began_at = self._core.alarms.unix_time(job.submitted_at)
         for node, period in self._open_periods() if job.spec["retrain"]["old_rows"] else ():
             if node in nodes and period.refitted_at < began_at:
@@ -222,12 +228,14 @@ class Refits:
         stored = [(record, state.stored_at) for record, state in self._verdicts.waiting(self._model, "stored")]
         periods = self._open_periods()
         news = {record.node for record, _ in stored} | {node for node, each in periods if self._is_due(each)}
+        news |= (restored := lost_version.due_nodes(self._core, self._job, news))
         newest = {record.node: at for record, at in sorted(stored, key=lambda pair: pair[1])}
         if not (nodes := self._choose_nodes(news, newest)) or self._is_starting():
             return ""
         # Of two nodes' changes to one machine only one would count, so a node that has handed one over refits alone.
         watched = {(each.machine, each.node) for each in self._core.alarms.conditions if each.job == self._job.id}
-        if earlier := {record.node for record, _ in stored if (record.machine, record.node) not in watched} & nodes:
+        earlier = {record.node for record, _ in stored if (record.machine, record.node) not in watched} & nodes
+        if earlier and not restored:
             nodes, periods = {min(earlier)}, []
         times = [at for record, at in stored if record.node in nodes]
         if times and self._now < min(max(times) + QUIET_S, min(times) + MAX_GATHERING_S):
@@ -235,12 +243,12 @@ class Refits:
         follows_periods = any(node in nodes and self._is_due(each) for node, each in periods)
         if follows_periods and nodes.isdisjoint(self._progress.failures):  # the fleet's baseline comes from all of them
             nodes |= {
-                node for node, _ in periods if is_available(self._core.node_table.get(node))
+                node for node, _ in periods if can_train(self._core.node_table.get(node))
             } - self._progress.failures.keys()
         numbers = [str(record.number) for record, _ in stored if record.node in nodes]
-        reasons = ["its learning period"] * follows_periods + [f"the verdicts on alarm {format_list(numbers)}"] * bool(
-            numbers
-        )
+        reasons = ["what a restore has lost"] * bool(restored) + ["its learning period"] * follows_periods
+        reasons += [f"the verdicts on alarm {format_list(numbers)}"] * bool(numbers)
+        follows_periods |= bool(restored)
         try:
             self._submit(_refit_spec(served, sorted(nodes), follows_periods, " and ".join(reasons)), earlier_jobs)
         except FogError as error:
@@ -250,7 +258,7 @@ class Refits:
     def _choose_nodes(self, news: set[str], stored_at: Mapping[str, float]) -> set[str]:
         """After a failure each node is tried alone, so that one bad node holds back no other."""
         failures = self._progress.failures
-        nodes = {node for node in news if is_available(self._core.node_table.get(node))}
+        nodes = {node for node in news if can_train(self._core.node_table.get(node))}
         waited = (
             node
             for node in sorted(nodes & failures.keys(), key=lambda node: failures[node].at)

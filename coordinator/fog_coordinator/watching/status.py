@@ -18,6 +18,7 @@ from fog_coordinator.api.alarms import current_conditions
 from fog_coordinator.core import Core
 from fog_coordinator.serving.sources import source_refusals
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.watching import lost_version
 from fog_coordinator.watching.first_model import source_nodes
 
 
@@ -88,7 +89,8 @@ def _held_text(core: Core, period: MachinePeriod) -> str:
 
 def refit_problems(core: Core, model: str) -> list[str]:
     failures = core.alarms.watches.progress(model).failures
-    return group_nodes_by_text((node, f"its refit has failed: {each.text}") for node, each in sorted(failures.items()))
+    texts = ((node, f"its refit has failed: {each.text}") for node, each in sorted(failures.items()))
+    return [*lost_version.problems(core, model), *group_nodes_by_text(texts)]
 
 
 def _node_problems(core: Core, watch: SourceWatch, node: Node) -> Iterator[str]:

@@ -71,7 +71,9 @@ class LearningRecorder:
         machines = {}
         for machine, period in periods.items():
             key = (machine.place.source, machine.series)
-            state = replace(stored.get((machine.name, period.key)) or PeriodState(machine, period), period=period)
+            state = stored.get((machine.name, period.key)) or PeriodState(machine, period)
+            late_s = period.since - state.period.since  # a coordinator that was restored may begin it a second time
+            state = replace(state, period=replace(period, since=state.period.since, until=period.until - late_s))
             if (known := self._machines.get(key)) and known.state.period.key == period.key:
                 known.state, machines[key] = state, known
             elif not state.is_complete:
