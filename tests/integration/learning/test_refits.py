@@ -254,7 +254,7 @@ def test_a_short_remission_is_no_return(tmp_path):
 @pytest.mark.parametrize("correction", [None, "fault"])
 @pytest.mark.parametrize("name", ["a", "c"], ids=["changed", "newcomer"])
 def test_a_lasting_change_is_learned_on_a_verdict_and_until_that_is_corrected(tmp_path, name, correction):
-    plant, fast = Hall(tmp_path, "ab", cycles=False, rows=200), {name: FAST}
+    plant, fast = Hall(tmp_path, "ab", cycles=False), {name: FAST}
     plant.names = "".join(sorted({*"ab", name}))
     plant.learn(name, plant.now + 600)
     for rows in (100, 200, 310):

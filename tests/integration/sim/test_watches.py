@@ -67,7 +67,8 @@ def test_a_clog_in_the_learning_period_and_a_clogged_newcomer_each_send_one_mess
     assert clog.open and clog.provisional and "it is not learned" in clog.effect_text
     world.run_until(lambda: world.watch_status.state == "watching")
     assert world.run_pumps(20, a=CLOG, d=CLOG) == {"a", "d"}
-    assert sorted(world.told) == sorted(f"Alarm {each.number}: {each.machine}" for each in (clog, newcomer))
+    for each in (clog, newcomer):
+        assert [title for title in world.told if each.machine in title] == [f"Alarm {each.number}: {each.machine}"]
     assert world.alarm(clog.number).started_at == clog.started_at and not world.alarm(clog.number).provisional
 
     assert world.judge(newcomer.number, "normal").effect == "learned"

@@ -13,9 +13,10 @@ import numpy as np
 from fog_common.wire.data.baselines import HISTORY_INPUT
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.series.machines import GroupRows
-from fog_learning.models.baseline import Baseline, TaughtState, all_states
-from fog_learning.models.baseline_outputs import MAX_OFFSET, scores_of, window_features
+from fog_learning.models.baseline import Baseline, Gaussian, TaughtState, all_states
+from fog_learning.models.baseline_outputs import MAX_OFFSET, arrays_of, scores_of, window_features
 from fog_learning.sums.base import Array
+from fog_learning.sums.baseline.gaussians import reaches_of
 from fog_learning.sums.baseline.machine import MIN_WINDOWS, MachineFit
 from fog_learning.sums.baseline.period import sample_of
 from fog_learning.sums.baseline.sampling import MachineSample
@@ -37,6 +38,14 @@ def features_of(inputs: Mapping[str, Array]) -> Array:
     return np.array([short, inputs[HISTORY_INPUT][0] if HISTORY_INPUT in inputs else np.full_like(short, np.nan)])
 
 
+def _scores_without_slopes(state: Gaussian, features: Array) -> Array:
+    """A spread below the wander of its level is only a slope, which jumps where a historian interpolates."""
+    levels, spreads = np.hsplit(features, 2)
+    usual = np.split(arrays_of(state)[0], 2)[1]
+    wander = np.split(reaches_of(state), 2)[0] / np.sqrt(state.threshold)
+    return scores_of([state], np.hstack([levels, np.where(np.fmax(spreads, usual) ** 2 < wander, usual, spreads)]))
+
+
 class ReadingsFitter:
     """`fit` is that of the latest `learn`. `read_first` gives the machine's rows in the first recording."""
 
@@ -54,13 +63,14 @@ class ReadingsFitter:
         self, recording: PeriodRecording, base: Baseline, taught: Sequence[TaughtState], ongoing: Sequence[Lesson]
     ) -> Visits:
         features, times, weights = self._sample_of(recording).short.points()
-        scores = scores_of(all_states(base, taught)[0], features)
+        by_state = np.array([_scores_without_slopes(state, features) for state in all_states(base, taught)[0]])
+        scores = by_state.min(0)
         is_far = scores >= FAR_SCORE
         if base.long and ongoing and len(times):  # a stop is a known state, and only the long window sees that it lasts
             long_s = base.long_rows * (self._windowing.period or 1.0)
             since = min(lesson.first_time for lesson in ongoing) - long_s
             is_far |= (times >= since) & (times <= times[-1] - long_s / 2)
-        is_near = np.array([scores_of([state], features) < NEAR_SCORE for state in base.states])
+        is_near = by_state[: len(base.states)] < NEAR_SCORE
         return Visits(times, weights, scores <= 1, is_far, is_near, np.array([each.windows for each in base.states]))
 
     def learn(self, recording: PeriodRecording, left_out: Sequence[Lesson], until: float) -> Baseline | None:
