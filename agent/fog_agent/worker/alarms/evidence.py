@@ -6,12 +6,12 @@ from collections import deque
 from math import inf
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fog_agent.shared.lesson_store import Entry, StoredMachine
 from fog_agent.sources.base import Example
-from fog_agent.worker.alarms.causes import TypicalCauses
+from fog_agent.worker.alarms.causes import MAX_ANSWERS, Causes, TypicalCauses
 from fog_agent.worker.alarms.episodes import Finding, Growth, LiveEpisode, Origin
 from fog_agent.worker.alarms.observations import Observer
 from fog_agent.worker.alarms.sampling import EpisodeSampler, is_sampled
@@ -52,7 +52,7 @@ class EpisodeEvidence(Struct):
     kept: KeptEvidence | None
     """None once it is erased."""
     sampler: EpisodeSampler | None = None
-    causes: TypicalCauses | None = None
+    causes: TypicalCauses = field(default_factory=TypicalCauses)
 
 
 class MachineEvidence:
@@ -64,6 +64,7 @@ class MachineEvidence:
         self.last_causes: tuple[str, ...] = ()
         self._machine = machine
         self._held = deque[tuple[Example, float | None]](maxlen=MAX_HELD_EXAMPLES)
+        self._held_causes = deque[tuple[float | None, Causes]](maxlen=MAX_ANSWERS)
 
     def add_point(self, at: float, names: tuple[str, ...], point: Point, span_s: float) -> None:
         if self.recent.names != names:
@@ -79,15 +80,19 @@ class MachineEvidence:
                 each.kept.trace.add(at, point)
                 each.kept.trace.thin()
 
-    def hold(self, example: Example, finding: Finding, observer: Observer) -> None:
-        """Keep an anomaly for the sample of the alarm that it may become."""
+    def hold(self, seen: Observation, observer: Observer) -> None:
+        """Keep an anomaly for the alarm that it may become."""
+        example, answer, finding = seen
         if not finding.is_bad:
-            self.release()
-        elif observer.kind == "anomaly" and is_sampled(observer.signature) and not example.spans_restart:
+            return self.release()
+        if observer.kind == "anomaly" and is_sampled(observer.signature) and not example.spans_restart:
             self._held.append((example, finding.ratio))
+        if observer.has_causes:
+            self._held_causes.append((finding.ratio, answer.fields["causes"]))
 
     def release(self) -> None:
         self._held.clear()
+        self._held_causes.clear()
 
     def add_alarm(self, at: float, growth: Growth, seen: Observation, observer: Observer, threshold: float) -> None:
         episode = growth.live.episode
@@ -98,10 +103,10 @@ class MachineEvidence:
         if (kept := evidence.kept) is None:
             return
         self._sample(at, evidence, observer, threshold)
-        if observer.has_causes:
-            evidence.causes = evidence.causes or TypicalCauses()
-            if evidence.causes.add(seen.finding.ratio, seen.answer.fields["causes"], growth.is_peak):
-                kept.cause_texts = tuple(printable(cause_text(cause)) for cause in evidence.causes.choose())
+        added = [evidence.causes.add(*each, growth.is_peak) for each in self._held_causes]
+        self._held_causes.clear()
+        if any(added):
+            kept.cause_texts = tuple(printable(cause_text(cause)) for cause in evidence.causes.choose())
         if growth.is_peak:
             kept.cause_names = episode.causes
         if growth.has_changed and (photo := observer.photo(at, *seen)):

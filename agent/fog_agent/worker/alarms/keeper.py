@@ -191,7 +191,7 @@ class AlarmKeeper:
         with self._disk_lock:
             with self._lock:
                 for each in self._evidence_of(keys).values():
-                    each.kept = each.sampler = each.causes = None
+                    each.kept = each.sampler = None
             self._store.erase_evidence(keys)
             self._lessons.erase(keys)
 

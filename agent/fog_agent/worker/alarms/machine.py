@@ -121,12 +121,13 @@ class WatchedMachine:
             self._unhealthy_since = at
             self._interrupt(at)
         is_connecting = health.state == "connecting"
+        reason = printable(health.problem, MAX_PROBLEM_CHARS) or "its source delivers nothing"
         if at >= self._unhealthy_since + (connecting_grace_s if is_connecting else SILENT_GRACE_S):
-            reason = printable(health.problem, MAX_PROBLEM_CHARS) or "its source delivers nothing"
             self.episodes.on_outage(self._unhealthy_since, reason)
-        is_starting = is_connecting and not self.episodes.ongoing("unwatched")
+        if is_connecting and not self.episodes.ongoing("unwatched"):
+            return MachineReport(self.id, "starting")
         answered_at = self.answered_at if self.answered_at > self._stood_by_at else None
-        return MachineReport(self.id, "starting" if is_starting else "unwatched", answered_at=answered_at)
+        return MachineReport(self.id, "unwatched", answered_at=answered_at, reason=reason)
 
     def stand_by(self, at: float) -> None:
         """An alarm is not over just because another node has the machine now."""
@@ -141,13 +142,13 @@ class WatchedMachine:
         self.evidence.by_key = {key: each for key, each in self.evidence.by_key.items() if key in keys}
 
     def _hold(self, seen: Observation, observer: Observer) -> None:
-        example, answer, finding = seen
+        _, answer, finding = seen
         if not finding.is_bad:
             self._strongest = None
         elif self._strongest is None or (finding.ratio or 0.0) >= (self._strongest.finding.ratio or 0.0):
             self._strongest = seen
         if self._rules.keeps_evidence:
-            self.evidence.hold(example, finding, observer)
+            self.evidence.hold(seen, observer)
         if not self._hold_s:
             self._filter.forget()
         if not self._hold_s or self._filter.event(answer._replace(fields={"anomaly": finding.is_bad}), self._hold_s):
