@@ -47,7 +47,7 @@ def transaction(
                 yield database
     except (sqlite3.Error, OSError) as error:
         raise StoreError(
-            f"{contents} cannot be stored or read ({error}); check the space and the owner of the state folder"
+            f"{contents} cannot be stored or read ({error}); check the disk and the owner of the state folder"
         ) from None
 
 
