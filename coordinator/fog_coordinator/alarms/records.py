@@ -259,7 +259,7 @@ class AlarmRecords:
             if is_worse and record.due_message == "end":
                 record.due_message, record.acknowledged_by = "worse", ""
             record.peak = episode.peak
-        if period and period.lasting == episode.key:
+        if record.provisional and period and period.lasting == episode.key:
             _leave_to_person(record, period)
         self._save_parts(record)
 

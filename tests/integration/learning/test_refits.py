@@ -117,15 +117,13 @@ def test_calling_a_confirmed_fault_normal_is_a_conflict_until_one_verdict_goes(t
     assert plant.effect(2) == ("learned",)
 
 
-@pytest.mark.parametrize("loss", ["expiry", "erasure", "disk"])
+@pytest.mark.parametrize("loss", ["erasure", "disk"])
 def test_without_its_test_a_machine_waits_for_a_person_and_keeps_what_it_was_taught(tmp_path, loss):
     plant = Hall(tmp_path, cycles=False)
     for mode, verdict in ((CLOG, "fault"), (FAST, "normal")):
         plant.run(40, a=mode)
         plant.settle().judge(verdict)
-    if loss == "expiry":
-        plant.row += 31 * 86_400
-    elif loss == "erasure":
+    if loss == "erasure":
         plant.service.show("erase", OrderContent(episodes=(plant.alarms[0].key,)), plant.now)
     else:
         plant.store.file.unlink()
@@ -133,6 +131,15 @@ def test_without_its_test_a_machine_waits_for_a_person_and_keeps_what_it_was_tau
     assert plant.judge("normal") == ("untested", 1)
     assert plant.judge("normal", force=True) == ("learned",) and plant.effect(1) == ("waived",)
     assert not plant.settle().run(40, a=FAST)
+
+
+def test_a_confirmed_fault_is_still_a_test_after_a_year(tmp_path):
+    plant = Hall(tmp_path, cycles=False)
+    plant.run(40, a=CLOG)
+    plant.settle().judge("fault")
+    plant.row += 365 * 86_400
+    plant.settle().run(40, a=CLOG)
+    assert plant.judge("normal") == ("conflict", 1)
 
 
 def test_a_verdict_that_arrives_late_covers_nothing_after_it(tmp_path):
@@ -296,7 +303,8 @@ def test_a_long_period_fits_its_room_and_still_knows_the_cycle(tmp_path):
     assert not plant.run(4 * CYCLE) and plant.run(3 * CYCLE, a=STOP)
 
 
-def test_a_year_of_verdicts_leaves_disk_and_model_bounded(tmp_path):
+def test_a_year_of_verdicts_leaves_disk_and_model_bounded(tmp_path, monkeypatch):
+    monkeypatch.setattr("fog_agent.shared.lesson_store.MAX_KEPT_VERDICTS", 8)
     plant, sizes = Hall(tmp_path, cycles=False), []
     plant.learn("a", plant.now + 1)
     plant.grow(40)

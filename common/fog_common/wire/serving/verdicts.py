@@ -16,6 +16,8 @@ MAX_SENT_VERDICTS: Final = 20
 MAX_KEPT_VERDICTS: Final = 200
 """Of one machine, on its node and in a version."""
 MAX_REVIEWED: Final = 3
+AFTER_RESTORE: Final = "after-restore"
+"""The data set that refits name if their first version was trained after a restore, and so later than the periods."""
 
 Time = Annotated[float, Meta(ge=0, le=1e11)]
 VerdictKeys = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_KEPT_VERDICTS)]

@@ -18,6 +18,9 @@ from fog_learning.sums.teaching.lasting import lasting_change_at
 from fog_learning.sums.teaching.samples import AlarmSample, Lesson, MachineData, PeriodRecording, is_caught
 
 MAX_UNASKED_LESSONS: Final = 12
+CLEAR_SCORE: Final = 4.0
+MIN_BEGINNING: Final = 60
+"""A baseline from fewer rows or photos is so wide that no change is strong."""
 MATURE_SHARE: Final = 0.2
 """An alarm is worth a review if it is still unusual, or came from a baseline that had seen this share of the period."""
 
@@ -35,11 +38,14 @@ class MachineRefit(Generic[BaseT, TaughtT]):
         taught: Sequence[TaughtT],
         teaching: Teaching,
         data: MachineData,
+        is_base_later: bool = False,
     ) -> None:
         self.base, self.taught, self.teaching = base, taught, teaching
         self.has_new_base = False
         self.has_no_base = False
         """Whether verdicts have left out all that the machine's first period had taught it."""
+        self._is_base_later = is_base_later and not teaching.period
+        """Whether the base was trained after the period had begun, and so may have a fault for normal."""
         self._has_dropped = False
         self._learns_until = inf
         self._unasked = [lesson for lesson in data.lessons if not lesson.given]
@@ -61,9 +67,7 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             recording.period.since > before.since or (recording.period.key == before.period and not before.is_complete)
         )
         relearns = (follows_recording and has_grown) or any(
-            before.held_by
-            or (lesson.is_provisional and (before.lasting or given.verdict != "normal" or given.key in self._outcomes))
-            for lesson, given in self._news
+            before.held_by or self._changes_period(lesson, given) for lesson, given in self._news
         )
         if not (self._news or relearns):
             return False
@@ -87,6 +91,13 @@ class MachineRefit(Generic[BaseT, TaughtT]):
         missed = self._missed(self.base, taught)
         return not missed or missed <= self._missed(self.base, self.taught)
 
+    def _changes_period(self, lesson: Lesson, given: GivenVerdict) -> bool:
+        """Whether a verdict differs from what the period has assumed of its alarm."""
+        counts_as_normal = self.teaching.lasting not in given.episodes
+        return lesson.is_provisional and (
+            (given.verdict == "normal") != counts_as_normal or given.key in self._outcomes
+        )
+
     def _note(self, given: GivenVerdict | Outcome, effect: Effect, others: Sequence[str] = ()) -> None:
         self._outcomes[given.key] = Outcome(given.key, given.at, effect, tuple(others[:MAX_KEPT_VERDICTS]))
 
@@ -98,6 +109,17 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             key
             for key, sample in self.tests.items()
             if not is_caught((self._fitter.scores(base, taught, sample) > sample.threshold).tolist())
+        }
+
+    def _score(self, base: BaseT, sample: AlarmSample) -> float:
+        return float(np.median(self._fitter.scores(base, (), sample)))
+
+    def _faded(self, base: BaseT) -> set[str]:
+        """A baseline from a few rows of a fault is so narrow that the fault's other rows still score a little above 1."""
+        return {
+            key
+            for key, sample in self.tests.items()
+            if self._score(base, sample) < min(CLEAR_SCORE, self._score(self.base, sample) / CLEAR_SCORE)
         }
 
     def _drop(self, keys: set[str]) -> None:
@@ -131,8 +153,11 @@ class MachineRefit(Generic[BaseT, TaughtT]):
 
     def _relearn(self, recording: PeriodRecording) -> None:
         period, before = recording.period, self.teaching
+        if self._is_base_later:
+            self._begin_with_period(recording)
         # A person who has begun the period anew has asked for the present state to be learned.
-        if period.is_first or (period.key == before.period and not before.held_by):
+        is_asked = not period.is_first and (period.key != before.period or bool(before.held_by))
+        if not is_asked:
             self._learns_until = self._lasting_change_at(recording)
         if period.key == before.period and recording.count < before.count:  # the node has lost a part of it
             self.teaching = replace(before, is_complete=before.is_complete or recording.is_complete)
@@ -154,7 +179,7 @@ class MachineRefit(Generic[BaseT, TaughtT]):
                 self._note(outcome, "waived" if outcome.effect == "expired" else "ignored")
         held_by = {each.key for each in self._with_effect("expired")}
         if base is not None:
-            held_by |= self._missed(base, ())
+            held_by |= self._missed(base, ()) | (self._faded(base) if is_asked else set())
         self.teaching = replace(
             before,
             is_complete=recording.is_complete,
@@ -168,6 +193,15 @@ class MachineRefit(Generic[BaseT, TaughtT]):
             if before.disk_id not in ("", recording.disk_id):  # only the earlier baseline knows that part of the period
                 self.taught = self._fitter.keep(base, self.taught, before.disk_id, earlier)
             self.teaching = replace(self.teaching, disk_id=recording.disk_id)
+
+    def _begin_with_period(self, recording: PeriodRecording) -> None:
+        """Take the shortest beginning of the period that gives a baseline, as the first version once did."""
+        times = self._fitter.visits(recording, self.base, self.taught, []).times
+        for share in (1 / 32, 1 / 8, 1 / 3, 1) if len(times) else ():
+            enough = min(1.0, max(share, MIN_BEGINNING / max(1, recording.count)))
+            if base := self._fitter.learn(recording, [], float(times[int(enough * (len(times) - 1))])):
+                self.base, self.has_new_base = base, True
+                return
 
     def _lasting_change_at(self, recording: PeriodRecording) -> float:
         ongoing = [lesson for lesson in self._unasked if not lesson.is_over]
@@ -222,7 +256,7 @@ class MachineRefit(Generic[BaseT, TaughtT]):
         """A baseline leaves out what is far from the rest and came only once. A learning period learns that too."""
         ranked = sorted(
             (
-                (float(np.median(self._fitter.scores(self.base, (), sample))), lesson)
+                (self._score(self.base, sample), lesson)
                 for lesson in self._unasked
                 if (sample := lesson.read()) and sample.inputs
             ),

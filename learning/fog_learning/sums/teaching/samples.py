@@ -47,7 +47,7 @@ class Lesson(NamedTuple):
     first_time: float
     last_time: float
     read: Callable[[], AlarmSample | None]
-    """It gives None once the evidence has expired or was erased."""
+    """It gives None once the evidence is gone."""
     is_provisional: bool = False
     is_over: bool = True
     learned_count: int = 0

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import FogError
 from fog_common.wire.data.baselines import MAX_LEARNED_MACHINES
+from fog_common.wire.serving.verdicts import AFTER_RESTORE
 from fog_learning.core.arrays import Arrays
 from fog_learning.data.job_options import load_options
 from fog_learning.data.series.machines import GroupRows, MachineReader
@@ -85,7 +86,10 @@ class RefitBackend(BaselineRounds[Offer]):
             limit,
             lambda: [each for each in self._first_rows if each.machine == data.series],
         )
-        refit = MachineRefit(fitter, self._parent.baseline_of(machine), machine.taught, machine.teaching, data)
+        is_later = self.job.data.name == AFTER_RESTORE and machine.coverage.rows > 0
+        refit = MachineRefit(
+            fitter, self._parent.baseline_of(machine), machine.taught, machine.teaching, data, is_later
+        )
         fitter.is_safe = refit.is_safe
         if not refit.run(self._follows_recordings):
             return None

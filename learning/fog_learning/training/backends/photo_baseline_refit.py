@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import FogError
 from fog_common.wire.serving.sources import MAX_SOURCES
+from fog_common.wire.serving.verdicts import AFTER_RESTORE
 from fog_learning.core.arrays import Array, Arrays
 from fog_learning.models.photo_baseline import Camera, PhotoBaselines, Tallies, read_photo_baselines
 from fog_learning.models.photo_baseline_outputs import patches_of
@@ -60,7 +61,8 @@ class PhotoRefitBackend(PhotoBaselineBackend):
             number = signature.numbers.get(name, 0)
             camera = parent.cameras[number - 1] if number else Camera(name, 0)
             fitter = PhotoFitter(lru_cache(CACHED_PHOTOS)(self._patches_of), self._first_photos)
-            refit = MachineRefit(fitter, parent.base_of(number), camera.taught, camera.teaching, data)
+            is_later = self.job.data.name == AFTER_RESTORE and camera.photos > 0
+            refit = MachineRefit(fitter, parent.base_of(number), camera.taught, camera.teaching, data, is_later)
             if not refit.run(bool(self.job.retrain and self.job.retrain.old_rows)):
                 continue
             camera = replace(camera, taught=tuple(refit.taught), teaching=refit.teaching)
