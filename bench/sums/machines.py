@@ -24,6 +24,8 @@ import pandas as pd
 from sklearn.ensemble import IsolationForest
 
 import foglearn
+from fog_agent.worker.events.changes import ChangeFilter
+from fog_agent.worker.events.messages import Answer
 from fog_common.errors import FogError
 from fog_learning.serving.inference.baseline_answers import Deadband
 from fog_learning.serving.results.result_file import read_sums_card
@@ -118,13 +120,10 @@ def in_alarm(answers: pd.DataFrame, times: Array) -> Array:
     """Return for each time whether an alarm stands, by the rule of `--hold`."""
     # An answer within a gap counts for the next row, or else a standing alarm would seem to begin anew there.
     answer_times = times[np.searchsorted(times, seconds(answers)).clip(max=len(times) - 1)]
-    flags = answers["anomaly"].tolist()
-    states, lead_s = [False], 0.0
-    for step_s, previous, flag in zip(np.diff(answer_times).tolist(), flags, flags[1:], strict=False):
-        if flag == previous:
-            lead_s = max(0.0, lead_s + (-step_s if flag == states[-1] else step_s))
-        states.append(flag if lead_s >= HOLD_S else states[-1])
-        lead_s *= states[-1] == states[-2]
+    changes, states = ChangeFilter(HOLD_S), [False]
+    for time, flag in zip(answer_times.tolist(), answers["anomaly"].tolist(), strict=True):
+        states.append(flag if changes.event(Answer("", time, time, 1, {"anomaly": flag})) else states[-1])
+    del states[0]
     newest = (np.searchsorted(answer_times, times, "right") - 1).clip(0)
     return np.asarray(
         np.array(states)[newest] & (times - answer_times[newest] <= MAX_AGE_ROWS * np.median(np.diff(times)))
