@@ -157,8 +157,8 @@ class MachineTable:
                 del self._silences[key]
                 self._write(("silence", *key), None)
         unused = self._forgotten.keys() - map(_machine_key, self.all_watches())
-        for key in sorted(unused, key=lambda key: self._forgotten[key].at)[:-MAX_FORGOTTEN]:
-            self._remove_forgotten(key)
+        for oldest in sorted(unused, key=lambda key: self._forgotten[key].at)[:-MAX_FORGOTTEN]:
+            self._remove_forgotten(oldest)
 
     def _remove_forgotten(self, key: tuple[str, str, MachineId]) -> None:
         if self._forgotten.pop(key, None) is not None:
