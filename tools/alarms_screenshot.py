@@ -38,7 +38,7 @@ def save_alarms(chromium: str, link: str) -> None:
             executable_path=chromium,
             args=["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
         )
-        page = browser.new_page(viewport={"width": 1100, "height": 786}, locale="en-GB")
+        page = browser.new_page(viewport={"width": 1100, "height": 800}, locale="en-GB")
         page.goto(link)
         page.locator("h1").wait_for()
         page.goto(f"{link.partition('#')[0]}#/alarms")

@@ -201,5 +201,5 @@ export function AlarmCards({ alarms, total, now, isBrief = true }) {
     <div class="alarm-cards ${isBrief ? "brief" : ""}" ref=${list}>${shown.map(card)}</div>
     ${shown.length < waiting.length && html`<p class="row muted">The newest ${shown.length} of ${total}<button onClick=${() => setLimit(limit * 5)}>Show more</button></p>`}
     ${last?.verdict && html`<p class="notice busy" role="status">Alarm ${last.number} of ${last.machine} is closed with the verdict “${last.verdict}”. ${alarmLink(last, "See what comes of it, or correct it")}</p>`}
-    ${shown.length > 0 && html`<p class="muted">${refusal("submit") || "Normal: the model learns it. Expected: planned, and nothing is learned. Seen leaves it open."}<span class="keys">${isBrief && " ← and → choose a card."} Alt with S, N, F or E answers it, and Alt with M silences it.</span></p>`}`;
+    ${shown.length > 0 && html`<p class="muted">${refusal("submit") || "Normal: the model learns it. Expected: planned, and not learned. Seen leaves it open."}<span class="keys">${isBrief && " ← and → choose a card."} Alt+S, N, F, E or M presses its buttons.</span></p>`}`;
 }
