@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from fog_common.errors import FogError
 from fog_common.wire.api.alarms import Verdict
 from fog_common.wire.api.models import ModelVersion
-from fog_common.wire.serving.verdicts import Effect, GivenVerdict, Outcome, alarm_of
+from fog_common.wire.serving.verdicts import AFTER_RESTORE, Effect, GivenVerdict, Outcome, alarm_of
 from fog_coordinator.alarms.records import AlarmRecords
 from fog_coordinator.alarms.verdict_state import VerdictState
 from fog_coordinator.alarms.watch_table import SourceWatch
 from fog_coordinator.core import Core
-from fog_coordinator.placement.eligible import is_available
+from fog_coordinator.placement.eligible import can_train
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.serving.served import ServingJobState
 
@@ -50,7 +50,7 @@ def parent_version(core: Core, serving: ServingJobState) -> ModelVersion:
     if not versions:
         raise FogError(f"the registry has lost {serving.model}:{serving.active.version} and has no earlier version")
     # It was trained after the restore. Its recording is no part of a learning period, and may hold a fault.
-    return replace(versions[0], data="", data_keys={**versions[0].data_keys, "name": serving.model})
+    return replace(versions[0], data=AFTER_RESTORE, data_keys={**versions[0].data_keys, "name": AFTER_RESTORE})
 
 
 def problems(core: Core, model: str) -> Iterator[str]:
@@ -69,7 +69,7 @@ def due_nodes(core: Core, job: Job, news: set[str]) -> set[str]:
     """Return the nodes that must refit for the sake of a restore. `news` are those that are due anyway."""
     assert job.serving is not None
     serving = job.serving
-    nodes = {name for name in job.roster if is_available(core.node_table.get(name))}
+    nodes = {name for name in job.roster if can_train(core.node_table.get(name))}
     if is_lost(core, serving):
         # Without a watch it may have been trained anew, so it stays until a verdict needs it changed.
         is_wanted = core.alarms.watches.running(serving.model) and not (serving.rollout and serving.rollout.rejected)

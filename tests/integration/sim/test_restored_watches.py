@@ -88,6 +88,18 @@ def test_a_period_that_began_after_the_backup_keeps_its_rows_and_its_verdicts(wo
     assert world.run_pumps(30, a=FAST, c=CLOG) == {"c"}
 
 
+def test_a_fault_that_has_lasted_since_the_period_is_not_learned_after_a_restore(world):
+    world.watch(200.0)
+    backup = back_up(world)
+    world.run_until(lambda: world.watch_status.state == "learning")
+    world.run_pumps(80)
+    assert world.run_pumps(180, b=CLOG) == {"b"} and world.watch_status.state == "watching"
+    restore(world, backup)
+    world.run_until(lambda: has_caught_up(world))
+    assert world.run_pumps(30, b=CLOG) == {"b"} and told_of(world) == {"b"}
+    assert not world.run_pumps(30)
+
+
 def test_a_node_that_is_away_during_the_restore_brings_its_verdicts_later(world):
     backup = back_up(world.learned())
     assert [teach(world, "a", FAST), teach(world, "c", SLOW)] == ["learned"] * 2
