@@ -266,7 +266,7 @@ class AlarmRecords:
     def follow_period(self, period: MachinePeriod, version: int, review: Collection[str]) -> None:
         """Take what a version has learned of a period. `review` has the episodes that return for a review."""
         for record in self.by_machine.get(period.machine, ()):
-            if record.model == period.model and record.provisional and record.version < version:
+            if record.model == period.model and (record.provisional or record.is_lasting) and record.version < version:
                 before = copy(record)
                 record.is_learned, record.is_lasting = True, False
                 record.is_in_review |= not {*record.episodes}.isdisjoint(review)

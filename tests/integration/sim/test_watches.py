@@ -74,13 +74,14 @@ def test_a_clog_in_the_learning_period_and_a_clogged_newcomer_each_send_one_mess
     assert world.judge(newcomer.number, "normal").effect == "learned"
     assert world.judge(clog.number, "fault").effect == "test"
     world.coordinator.ask(RelearnMachine("a", 120.0))
-    assert world.run_pumps(100, a=CLOG, d=CLOG) == {"a"}
+    assert world.run_pumps(150, a=CLOG, d=CLOG) == {"a"}
     assert f"`fogctl alarms reopen {clog.number}`" in world.watch_status.problems[0]
     assert [
         "it is not learned" in each.effect_text for each in world.alarms("open") if each.machine == clog.machine
     ] == [True]
     world.coordinator.ask(ReopenAlarms((clog.number,)))
     assert not world.run_pumps(60, a=CLOG, d=CLOG) and not world.watch_status.problems
+    assert [each.number for each in world.alarms("open") if each.machine == clog.machine] == [clog.number]
 
 
 def test_verdicts_share_a_refit_change_only_their_machines_and_can_be_taken_back(world):

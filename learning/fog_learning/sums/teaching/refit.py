@@ -19,6 +19,7 @@ from fog_learning.sums.teaching.samples import AlarmSample, Lesson, MachineData,
 
 MAX_UNASKED_LESSONS: Final = 12
 CLEAR_SCORE: Final = 4.0
+"""A strong fault has faded if its score falls below this, and by this factor."""
 MIN_BEGINNING: Final = 60
 """A baseline from fewer rows or photos is so wide that no change is strong."""
 MATURE_SHARE: Final = 0.2
