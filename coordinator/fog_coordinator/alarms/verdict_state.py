@@ -109,25 +109,25 @@ class VerdictState(Struct, frozen=True, omit_defaults=True, gc=False):
         return state._at("lost") if state.effect in ("pending", "conflict", "untested") and not has_evidence else state
 
     def _after(self, event: Event) -> VerdictState:
-        given = self.given
-        match self.stage, event:
-            case "sent", Answered(now, receipt) if (receipt.key, receipt.at) == (given.key, given.at):
+        stage, given = self.stage, self.given
+        match event:
+            case Answered(now, receipt) if stage == "sent" and (receipt.key, receipt.at) == (given.key, given.at):
                 unsigned = replace(given, certificate=b"", signature=b"")
                 state = replace(self, given=unsigned, stored_at=now, refusal=printable(receipt.problem))
                 return state._at("refused" if state.refusal else "stored" if state.needs_refit else "ignored")
-            case "stored", PassedOver(reason) if reason == "rolled_back" or given.verdict == "normal":
-                return self._at(reason)
-            case "stored", PassedOver():
+            case PassedOver(reason) if stage == "stored":
+                if reason == "rolled_back" or given.verdict == "normal":
+                    return self._at(reason)
                 return self._at("test" if given.verdict == "fault" else "ignored")
-            case "lost", DiskChanged():
+            case DiskChanged() if stage == "lost":
                 return self._at("stored" if self.stored_at else "sent")
-            case _, Served(version, _, Outcome() as outcome, others) if outcome.at >= given.at:
+            case Served(version, _, outcome, others) if outcome and outcome.at >= given.at:
                 return self._at(outcome.effect, version, others)
-            case "test", Served():
+            case Served() if stage == "test":
                 return self._at("test")  # its node has it, whatever the version
-            case _, Served(version) if version < self.version:
+            case Served(version) if version < self.version:
                 return self._at("rolled_back")
-            case "learned" | "conflict" | "untested", Served(is_refit=False):
+            case Served(is_refit=False) if stage in ("learned", "conflict", "untested"):
                 return self._at("stored")  # a model that was trained anew learns it too
         return self
 

@@ -81,7 +81,7 @@ def test_a_clog_in_the_learning_period_and_a_clogged_newcomer_each_send_one_mess
     ] == [True]
     world.coordinator.ask(ReopenAlarms((clog.number,)))
     assert not world.run_pumps(60, a=CLOG, d=CLOG) and not world.watch_status.problems
-    assert [each.number for each in world.alarms("open") if each.machine == clog.machine] == [clog.number]
+    assert not [each for each in world.alarms("open") if each.machine == clog.machine]
 
 
 def test_verdicts_share_a_refit_change_only_their_machines_and_can_be_taken_back(world):

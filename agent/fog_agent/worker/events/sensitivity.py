@@ -7,7 +7,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from fog_agent.worker.events.messages import Answer
-from fog_common.wire.data.baselines import Baselines, MachinePlace
+from fog_common.wire.data.baselines import Baselines, LearnedMachine, MachinePlace
 from fog_common.wire.serving.deployment import Signature
 from fog_learning.serving.inference.baseline_answers import Deadband, cause_text
 
@@ -90,5 +90,9 @@ class Sensitivity:
         old, self._baselines = self._baselines, new
         for series in self._deadband.in_alarm if old is not new else ():
             before, after = (each.machine(self.place.number_in(each, series)) for each in (old, new))
-            if (before.taught_at, before.learned_count) != (after.taught_at, after.learned_count):
+            if _progress(before) != _progress(after):
                 self._deadband.forget(series)
+
+
+def _progress(machine: LearnedMachine) -> tuple[float, int, str]:
+    return machine.taught_at, machine.learned_count, machine.lasting
