@@ -235,7 +235,8 @@ class AlarmKeeper:
         evidence = EpisodeEvidence(live, self._store.evidence(live.episode.key, KeptEvidence))
         if evidence.kept and (entry := self._lessons.entry(live.episode.key)):
             live.origin = Origin(entry.period, entry.learned_count)
-            evidence.sampler = (sample := self._lessons.sample(entry.key)) and EpisodeSampler(entry, sample)
+            if sample := self._lessons.sample(entry.key):
+                evidence.sampler = EpisodeSampler(entry, sample)
         return evidence
 
     def _take_history(self, at: float, save: Save) -> list[tuple[str, bytes]]:

@@ -105,7 +105,7 @@ def caveats(answer: Answer) -> dict[str, bool]:
 
 def _answer_fields(current: Mapping[str, Answer]) -> dict[str, Any]:
     """Return the fields of the worst answer, and among equals those of the newest."""
-    shown = max(reversed(current.values()), key=_gravity)
+    shown = max(reversed([*current.values()]), key=_gravity)
     return {"answer_time": iso_time(shown.time), **shown.fields}
 
 
