@@ -208,8 +208,15 @@ def test_typing_gives_no_verdict_wherever_the_focus_is(visitor, api):
     page.keyboard.type(f" {text}")
     page.get_by_role("link", name="Alarm 2").click()
     expect(page.get_by_role("article")).to_have_count(1)
+
+    def type_meanwhile(route):
+        page.keyboard.type(f" {text[:5]}")
+        route.continue_()
+
+    page.route(lambda url: "alarms.close" in url, type_meanwhile)
     visitor.button("Normal").click()
-    page.keyboard.type(f" {text}")
+    expect(card(visitor, 2)).to_contain_text("Verdict: normal")
+    page.keyboard.type(text[5:])
     expect(card(visitor, 2)).to_contain_text(f"Note: {text.strip()}")
     assert [each["alarms"] for each in closings] == [[3], [2]] and verdicts(api) == {3: "expected", 2: "normal"}
 

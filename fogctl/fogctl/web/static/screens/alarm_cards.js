@@ -54,8 +54,9 @@ function Answers({ alarm, onClosed }) {
   const note = drafts.get(number) ?? alarm.note;
   const isSaved = note.trim() === alarm.note;
   async function close(verdict, more) {
-    await post("alarms.close", { alarms: [number], verdict, note: drafts.get(number), ...more });
-    drafts.delete(number);
+    const sent = drafts.get(number);
+    await post("alarms.close", { alarms: [number], verdict, note: sent, ...more });
+    if (drafts.get(number) === sent) drafts.delete(number); // what was typed meanwhile is not saved yet
     onClosed();
   }
   async function acknowledge() {
