@@ -43,7 +43,7 @@ def measure_v1_inputs(name: str, path: Path) -> tuple[Inputs, int]:
     if not has_array_files and (files := find_train_test_files(path, ".csv")) is not None:
         return _table_inputs(name, *files)
     dataset = load_dataset(name, {name: str(path)}, {}, LoadOptions(with_ids=False))
-    scale = dataset.scale or scale_from_moments(compute_moments(dataset.train_x, dataset.train_y))
+    scale = dataset.scale or scale_from_moments(compute_moments(dataset.train_x, dataset.train_y, exact=True))
     return Inputs(dataset.input_shape, scale.shift, scale.divide, classes=dataset.class_names), dataset.classes
 
 
@@ -63,7 +63,7 @@ def _table_inputs(name: str, train: Path, test: Path | None) -> tuple[Inputs, in
         train_indices, _ = stratified_split(np.array(labels), HOLDOUT_FRACTION, "split", name)
         x = x[train_indices]
     # Only the inputs are measured, so zeros stand in for the labels.
-    scale = scale_from_moments(compute_moments(x.astype(np.float32), np.zeros(len(x), np.int64)))
+    scale = scale_from_moments(compute_moments(x.astype(np.float32), np.zeros(len(x), np.int64), exact=True))
     # If all labels are integers of up to four digits, they are the class numbers. Otherwise they are class names.
     are_class_indices = all(label.isdecimal() and len(label) <= 4 for label in labels)
     classes = () if are_class_indices else tuple(map(normalise_label, sorted(set(labels))))

@@ -14,10 +14,13 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.wire.data.inputs import ExampleSummary, Moments, NodeColumn
+from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
 from fog_learning.data.base import Dataset
 from fog_learning.data.lazy import iter_row_blocks
+from fog_learning.data.rounding import rounded_moments
 from fog_learning.data.tables.columns import MIN_ROWS_PER_WORD, UNSCALED_KINDS
 from fog_learning.job.sections import Data
+from fog_learning.job.sums import MIN_EXAMPLES
 
 Array = np.ndarray[Any, Any]
 
@@ -34,7 +37,8 @@ def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
     is_regression = dataset.train_y.dtype.kind == "f"
     data_moments = None
     if needs_moments or is_regression:
-        data_moments = compute_moments(dataset.train_x if needs_moments else None, dataset.train_y)
+        is_public = dataset.origin == str(BUILT_IN_ORIGIN)
+        data_moments = compute_moments(dataset.train_x if needs_moments else None, dataset.train_y, exact=is_public)
     shift, divide = (known_scale.shift, known_scale.divide) if known_scale is not None else ((), ())
     return ExampleSummary(
         dataset.input_shape,
@@ -69,6 +73,8 @@ def _describe_raw_examples(dataset: Dataset, data: Data, needs_moments: bool) ->
         too_few_values = data.local and len(present) < min(len(values), data.min_rows)
         reports_moments = needs_moments and column.kind not in UNSCALED_KINDS and not too_few_values
         rows = len(present) if reports_moments else 0
+        if 0 < rows < MIN_EXAMPLES < data.min_rows <= len(values):  # only the rough size of so few values may show
+            present = np.append(abs(present).max(), np.zeros(len(values) - 1))
         (mean,), (m2,) = _channel_moments(present[:, None]) if rows else ((0.0,), (0.0,))
         columns.append(NodeColumn(column.kind, rows, words))
         means.append(mean)
@@ -87,27 +93,31 @@ def _describe_raw_examples(dataset: Dataset, data: Data, needs_moments: bool) ->
     )
 
 
-def compute_moments(x: Array | None, y: Array) -> Moments:
-    """Compute the per-channel moments of `x` unless it is None, and those of `y` if it holds regression targets."""
-    mean, m2 = _channel_moments(x) if x is not None else ((), ())
+def compute_moments(x: Array | None, y: Array, exact: bool = False) -> Moments:
+    """Compute the per-channel moments of `x` unless it is None, and those of `y` if it holds regression targets.
+
+    They may leave the node unless they are `exact`.
+    """
+    mean, m2 = _channel_moments(x, exact) if x is not None else ((), ())
     regression = y.dtype.kind == "f"
-    target_mean, target_m2 = _channel_moments(y.reshape(len(y), -1)) if regression else ((), ())
+    target_mean, target_m2 = _channel_moments(y.reshape(len(y), -1), exact) if regression else ((), ())
     values_per_channel = int(np.prod(x.shape[2:])) if x is not None else 1
     return Moments(len(y), len(y) * values_per_channel, mean, m2, target_mean, target_m2)
 
 
-def _channel_moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
+def _channel_moments(x: Array, exact: bool = False) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Return the mean and the sum of squared deviations of each channel.
 
     Values are taken relative to the channel's first value, so that a constant channel has a deviation of exactly 0.
     """
     channels = x.shape[1]
     first_values = np.asarray(x[:1]).reshape(channels, -1)[:, :1].astype(np.float64)
-    mean, m2 = np.zeros(channels), np.zeros(channels)
+    mean, m2, lowest, highest = np.zeros((4, channels))
     count = 0
     for rows in iter_row_blocks(x):
         chunk = rows.reshape(len(rows), channels, -1).astype(np.float64)  # (rows, channels, positions)
         chunk -= first_values
+        lowest, highest = np.minimum(lowest, chunk.min(axis=(0, 2))), np.maximum(highest, chunk.max(axis=(0, 2)))
         chunk_mean = chunk.mean(axis=(0, 2))
         chunk_count = chunk.shape[0] * chunk.shape[2]
         chunk -= chunk_mean[:, None]
@@ -117,4 +127,9 @@ def _channel_moments(x: Array) -> tuple[tuple[float, ...], tuple[float, ...]]:
         m2 += np.einsum("rcp,rcp->c", chunk, chunk) + delta * delta * count * chunk_weight
         mean += delta * chunk_weight
         count += chunk_count
-    return tuple((mean + first_values[:, 0]).tolist()), tuple(m2.tolist())
+    farthest = np.maximum(highest - mean, mean - lowest)
+    mean += first_values[:, 0]
+    if not exact:
+        mean, variances = np.vectorize(rounded_moments, "dd")(mean, m2 / count, farthest, len(x))
+        m2 = variances * count
+    return tuple(mean.tolist()), tuple(m2.tolist())

@@ -28,6 +28,7 @@ from fog_common.wire.data.data_stats import (
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.lazy import BLOCK_VALUES
+from fog_learning.data.rounding import rounded_moments
 from fog_learning.data.stats.patterns import find_patterns
 from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns, read_dataset_columns
 from fog_learning.data.tables.reader import Column
@@ -182,10 +183,13 @@ def _chunks(values: Array) -> Iterator[Array]:
 
 
 def _moments(values: Array) -> tuple[float, float]:
-    """Return the mean and the standard deviation."""
+    """Return the mean and the standard deviation, rounded so that they show no single value."""
     first_value = float(values.flat[0])  # so that a constant column has a deviation of exactly 0
     mean = first_value + sum(float((chunk - first_value).sum()) for chunk in _chunks(values)) / values.size
-    return mean, sqrt(sum(float(np.square(chunk - mean).sum()) for chunk in _chunks(values)) / values.size)
+    variance = sum(float(np.square(chunk - mean).sum()) for chunk in _chunks(values)) / values.size
+    farthest = max(float(np.abs(chunk - mean).max()) for chunk in _chunks(values))
+    mean, variance = rounded_moments(mean, variance, farthest, len(values))
+    return mean, sqrt(variance)
 
 
 def _histogram(values: Array, low: float, high: float) -> tuple[BinRun, ...]:

@@ -27,7 +27,8 @@ INPUTS = {
 def test_the_merged_moments_of_parts_are_those_of_all_rows(name: str, chunk: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("fog_learning.data.lazy.BLOCK_VALUES", chunk)
     x = INPUTS[name]
-    one, two, three = (compute_moments(x[rows], CLASSES[rows]) for rows in (slice(0, 7), slice(7, 30), slice(30, 90)))
+    parts = (slice(0, 7), slice(7, 30), slice(30, 90))
+    one, two, three = (compute_moments(x[rows], CLASSES[rows], exact=True) for rows in parts)
     merged = merge_moments(merge_moments(three, one), two)
     scale, axes = scale_from_moments(merged), (0, *range(2, x.ndim))
     assert merged.rows == 90
@@ -35,17 +36,27 @@ def test_the_merged_moments_of_parts_are_those_of_all_rows(name: str, chunk: int
     assert np.allclose(scale.divide, x.astype(np.float64).std(axis=axes), rtol=1e-9)
 
 
-def test_a_large_offset_and_a_constant_column_are_exact():
+def test_a_large_offset_costs_no_precision_and_a_constant_column_is_exact():
     rows = np.arange(1000)
     x = np.column_stack([1e8 + rows % 2, 1.7e12 + rows, np.full(1000, 0.1)])
     scale = scale_from_moments(merge_moments(compute_moments(x[:10], CLASSES[:10]), compute_moments(x[10:], rows[10:])))
-    assert scale.shift == pytest.approx([1e8 + 0.5, 1.7e12 + 499.5, 0.1], rel=1e-15)
-    assert scale.divide == pytest.approx([0.5, rows.std(), 1.0], rel=1e-9)
+    assert scale.shift == (1e8 + 0.5, pytest.approx(1.7e12 + 499.5, abs=1), 0.1)
+    assert scale.divide == (0.5, pytest.approx(rows.std(), rel=0.01), 1.0)
+
+
+@pytest.mark.parametrize(
+    ("rows", "shift_error", "divide_error"), [(20, 0.6, 0.42), (1000, 0.03, 0.025), (10**5, 1e-3, 1e-3)]
+)
+def test_rounding_costs_a_scale_about_its_sampling_error(rows: int, shift_error: float, divide_error: float):
+    x = np.random.default_rng(rows).normal(50, np.geomspace(0.01, 100, 30), (rows, 30))
+    scale = scale_from_moments(compute_moments(x, np.zeros(rows, int)))
+    assert (abs(scale.shift - x.mean(0)) < shift_error * x.std(0)).all()
+    assert scale.divide == pytest.approx(x.std(0), rel=divide_error)
 
 
 def test_targets_of_a_regression_are_scaled_over_all_nodes():
     y = np.random.RandomState(4).normal(1e5, 30, 50)
-    parts = [compute_moments(None, y[:20]), compute_moments(None, y[20:])]
+    parts = [compute_moments(None, y[:20], exact=True), compute_moments(None, y[20:], exact=True)]
     scale = target_scale(merge_moments(*parts))
     assert (scale.shift, scale.divide) == ((pytest.approx(y.mean()),), (pytest.approx(y.std()),))
     given = derive_model_inputs(Data(scale="none"), [ExampleSummary((3,), moments=part) for part in parts])
