@@ -389,6 +389,8 @@ def _candidates_by_task(
             job,
             {},
         )
+        if data_node := _combining_data_node(job, file, method, task, node_table, fitting_nodes):
+            fitting_nodes = [data_node]
         candidates[task.task] = [node for node in fitting_nodes if node.node not in busy_nodes]
         if file.placement is None:
             best = node_selection.best_node(fitting_nodes, job.roster)
@@ -400,6 +402,20 @@ def _candidates_by_task(
             ):
                 awaited_nodes.append(best.node)  # a cloud node is worth the wait
     return candidates, awaited_nodes
+
+
+def _combining_data_node(
+    job: Job, file: JobFile, method: Method, task: FreeTask, node_table: NodeTable, candidates: Sequence[Node]
+) -> Node | None:
+    """Return the job's only data node if it can run this task too, and the usual node has no test set for the job."""
+    if (node := node_table.get(node_selection.only_data_node(job) or "")) is None:
+        return None
+    usual = node_selection.best_node(candidates, job.roster)
+    if usual is not None and file.evaluation.at_root and file.data.name in usual.profile.datasets:
+        return None
+    needs = TaskNeeds(task.role.name, "free", worker_bytes(memory_needs_by_role(file, method).values()))
+    refusal = permission_refusal(node, needs.role, "free", job) or capability_refusal(node, needs.role, job)
+    return None if refusal or memory_refusal(node, needs, job) else node
 
 
 def _plan_tree(

@@ -35,7 +35,7 @@ from fog_coordinator.placement.eligible import (
     refusals,
     worker_refusal,
 )
-from fog_coordinator.placement.node_selection import best_node
+from fog_coordinator.placement.node_selection import best_node, only_data_node
 from fog_coordinator.preflight.consistency import late_worker_problem
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job
@@ -242,6 +242,8 @@ def _recover(
     now: float, job: Job, assignment: Assignment, node_table: NodeTable, rules: Rules, busy: Mapping[str, str]
 ) -> list[str]:
     """Move a task whose node is gone or cannot run it."""
+    if assignment.away_since is not None and assignment.node == only_data_node(job):
+        return []  # the job has to wait for that node's data anyway
     gone_since = assignment.away_since if assignment.away_since is not None else now
     recovery_plan = plan_recovery(job, assignment, gone_since, node_table, rules)
     if recovery_plan.due_at is None or (assignment.away_since is not None and now < recovery_plan.due_at):

@@ -16,9 +16,11 @@ from msgspec import UNSET
 from fog_common.ids import TIERS
 from fog_coordinator.planning.free_tasks import FreeTask
 from fog_coordinator.state.jobs.assignments import Assignment
+from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.method import Method
 from fog_learning.data.known import BUILT_IN_NAMES
+from fog_learning.job.pretrained import is_numpy_model
 from fog_learning.job.sections import JobFile, Nodes
 
 
@@ -82,6 +84,15 @@ def describe_selector(nodes: Nodes) -> str:
         parts.append(f"of site {' or '.join(select.site)}")
     parts += [f"labelled {key}={value}" for key, value in (select.labels or {}).items()]
     return ", ".join(parts) or "of any kind"
+
+
+def only_data_node(job: Job) -> str | None:
+    """Return the node that should also combine the results, because nothing of its data need then leave it.
+
+    That holds for the models that train without torch, whose server is small, unless the job says where tasks run.
+    """
+    is_left_open = job.method == "fedavg" and job.spec.get("placement") is None
+    return job.roster[0] if len({*job.roster}) == 1 and is_left_open and is_numpy_model(job.spec["model"]) else None
 
 
 def best_node(
