@@ -31,7 +31,9 @@ class OptimizerSettings(Struct, frozen=True, forbid_unknown_fields=True, kw_only
     differs.
     """
     server_lr: Positive = 1.0
-    """The learning rate of `server_optimizer`."""
+    """The learning rate of `server_optimizer`. If it is left out, it is 0.01 for `adam` and `yogi`, and 1 - `beta1` for
+    `momentum` in asynchronous rounds.
+    """
     beta1: Decay = 0.9
     """The momentum for `server_optimizer: momentum`, or the decay of the first moment for `adam` and `yogi`."""
     beta2: Decay = 0.99

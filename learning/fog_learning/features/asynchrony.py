@@ -12,7 +12,6 @@ from typing import Final
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError
-from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import OptimizerSettings
 from fog_learning.features.compression import check_compression
 from fog_learning.features.feature import (
@@ -42,31 +41,12 @@ def _synchronous_codec_errors(job: JobFile) -> dict[str, str]:
     }
 
 
-def _overshoot_warnings(job: JobFile) -> dict[str, str]:
-    """Return a warning, by dotted key, if server momentum enlarges the steps of stale updates."""
-    _, plan = plan_of(job)
-    if job.rounds is None or not isinstance(plan, OptimizerSettings) or plan.server_optimizer != "momentum":
-        return {}
-    # With the momentum beta1, an update is applied 1 / (1 - beta1) times in all. The learning rates of the sections
-    # `rounds` and `method` both scale it.
-    gain = round(job.rounds.server_lr * plan.server_lr / (1 - plan.beta1), 2)
-    if gain <= 1:
-        return {}
-    return {
-        "method.server_optimizer": (
-            f"momentum applies each stale update {gain:g} times over, so the model may overshoot; "
-            "keep method.server_lr below 1 - beta1, e.g. beta1: 0.5 and server_lr: 0.3; see `fogctl docs async`"
-        )
-    }
-
-
 # A Feature has the key that turns it on, its title in the reference, and the rules that such a job must obey.
 FEATURE: Final = Feature(
     "rounds",
     "Asynchronous rounds",
     name="asynchrony",
     error_template=ERROR_AT_CONFLICTING_KEY,
-    warnings=_overshoot_warnings,
     rules=(Conflict("compression", _NO_COMMON_ROUND_REASON, find_violations=_synchronous_codec_errors),),
 )
 WITHOUT_CLUSTERS: Final = Feature(

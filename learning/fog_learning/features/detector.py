@@ -6,7 +6,6 @@ test that detects it.
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final
 
 from msgspec.structs import replace
@@ -23,14 +22,6 @@ DOCS_HINT: Final = "see `fogctl docs train-a-detector`"
 _OWN_LOOP: Final = "a detector has its own loss and optimiser; remove the key"
 _ONE_MODEL: Final = "a detector is one model for all nodes, trained afresh; remove the key"
 _STAY_ON_NODE: Final = "a detector trains on the photos that each node has at the start; remove the key"
-
-
-def with_train_defaults(job: JobFile, given_keys: Collection[str]) -> JobFile:
-    """Return the job with a detector's own defaults for the keys of `train` that its file leaves out."""
-    if not is_detector(job.model):
-        return job
-    defaults = {key: value for key, value in TRAIN_DEFAULTS.items() if key not in given_keys}
-    return replace(job, train=replace(job.train, **defaults))
 
 
 def check_other_models(job: JobFile) -> None:

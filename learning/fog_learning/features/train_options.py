@@ -6,20 +6,27 @@ every key. A key that an op would ignore is refused.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Collection, Iterator
+from typing import Any, Final
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.core.op import Op, no_step
 from fog_learning.core.registry import method_of
 from fog_learning.data.known import known_shape
 from fog_learning.features.feature import Feature
+from fog_learning.job.detector import TRAIN_DEFAULTS, is_detector
 from fog_learning.job.ineffective_keys import IneffectiveKeys, refuse_ineffective_keys
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 
 OPTIONAL_TRAIN_KEYS: Final = ("schedule", "local_epochs", "clip_norm", "class_weights", "label_smoothing", "precision")
+ADAM_LR: Final = 0.001
+FINE_TUNING_LR: Final = 0.00002
+"""Adam's learning rate for all weights of a pretrained model, which the usual rates would destroy."""
+SERVER_LR: Final = {"adam": 0.01, "yogi": 0.01}
 ROW_MOVEMENT_MODULE: Final = "protocols.offload.movement.row_ops"
 """The Python module whose training op replaces all others if examples arrive during the job (`data.arrive`).
 
@@ -49,6 +56,22 @@ UNSUPPORTED_BY_MODULE: Final[dict[str, tuple[tuple[str, ...], str]]] = {
 }
 """By Python module, the keys that its training op does not support, and a reason that follows "method NAME"."""
 UNSUPPORTED_BY_DEFAULT: Final = (OPTIONAL_TRAIN_KEYS, "has its own training step")
+
+
+def with_train_defaults(job: JobFile, given_keys: Collection[str]) -> JobFile:
+    """Fill in the keys whose default depends on the model or the optimiser. `given_keys` are those of `train`."""
+    defaults: dict[str, Any] = {}
+    tunes_all = is_pretrained(job.model) and job.model.get("train") == "all"
+    if is_detector(job.model):
+        defaults = TRAIN_DEFAULTS
+    elif "lr" not in given_keys and (tunes_all or job.train.optimizer != "sgd"):
+        defaults = {"optimizer": "adam", "lr": FINE_TUNING_LR if tunes_all else ADAM_LR}
+    train = replace(job.train, **{key: value for key, value in defaults.items() if key not in given_keys})
+    server_optimizer, beta1 = str(job.method.get("server_optimizer")), job.method.get("beta1", 0.9)
+    server_lr = SERVER_LR.get(server_optimizer)
+    if server_optimizer == "momentum" and job.rounds and isinstance(beta1, float) and 0 < beta1 < 1:
+        server_lr = round(1 - beta1, 12)  # otherwise each stale update is applied 1 / (1 - beta1) times over
+    return replace(job, train=train, method={"server_lr": server_lr, **job.method} if server_lr else job.method)
 
 
 def check_train_options(job: JobFile, ops: tuple[Op, ...]) -> None:

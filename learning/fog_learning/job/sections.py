@@ -321,7 +321,9 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     each round with a fresh optimiser state.
     """
     lr: Positive = 0.1
-    """The learning rate."""
+    """The learning rate. If it is left out, it is 0.001 for `adam` and `adamw`. For a pretrained model with `train: all` it
+    is 0.00002, and the default optimiser is then `adam`.
+    """
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.0
     """The momentum of `sgd`."""
     weight_decay: NonNegative = 0.0

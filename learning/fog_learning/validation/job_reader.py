@@ -24,9 +24,9 @@ from fog_common.ids import is_id
 from fog_learning.core.method import Method
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.data.known import BUILT_IN_NAMES, known_shape
-from fog_learning.features.detector import with_train_defaults
 from fog_learning.features.feature import run_validation_step
 from fog_learning.features.table import FEATURES, METHOD_STEP, VALIDATION_STEPS
+from fog_learning.features.train_options import with_train_defaults
 from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.all_problems import collect_all_problems

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 import torch
 
-from fog_common.config import Document
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.checkpoints.closed_rounds import ROUNDS_PER_PAGE, ClosedRounds
 from fog_common.runtime.machine import RoundRecord
@@ -24,7 +23,6 @@ from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.protocols.buffered.costs import traffic
 from fog_learning.protocols.buffered.ops import advance, difference
 from fog_learning.validation.job_reader import job_from
-from fog_learning.validation.job_warnings import collect_warnings
 from fog_sim.replay import replay
 from fog_testkit.campaigns.oracles.buffered import MODEL_SIZE, BufferedOracle, CodedBufferedOracle, counting_violations
 from support.backends import backend_for, initial_weights_of
@@ -53,7 +51,10 @@ def job(**sections: Any) -> JobFile:
         ({"nodes": {"count": 1}}, "rounds.buffer: 2 updates of different nodes"),
         ({"aggregation": "median"}, "rounds.buffer: median compares at least 3"),
         (
-            {"method": {"name": "fedavg", "server_optimizer": "momentum"}, "rounds": {**TWO, "buffer": 1}},
+            {
+                "method": {"name": "fedavg", "server_optimizer": "momentum", "server_lr": 1.0},
+                "rounds": {**TWO, "buffer": 1},
+            },
             "rounds.server_lr: with buffer: 1",
         ),
         ({"method": {"name": "fedavg", "server_lr": 0.5}}, "method.server_lr: .*only server_optimizer"),
@@ -70,25 +71,6 @@ def job(**sections: Any) -> JobFile:
 def test_keys_that_do_not_work_with_asynchronous_rounds_are_refused_by_name(sections: dict[str, Any], text: str):
     with pytest.raises(ConfigError, match=text):
         job(**sections)
-
-
-@pytest.mark.parametrize(
-    ("keys", "rounds", "warned"),
-    [
-        ({}, TWO, True),
-        ({}, None, False),
-        ({"server_lr": 0.1}, TWO, False),
-        ({"beta1": 0.5}, {**TWO, "server_lr": 0.5}, False),
-    ],
-)
-def test_momentum_that_enlarges_stale_updates_gets_a_warning(
-    keys: dict[str, Any], rounds: dict[str, Any] | None, warned: bool
-):
-    written = {**PLAIN, "method": {"name": "fedavg", "server_optimizer": "momentum", **keys}, "rounds": rounds}
-    found = collect_warnings(Document(written, ""), job_from(written))
-    assert ["method.server_optimizer: momentum applies each stale update 10 times" in line for line in found] == [
-        True
-    ] * warned
 
 
 def test_only_an_asynchronous_job_has_a_rounds_section_in_its_spec():
