@@ -28,6 +28,7 @@ from fog_common.wire.files.projects import (
     ShippedProject,
     entry_point,
 )
+from fog_common.wire.text import format_list
 from foglearn.client import Client
 from foglearn.files import upload
 from foglearn.keys import read_key
@@ -40,6 +41,10 @@ DEFAULT_IGNORE_PATTERNS: Final = (
 """The patterns that apply before those of the ignore file, which can override them with `!`."""
 SECRET_FILE_PATTERNS: Final = ("*.key", "*.p12", "*.pfx", "fogctl.yaml", ".env")
 """Files that are never shipped. Nor is any file that contains a private key in PEM format."""
+_DATA_FILE: Final = re.compile(
+    r"(?i)\.(csv|tsv|jsonl|ndjson|parquet|xlsx?|np[yz]|h5|db|sqlite|gz|zip|jpe?g|png|bmp|tiff?|webp|wav|mp4)$"
+)
+"""Files that probably hold examples. Every operator and node can read a project, so the ignore file must ask for them."""
 LARGEST_FILES_SHOWN: Final = 3
 _PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----(\s|\\n)+[A-Za-z0-9]")
 _JOB_KEYS: Final = [re.compile(rb"^(%s)\s*:" % key, re.MULTILINE) for key in (b"method", b"learner|strategy")]
@@ -58,7 +63,7 @@ def ship_projects(
         spec: A checked job. One without `learner.project` and `strategy.project` is returned as it is.
         key: File of the private key that signs the project; by default that of the client's settings.
         unsigned: Do not sign: the project then runs only on nodes that are configured to trust its hash.
-        log: Receives a message for each symbolic link and key file that is left out.
+        log: Receives messages on the links, keys and data files that are left out.
 
     Returns:
         The job to submit, with the key `shipped` in place of each folder.
@@ -79,7 +84,7 @@ def ship_projects(
         folder = Path(section["project"]).expanduser()
         project_entry_point = entry_point(section, name)
         if folder not in files_by_folder:
-            files_by_folder[folder] = project_files(folder, log, name)
+            files_by_folder[folder] = _without_data(folder, project_files(folder, log, name), log)
             archives[folder] = pack(files_by_folder[folder])
         _check_entry(folder, project_entry_point, files_by_folder[folder], name)
         # The job refers to the archive only by its digest and size.
@@ -132,15 +137,27 @@ def project_files(folder: Path, log: Log = lambda text: None, section: str = "le
     return files
 
 
-def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
-    """Return the size of each file to ship, by path, without opening them. Raise ConfigError if a limit is exceeded."""
+def _without_data(folder: Path, files: dict[str, bytes], log: Log) -> dict[str, bytes]:
+    patterns = ["!/sample.csv", *_own_patterns(folder)]  # the made-up rows of the template `table`
+    data = {name for name in files if _DATA_FILE.search(name) and _is_ignored(name, False, patterns, default=True)}
+    if data:
+        log(
+            f"data files are not shipped ({format_list(sorted(data), 3)}); if every operator and node may read one, "
+            f"add a line such as !{min(data)} to {folder / IGNORE_FILE}"
+        )
+    return {name: content for name, content in files.items() if name not in data}
+
+
+def _own_patterns(folder: Path) -> list[str]:
     ignore_file = folder / IGNORE_FILE
     lines = ignore_file.read_text(encoding="utf-8-sig", errors="replace").splitlines() if ignore_file.is_file() else []
-    patterns = [
-        *DEFAULT_IGNORE_PATTERNS,
-        *(line.strip() for line in lines if line.strip() and not line.startswith("#")),
-    ]
-    advice = f"name what the nodes do not need in {ignore_file}"
+    return [line.strip() for line in lines if line.strip() and not line.startswith("#")]
+
+
+def _file_sizes(folder: Path, log: Log, section: str) -> dict[str, int]:
+    """Return the size of each file to ship, by path, without opening them. Raise ConfigError if a limit is exceeded."""
+    patterns = [*DEFAULT_IGNORE_PATTERNS, *_own_patterns(folder)]
+    advice = f"name what the nodes do not need in {folder / IGNORE_FILE}"
     sizes: dict[str, int] = {}
     for name, size in _walk(folder, folder, patterns, log):
         if not is_safe_name(name):

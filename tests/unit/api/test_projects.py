@@ -12,7 +12,7 @@ from fog_common.errors import ConfigError
 from fog_common.files.project_archive import pack
 from fog_common.files.store import stored_file
 from fog_common.wire.files.projects import MAX_PROJECT_BYTES
-from foglearn.projects import project_files
+from foglearn.projects import project_files, ship_projects
 from support.projects import FILES, JOB, write_project
 
 
@@ -99,3 +99,13 @@ def test_a_large_folder_is_refused_unread_with_its_largest_files(tmp_path: Path,
     monkeypatch.setattr("foglearn.projects.MAX_PROJECT_FILES", 2)
     with pytest.raises(ConfigError, match="more than 2 files, most of them in data/"):
         project_files(tmp_path)
+
+
+def test_data_files_are_shipped_only_if_the_ignore_file_asks_for_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    private, wanted = ("patients.csv", "photos/a/1.JPG", "rows.npz", "old/sample.csv"), ("words.csv", "sample.csv")
+    write_project(tmp_path, {".fogignore": "!words.csv", **dict.fromkeys((*private, *wanted), "1")})
+    archives, notes = [], []
+    monkeypatch.setattr("foglearn.projects.upload", lambda client, archive: archives.append(archive))
+    ship_projects(None, {"learner": {"import": "train:Mine", "project": str(tmp_path)}}, None, True, notes.append)
+    assert archives == [pack({name: (tmp_path / name).read_bytes() for name in (*FILES, *wanted)})]
+    assert len(notes) == 1 and "patients.csv" in notes[0]
