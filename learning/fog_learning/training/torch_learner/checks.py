@@ -60,7 +60,7 @@ def unoptimised_parameters(model: nn.Module, stateful: Collection[Any]) -> list[
         raise ConfigError(
             public(
                 f"{finding}, so they would be neither averaged nor in the result; make their module an attribute of "
-                "the model, or keep it on each node with extras={NAME: module} and keep_state=True"
+                "the model, or keep it on each node with extras={NAME: module}"
             )
         )
     return missing
@@ -87,18 +87,18 @@ def names_with_gradients(model: nn.Module, names: Collection[str]) -> list[str]:
     ]
 
 
-def check_extras(stateful: Mapping[str, Any], model: nn.Module) -> None:
-    """Warn if the optimiser trains a module among the extras. Call this only if the Learner keeps no state."""
-    optimised_ids = {
-        id(parameter)
-        for optimiser in stateful.values()
-        if hasattr(optimiser, "param_groups")
-        for parameter in _parameters(optimiser)
-    }
-    unshared_ids = optimised_ids - {*map(id, model.parameters())}
-    for name, module in stateful.items():
-        if isinstance(module, nn.Module) and not unshared_ids.isdisjoint(map(id, module.parameters())):
-            warn(public(f"{name} is reset in every round, so it forgets what it has learned; pass keep_state=True"))
+def trains_extras(stateful: Mapping[str, Any], model: nn.Module) -> bool:
+    """Whether an optimiser trains parameters outside the model, which must be those of a module among the extras."""
+    shared_ids = {*map(id, model.parameters())}
+    optimisers = (component for component in stateful.values() if hasattr(component, "param_groups"))
+    return any(each.requires_grad and id(each) not in shared_ids for one in optimisers for each in _parameters(one))
+
+
+def spans_rounds(scheduler: Any, steps: int, rounds: int) -> bool:
+    """Whether a scheduler that has taken `steps` in one round is made for the whole job, and not for each round."""
+    if planned_steps := getattr(scheduler, "total_steps", 0):  # OneCycleLR fails beyond them
+        return bool(planned_steps >= steps * rounds)
+    return steps == 1 or getattr(scheduler, "T_max", 0) > steps
 
 
 @contextmanager
@@ -174,19 +174,12 @@ def check_loop(optimizer: Any, scheduler: Any, *, private: bool) -> None:
             )
 
 
-def check_schedule_length(scheduler: Any, rounds: int, *, keep_state: bool) -> None:
+def check_schedule_length(scheduler: Any, rounds: int) -> None:
     """Warn if the scheduler does not suit the built-in loop (`loss=`), which steps it once per round."""
     name = type(scheduler).__name__
     # These are attributes of OneCycleLR and CyclicLR.
     planned_steps = getattr(scheduler, "total_steps", 0) or getattr(scheduler, "total_size", 0) or 0
-    if not keep_state and rounds > 1:
-        warn(
-            public(
-                f"the scheduler {name} is reset in every round, so the learning rate never changes; "
-                "pass keep_state=True"
-            )
-        )
-    elif planned_steps > 2 * rounds:
+    if planned_steps > 2 * rounds:
         warn(
             public(
                 f"the scheduler {name} is made for {planned_steps:g} steps, "

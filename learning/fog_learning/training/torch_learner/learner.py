@@ -61,10 +61,10 @@ class TorchLearner(Learner):
         optimizer: An optimiser of the module's parameters.
         scheduler: Its learning rate scheduler, which your function steps.
         extras: Further objects with `state_dict` and `load_state_dict` by name, such as a gradient scaler. They are
-            treated like the optimiser. A module among them stays on the node, and with `keep_state` the optimiser may
-            train it.
+            treated like the optimiser. A module among them stays on the node, and the optimiser may train it.
         keep_state: Carry the state of optimiser, scheduler and extras from round to round, in the node's checkpoint.
-            Otherwise each round begins with the state that they have now.
+            With False, each round begins with the state that they have now. None: keep it if the optimiser trains an
+            extra, or if the scheduler takes one step in a round or is made for more steps than a round has.
         statistics: Names or shell patterns of the buffers to share. None: the running statistics of normalisation
             layers.
         example_input: A batch of inputs for export. None: the inputs of the first training batch.
@@ -92,7 +92,7 @@ class TorchLearner(Learner):
         optimizer: Any = None,
         scheduler: Any = None,
         extras: Mapping[str, Any] | None = None,
-        keep_state: bool = False,
+        keep_state: bool | None = None,
         statistics: Collection[str] | None = None,
         example_input: Any = None,
         classes: Sequence[str] | int | Mapping[str, Sequence[str] | int] | None = None,
@@ -197,10 +197,8 @@ class TorchLearner(Learner):
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         self._check_setup(private=self.__mechanism is not None)
-        if not self._keep_state and round.total > 1:  # the job has several rounds
-            checks.check_extras(self._stateful, self.model)
         if self.uses_our_loop and self.scheduler is not None:
-            checks.check_schedule_length(self.scheduler, round.total, keep_state=self._keep_state)
+            checks.check_schedule_length(self.scheduler, round.total)
         if not round.trial:
             return self._train_on(self.train_loader, weights, round)
         try:
@@ -226,16 +224,21 @@ class TorchLearner(Learner):
     def _train_on(self, loader: Any, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         started_at = perf_counter()
         self._write_shared_weights(weights)
-        if self._keep_state and STATE_STRUCTURE_KEY in round.state:
+        has_state = self._keep_state is not False and STATE_STRUCTURE_KEY in round.state
+        if has_state:
             self._load_state_dicts(_unpack_state(round.state))
         else:
             self._load_state_dicts(copy.deepcopy(self._initial_optimizer_state))
         self.model.zero_grad(set_to_none=True)
         self.model.train()
         reseed_loader(self.train_loader)
+        steps_before = getattr(self.scheduler, "last_epoch", 0)
         returned = self.train_model(loader, round)
         self._check_unshared()
-        if self._keep_state and self._stateful:
+        steps = 1 if self.uses_our_loop else getattr(self.scheduler, "last_epoch", 0) - steps_before
+        needs_state = has_state or checks.trains_extras(self._stateful, self.model)
+        needs_state |= self.scheduler is not None and checks.spans_rounds(self.scheduler, steps, round.total)
+        if self._stateful and (needs_state if self._keep_state is None else self._keep_state):
             for name in [name for name in round.state if name.startswith("torch/")]:
                 del round.state[name]
             round.state.update(_pack_state(self._collect_state_dicts()))

@@ -4,6 +4,7 @@ real loader.
 
 import copy
 import random
+from functools import partial
 
 import numpy as np
 import pytest
@@ -95,12 +96,42 @@ def test_a_head_that_the_loops_own_optimiser_lacks_is_named():
     assert [text.partition(" got")[0] for text in take_warnings()] == ["1.weight, 1.bias"]
 
 
-def test_a_trained_extra_without_kept_state_is_named():
-    model, loss = network(), CentreLoss()
-    trained(
-        learner(model, loss=loss, optimizer=SGD([*model.parameters(), *loss.parameters()], 0.1), extras={"loss": loss})
-    )
-    assert [text.partition(",")[0] for text in take_warnings()] == ["extras.loss is reset in every round"]
+def test_a_trained_extra_keeps_what_it_has_learned():
+    def centres_after_two_rounds(**options):
+        model, loss, state = network(), CentreLoss(), {}
+        optimizer = SGD([*model.parameters(), *loss.parameters()], 0.1)
+        one = learner(model, loss=loss, optimizer=optimizer, extras={"loss": loss}, **options)
+        for _ in range(2):
+            trained(one, Round(total=3, state=state))
+        return loss.centres.tolist()
+
+    assert centres_after_two_rounds() == centres_after_two_rounds(keep_state=True)
+    assert centres_after_two_rounds() != centres_after_two_rounds(keep_state=False)
+
+
+@pytest.mark.parametrize(
+    ("make", "steps", "steps_in_all"),
+    [
+        (partial(lr_scheduler.StepLR, step_size=1), None, 3),  # the built-in loop
+        (partial(lr_scheduler.StepLR, step_size=1), 1, 3),
+        (partial(lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=60), 20, 60),
+        (partial(lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=20), 20, 20),
+        (partial(lr_scheduler.CosineAnnealingLR, T_max=60), 20, 60),
+        (partial(lr_scheduler.CosineAnnealingLR, T_max=20), 20, 20),
+    ],
+)
+def test_a_schedule_goes_on_in_the_next_round_unless_it_is_made_for_one(make, steps, steps_in_all):
+    def train(model, loader, optimizer, scheduler):
+        for batch in list(loader)[:steps]:
+            step(model, optimizer, batch)
+            scheduler.step()
+
+    state = {}
+    for _ in range(3):  # a new instance each time, as after a crash
+        scheduler = make(optimizer := SGD((model := network()).parameters(), 0.1))
+        one = learner(model, optimizer=optimizer, scheduler=scheduler, **({"train": train} if steps else {}))
+        trained(one, Round(total=3, state=state))
+    assert scheduler.last_epoch == steps_in_all and take_warnings() == []
 
 
 def test_examples_in_object_detection_batches_are_counted_by_image():
@@ -251,7 +282,6 @@ def test_a_scheduler_that_the_loop_cannot_step_is_refused():
 @pytest.mark.parametrize(
     ("make", "keep_state", "message"),
     [
-        (lambda optimizer: lr_scheduler.StepLR(optimizer, 1), False, "pass keep_state=True"),
         (lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=60), True, "made for 60 steps"),
         (
             lambda optimizer: lr_scheduler.StepLR(SGD(network().parameters(), 0.1), 1),
