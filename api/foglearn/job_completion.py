@@ -76,6 +76,11 @@ class JobCompleter:
         data_nodes = self._data_nodes(job, self._nodes)
         if not data_nodes:
             return job_spec(job)
+        if job.privacy.per_row_dp and "local" not in spec.get("data", {}) and known_shape(job.data.name) is None:
+            raise ConfigError(
+                "data.local: privacy.dp protects the rows only with `data.local: true`; set that, "
+                f"or set it to false to divide equal copies of {job.data.name} for an experiment"
+            )
         roots = _possible_roots(job, self._nodes, data_nodes)
         try:
             changes, class_names = self._find_changes(spec, job, roots, data_nodes)

@@ -28,7 +28,7 @@ from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, THRESHOLD
 from fog_learning.core.evaluation.average_precision import MAP50, MAP50_95
 from fog_learning.core.evaluation.class_counts import TRAIN_PREFIX
 from fog_learning.core.evaluation.job_metrics import EVALUATION_LOSS, JobMetrics, configured_metrics
-from fog_learning.core.op import Op
+from fog_learning.core.op import Op, no_step
 from fog_learning.core.op_table import GRANT_OP
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.ineffective_keys import IneffectiveKeys
@@ -478,11 +478,13 @@ class Method(Struct, frozen=True):
         lists that feature in `refuses`.
         """
         ops = {op.name for op in self.ops}
+        # A plug-in's training op would run no Learner, and add no noise for differential privacy.
+        has_own_loop = any(op.steps is not no_step and not op.function.startswith("fog_learning.") for op in self.ops)
         trains_whole_model = self.rates_model and self.gives_model and self.segments is None
         has_one_model = trains_whole_model and self.own(self.plan()) == "none"
         return replace(
             self,
-            learners="train" in ops and "learner" not in self.refuses,
+            learners="train" in ops and not has_own_loop and "learner" not in self.refuses,
             strategies="aggregate" in ops and "strategy" not in self.refuses,
             side_heads=has_one_model,
             autoencoders=has_one_model and "anomalies" not in self.refuses,

@@ -75,6 +75,12 @@ def test_support_is_inferred_from_the_descriptor(flag: str, names: str) -> None:
     assert [name for name, method in METHODS.items() if getattr(method.with_inferred_support(), flag)] == names.split()
 
 
+def test_a_plug_in_with_its_own_training_op_is_not_taken_to_add_noise() -> None:
+    ours = METHODS["fedavg"]
+    clipped = replace(ours.op("train"), name="train_clipped", function="clipavg:train_clipped")
+    assert not replace(ours, ops=(*ours.ops, clipped)).with_inferred_support().learners
+
+
 def test_a_plug_in_with_the_ops_of_fedavg_supports_only_what_it_declares() -> None:
     ours = METHODS["fedavg"]
     theirs = Method(
