@@ -261,7 +261,6 @@ def _draft_for_rows(survey: Survey, facts: TableFacts, label: str, task: Task, f
         data["label"] = label
         if facts.series and task == "numbers":
             draft.details.append("To predict its next values instead, use --task forecast.")
-            draft.warnings.append("the test rows lie between the training rows in time, so try the model on later ones")
     if task != "anomalies" and facts.has_missing([label]):
         data["missing"] = "drop"
         draft.details.append("Rows that lack a value are dropped; --set data.missing=… changes that.")

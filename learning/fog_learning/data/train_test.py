@@ -202,6 +202,8 @@ def assemble_dataset(
     ids, groups = train.ids, train.groups
     test_ids = None if test is None else test.ids
     if test is None:
+        if features and ids is None and train_y.dtype.kind == "f":
+            groups = _stretches(train, train_y)
         if hold_out_test:
             rows, held_out = split_train_test(name, train_y, groups, ids)
         else:  # a fraction of 0 leaves all rows for training
@@ -229,6 +231,23 @@ def assemble_dataset(
         columns=(test or train).columns,
         groups=groups,
     )
+
+
+def _stretches(table: LabelledRows, targets: Array) -> Array | None:
+    """Number ten stretches of consecutive rows if the targets drift, as in a log, and otherwise return None.
+
+    A row between two training rows would be too easy a test. Each combination of words is divided by itself, so that a
+    table that is sorted by machine trains on every machine.
+    """
+    steps = np.diff(targets)
+    if len(targets) < 100 or (steps**2).mean() >= targets.var() or steps.min() * steps.max() >= 0:  # or sorted
+        return None
+    words = table.x[:, [index for index, column in enumerate(table.columns) if column.kind == "word"]]
+    series = np.unique(np.nan_to_num(words, nan=-1), axis=0, return_inverse=True)[1].ravel()
+    stretches = np.empty(len(targets), np.int64)
+    for rows in np.split(np.argsort(series, kind="stable"), np.cumsum(np.bincount(series))[:-1]):
+        stretches[rows] = 10 * np.arange(len(rows)) // len(rows)
+    return stretches
 
 
 def placeholder_labels(rows: int) -> Array:

@@ -54,10 +54,9 @@ def load_box_photos(name: str, path: Path, options: LoadOptions) -> Dataset:
     train, test = np.split(np.arange(len(rows)), [train_count])
     if not len(test) and options.hold_out_test:
         train, test = split_train_test(name, y, None, ids)
-    folder.note_files(
-        "training photos are copies of test photos, which makes the test too easy",
-        *reader.copies((rows[index] for index in train), (rows[index] for index in test)),
-    )
+    copies = set(reader.copies((rows[index] for index in train), (rows[index] for index in test)))
+    folder.note_files("copies of test photos are not trained on", *sorted(copies))
+    train = train[[files[rows[index]] not in copies for index in train]]
     x = reader.select_rows(rows)
     written_names = {written for row in rows for written in labels[files[row]].names}
     return Dataset(
