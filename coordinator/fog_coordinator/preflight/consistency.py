@@ -27,7 +27,7 @@ from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import group_by_value
 from fog_learning.core.evaluation.box_histograms import check_class_count
-from fog_learning.data.merged_classes import box_classes_problem, merged_class_names
+from fog_learning.data.merged_classes import box_classes_problem, merged_class_names, spelling_problem
 from fog_learning.data.scaling import columns_losing_precision, derive_model_inputs
 from fog_learning.data.tables.columns import column_kinds
 from fog_learning.job.detector import is_detector
@@ -313,7 +313,8 @@ def _classes_mismatch(job: Job, node_table: NodeTable) -> str | None:
     if _merges_classes(job) and all(class_set.digest for class_set in classes.values()):
         sets = example_sets(job, node_table)
         names_by_node = {node: summary.classes for node, summary in sets.get("", {}).items()}
-        if is_detector(job.spec.get("model") or {}) and (problem := box_classes_problem(names_by_node)):
+        check_names = box_classes_problem if is_detector(job.spec.get("model") or {}) else spelling_problem
+        if problem := check_names(names_by_node):
             return problem
         names = _all_class_names(sets)
         if any(class_set.output_count < len(names) for class_set in classes.values()):

@@ -32,6 +32,7 @@ from fog_learning.core.arrays import Array
 from fog_learning.data import LoadOptions
 from fog_learning.data.images.folders import IMAGE_SUFFIXES
 from fog_learning.data.labels import label_for_model, normalise_label
+from fog_learning.data.merged_classes import spelling_key
 from fog_learning.data.requests.prediction_inputs import PredictionInputs, load_prediction_inputs
 from fog_learning.data.requests.served_columns import shape_matches
 from fog_learning.data.tables.column_roles import format_column_names
@@ -251,14 +252,11 @@ def with_row_info(samples: PredictionInputs, predictions: dict[str, Any]) -> dic
 
 def _match_labels_to_classes(labels: Sequence[str], classes: tuple[str, ...]) -> tuple[dict[str, str], list[str]]:
     """Map labels to the classes from which they differ only in case. Also return notes, such as on unknown labels."""
-    casefold_counts = Counter(map(str.casefold, classes))
-    class_by_casefold = {name.casefold(): name for name in classes if casefold_counts[name.casefold()] == 1}
+    keys = {name: spelling_key(name).casefold() for name in {*labels, *classes}}
+    key_counts = Counter(keys[name] for name in classes)
+    class_by_key = {keys[name]: name for name in classes if key_counts[keys[name]] == 1}
     unmatched_labels = sorted({*labels} - {"", *classes})
-    class_by_label = {
-        label: class_by_casefold[label.casefold()]
-        for label in unmatched_labels
-        if label.casefold() in class_by_casefold
-    }
+    class_by_label = {label: class_by_key[keys[label]] for label in unmatched_labels if keys[label] in class_by_key}
     notes = []
     if class_by_label:
         notes.append(

@@ -30,6 +30,7 @@ from fog_learning.data.array_files.idx import load_idx
 from fog_learning.data.array_files.npz import load_npz
 from fog_learning.data.array_files.sklearn_sets import load_diabetes, load_digits
 from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
+from fog_learning.data.box_targets import label_classes
 from fog_learning.data.boxes.dataset import load_box_photos
 from fog_learning.data.boxes.foreign_labels import foreign_labels_in
 from fog_learning.data.boxes.formats import DETECTOR_HINT, holds_box_labels
@@ -45,8 +46,8 @@ from fog_learning.data.sounds.folders import (
     is_sound_shape,
     load_sound_folders,
 )
+from fog_learning.data.spellings import merge_spellings
 from fog_learning.data.tables.dataset import load_table_dataset
-from fog_learning.data.tables.label_warnings import likely_label_mistakes
 from fog_learning.data.tables.reader.files import TABLE_SUFFIXES_HINT
 from fog_learning.data.train_test import list_visible, placeholder_labels
 
@@ -86,7 +87,9 @@ def load_dataset(
     for path in search_paths:
         try:
             if path.exists():
-                return _add_quality_notes(_drop_unused_labels(_read_with_box_hint(name, path, options), options))
+                dataset = _drop_unused_labels(_read_with_box_hint(name, path, options), options)
+                # Under differential privacy, one row must not decide what the others are called.
+                return _add_quality_notes(dataset if options.private else merge_spellings(dataset))
         except DataError as error:
             raise _with_dataset_name(name, error) from None
         except OSError as error:
@@ -261,9 +264,12 @@ def innermost_folder(path: Path, kind: FileKind = IMAGES) -> Path:
 
 
 def _add_quality_notes(dataset: Dataset) -> Dataset:
-    """Add notes about suspicious labels and constant columns."""
-    if label_warnings := likely_label_mistakes(dataset):
-        dataset = replace(dataset, notes=(*label_warnings, *dataset.notes))
+    """Add notes about classes that are never trained, and about constant columns."""
+    if dataset.train_y.dtype.kind != "f":
+        untrained = sorted({*label_classes(dataset.test_y).tolist()} - {*label_classes(dataset.train_y).tolist()})
+        if classes := format_list([dataset.class_names[i] if dataset.class_names else str(i) for i in untrained], 8):
+            note = f"only the test part has the classes {classes}, which are never trained; check their spelling"
+            dataset = replace(dataset, notes=(f"{dataset.origin}: {note}", *dataset.notes))
     x = dataset.train_x
     if isinstance(x, LazyRows) or x.ndim != 2 or len(x) < 2:
         return dataset

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 
 from fog_common.wire.text import format_list
@@ -12,6 +13,15 @@ def merged_class_names(names_by_node: Collection[tuple[str, ...]]) -> tuple[str,
     if len(set(names_by_node)) == 1:
         return next(iter(names_by_node))
     return tuple(sorted({name for names in names_by_node for name in names}))
+
+
+def spelling_key(name: str) -> str:
+    """Return what the spellings of one class have in common. In a code such as `B`, `Co` or `AaBb`, the case counts."""
+    words = re.sub(r"(?<=[^\W\d_])[ _-](?=[^\W\d_])", " ", name.rstrip(".,;:"))
+    is_word = sum(map(str.isalpha, name)) > 2 and all(
+        word[1:] in (word[1:].lower(), word.upper()[1:]) for word in words.split()
+    )
+    return words.lower() if is_word or words.lower() in ("ok", "ng", "no") else name
 
 
 def box_classes_problem(names_by_node: Mapping[str, tuple[str, ...]]) -> str | None:
@@ -25,13 +35,18 @@ def box_classes_problem(names_by_node: Mapping[str, tuple[str, ...]]) -> str | N
             f"the classes have only numbers on {format_list(numbered, 4)}, but names on {format_list(named, 4)}; "
             "put a file classes.txt with a name on each line beside the numbered labels"
         )
+    return spelling_problem(names_by_node)
+
+
+def spelling_problem(names_by_node: Mapping[str, tuple[str, ...]]) -> str | None:
+    """Return a problem if two nodes spell one class differently, which would make it two."""
     nodes_by_name: dict[str, list[str]] = {}
     for node, names in names_by_node.items():
         for name in names:
             nodes_by_name.setdefault(name, []).append(node)
     first_spellings: dict[str, str] = {}
     for name, nodes in nodes_by_name.items():
-        first = first_spellings.setdefault("".join(name.casefold().replace("_", " ").split()), name)
+        first = first_spellings.setdefault(spelling_key(name).casefold().replace(" ", ""), name)
         if len(name) > 1 and set(nodes).isdisjoint(nodes_by_name[first]):  # a node that has both means two classes
             return (
                 f"a class is called {first} on {format_list(nodes_by_name[first], 4)}, but {name} on "

@@ -26,7 +26,6 @@ from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
 from fog_learning.data.box_targets import are_boxes, label_classes
 from fog_learning.data.splits.public import public_digest
 from fog_learning.data.tables.columns import UNSCALED_KINDS, vocabulary_size_problem
-from fog_learning.data.tables.label_warnings import likely_label_mistakes
 from fog_learning.features.differential_privacy import MEASURED_SCALE_REASON
 from fog_learning.job.label_hints import MSE_HINT, measurement_hint
 from fog_learning.job.sections import Data, FixedScale, JobFile
@@ -273,7 +272,7 @@ def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, out
         full_text = f"{found} ({format_list(dataset.class_names, 3)}), {advice}"
     where = f" in column {job.data.label}" if job.data.label and dataset.features else ""
     return Problem(
-        "; ".join((full_text, *likely_label_mistakes(dataset))),
+        full_text,
         f"data set {dataset.name} has a label{where} that is too large for the model's {outputs} outputs; "
         f"check data.label, or raise model.classes; {MSE_HINT}",
         None if job.data.label else text,

@@ -366,14 +366,14 @@ def test_a_box_beyond_the_edge_is_cut_and_a_crowd_is_left_out(tmp_path: Path):
     assert noted(dataset, "iscrowd")
 
 
-def test_class_names_keep_their_spelling_but_not_their_spaces(tmp_path: Path):
+def test_class_names_that_differ_in_case_or_spaces_are_one_class(tmp_path: Path):
     save(tmp_path, [BLANK])
     write_text(tmp_path / "data.yaml", "names: [no, 'Red  cap ', Red cap, red cap]")
     write_text(tmp_path / "a.txt", "".join(f"{number} 0.{number + 2} 0.5 0.1 0.1\n" for number in range(4)))
     dataset = load(tmp_path)
-    assert dataset.class_names == ("Red cap", "no", "red cap")
-    assert dataset.train_y[0][:, 4].tolist() == [1, 0, 0, 2]
-    assert noted(dataset, "only in case") and noted(dataset, "only in spaces")
+    assert dataset.class_names == ("Red cap", "no")
+    assert dataset.train_y[0][:, 4].tolist() == [1, 0, 0, 0]
+    assert noted(dataset, "red cap as Red cap") and noted(dataset, "only in spaces")
 
 
 @pytest.mark.parametrize(("encoding", "name"), [("gbk", "螺丝"), ("utf-16", "螺丝"), ("iso-8859-1", "Düse")])
@@ -428,9 +428,10 @@ def test_a_photo_of_both_lists_is_only_tested_on(tmp_path: Path):
     assert noted(dataset, "only tested on", TEST[0].name) and not noted(dataset, "is not used")
 
 
-def test_a_copy_of_a_test_photo_is_named(tmp_path: Path):
+def test_a_copy_of_a_test_photo_is_not_trained_on(tmp_path: Path):
     write_box_photos(tmp_path, "yolo", train=[*TRAIN, TEST[0]._replace(name="z.png")], test=TEST)
-    assert noted(load(tmp_path), "copies of test photos", "1 file (images/train/z.png)")
+    assert_boxes(dataset := load(tmp_path), TRAIN, TEST)
+    assert noted(dataset, "copies of test photos", "1 file (images/train/z.png)")
 
 
 def test_a_test_part_without_labels_gives_way_to_the_validation_part(tmp_path: Path):

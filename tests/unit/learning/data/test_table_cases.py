@@ -16,8 +16,6 @@ from fog_learning.data import DataError, Dataset, LoadOptions
 from fog_learning.data.contents import describe_dataset
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.requests.prediction_inputs import load_prediction_inputs
-from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.validation.job_reader import job_from
 
 NAMES = ("temperature", "pressure", "speed", "label")
 CLASSES = ("idle", "running", "worn bearing")
@@ -160,30 +158,34 @@ def test_a_mark_for_a_missing_value_is_no_class(tmp_path: Path, mark: str):
         read(tmp_path, {"data.csv": text([*LINES[:5], f"1,2,3,{mark}", *LINES[6:]])})
 
 
-def test_labels_that_differ_only_in_case_are_named(tmp_path: Path):
-    notes = notes_or_error(tmp_path, PUMP.replace("idle", "Idle", 5).replace("running", "RUNNING", 1))
-    assert "are separate classes (Idle and idle, RUNNING and running)" in notes
-    assert "(idle and idle., worn bearing and worn_bearing)" in notes_or_error(
-        tmp_path, PUMP.replace("idle", "idle.", 1).replace("n b", "n_b", 1)
+@pytest.mark.parametrize(
+    ("written", "classes"),
+    [
+        ({"Worn": "worn", "worn": "worn", "WORN": "worn", "good": "good"}, ("good", "worn")),
+        ({"ok": "OK", "OK": "OK", "not_ok": "Not OK", "Not OK": "Not OK"}, ("Not OK", "OK")),
+        *(({name: name for name in names}, names) for names in (("B", "b"), ("CO", "Co"), ("AaBb", "aabb"))),
+        ({"año": "año", "ano": "ano"}, ("ano", "año")),
+    ],
+)
+def test_spellings_of_a_word_are_one_class_under_the_commonest_and_codes_are_not(tmp_path: Path, written, classes):
+    labels = [*written, *written.values()] * 10
+    dataset = read(
+        tmp_path, {"data.csv": "row,label\n" + "".join(f"{row},{name}\n" for row, name in enumerate(labels))}
     )
+    assert dataset.class_names == classes and dataset.classes == len(classes)
+    for x, y in ((dataset.train_x, dataset.train_y), (dataset.test_x, dataset.test_y)):
+        assert [classes[number] for number in y] == [written[labels[int(row)]] for row in x[:, 0]]
+
+
+def test_labels_that_are_read_alike_are_named(tmp_path: Path):
+    assert "read alike (Idle as idle)" in notes_or_error(tmp_path, PUMP.replace("idle", "Idle", 5))
+    assert "read alike (idle. as idle)" in notes_or_error(tmp_path, PUMP.replace("idle", "idle.", 1))
     assert not notes_or_error(tmp_path, PUMP)
 
 
-def test_the_error_for_too_few_classes_names_near_duplicate_labels(tmp_path: Path):
-    saved(tmp_path, {"data.csv": PUMP.replace("idle", "Idle", 5)})
-    job = {
-        "name": "j",
-        "method": {"name": "fedavg"},
-        "model": {"name": "mlp", "input_shape": [3], "classes": 3},
-        "data": {"name": "pump"},
-    }
-    (problem,) = TorchBackend(job_from(job), {"trainer-0": 0}, 1, env={}, paths={"pump": str(tmp_path)}).preflight()
-    assert "(Idle and idle)" in problem
-
-
 def test_classes_that_only_the_test_part_has_are_named(tmp_path: Path):
-    dataset = read(tmp_path, {"train.csv": part(0, 40), "test.csv": part(40, 60).replace("idle", "idle.")})
-    assert "only the test part has the classes idle., which are never trained" in dataset.notes[1]
+    dataset = read(tmp_path, {"train.csv": part(0, 40), "test.csv": part(40, 60).replace("idle", "idel")})
+    assert "only the test part has the classes idel, which are never trained" in dataset.notes[0]
 
 
 # -- folders -------------------------------------------------------------------------------
