@@ -33,7 +33,7 @@ from fog_agent.daemon.service import Daemon, DaemonEvent
 from fog_agent.daemon.supervisor import AgentLimits
 from fog_agent.daemon.worker_processes import WorkerProcesses
 from fog_agent.shared import hardware_probes
-from fog_agent.shared.config import AgentConfig, datasets, read_config, state_dir
+from fog_agent.shared.config import AgentConfig, datasets, load_config, state_dir
 from fog_agent.shared.disk_id import ensure_disk_id
 from fog_common.cli import error_exit, json_envelope, standard_streams
 from fog_common.compat.version import version
@@ -47,7 +47,7 @@ from fog_common.wire.control.messages import Profile
 log = logging.getLogger(__name__)
 
 
-def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Sequence[str] = ()) -> int:
+def run(config: AgentConfig, config_warnings: Sequence[str] = ()) -> int:
     """Run the daemon until SIGTERM, and return its exit code.
 
     `AgentCore` makes the decisions, `AgentMessaging` encodes its messages, and `Daemon` does the I/O.
@@ -55,8 +55,6 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
     Args:
         config: The agent's configuration.
         config_warnings: Warnings about the configuration file, which are logged.
-        empty_keys: The configuration keys that were written without a value, and so restrict nothing. The node reports
-            them as a warning.
     """
     log_to_stderr(config.log_level, f"agent {config.node}")
     from fog_common.bus.mqtt import MqttBus
@@ -105,12 +103,6 @@ def run(config: AgentConfig, config_warnings: Sequence[str] = (), empty_keys: Se
         submitted=state_folder.submission_times,  # tells apart jobs that have the same name
         files=state_folder.open_file_store,
     )
-    if empty_keys:
-        text = (
-            "keys without a value in its configuration restrict nothing, "
-            "and `fog-agent check` on the node says what to write"
-        )
-        core.on_warning("configuration", f"{text}: {', '.join(empty_keys)}", time.monotonic())
     messaging = AgentMessaging(config.fleet, core)
     if config.metrics_port:
         from fog_agent.daemon.metrics_page import serve_metrics
@@ -149,14 +141,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         arguments = _build_parser().parse_args(raw_arguments)
         if arguments.command == "run":
             with warnings.catch_warnings(record=True) as caught:  # the log begins only once the file is read
-                config, warning_by_empty_key = read_config(arguments.config)
-            config_warnings = [str(warning.message) for warning in caught]
-            return run(config, [*config_warnings, *warning_by_empty_key.values()], list(warning_by_empty_key))
+                config = load_config(arguments.config)
+            return run(config, [str(warning.message) for warning in caught])
         if arguments.command == "check":
             from fog_agent.commands.check import check
 
-            config, warning_by_empty_key = read_config(arguments.config)
-            return check(config, arguments.json, list(warning_by_empty_key.values()), arguments.pictures)
+            return check(load_config(arguments.config), arguments.json, arguments.pictures)
         if arguments.command == "ledger":
             return _run_ledger_command(arguments)
         if arguments.command == "capture":
@@ -177,7 +167,7 @@ def _read_service_config(arguments: argparse.Namespace) -> AgentConfig:
     """Read the configuration. If it is the installed service's, use that service's state folder."""
     from fog_common.system.systemd_units import CONFIG_DIR
 
-    config, _ = read_config(arguments.config)
+    config = load_config(arguments.config)
     if not config.state_dir and arguments.config.resolve() == Path("/") / CONFIG_DIR / "agent.yaml":
         config = replace(config, state_dir="/var/lib/foglearn-agent")  # the unit's StateDirectory
     return config

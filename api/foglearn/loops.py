@@ -202,7 +202,6 @@ def read_loop(document: config.Document, warn: Log = warnings.warn) -> LoopFile:
         document.source,
         within_job_section(document.lines),
         within_job_section(document.override_options),
-        (),  # blank_keys
         within_job_section(document.number_literals),
     )
     _require_captured(section)

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.bus.address import parse_address
 from fog_common.bus.base import BrokerConfig
+from fog_common.config.empty_keys import refuse_empty_keys
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.pem_files import resolve_pem_paths
@@ -62,7 +63,9 @@ def load_settings(
     Raises ConfigError if a file that was named is missing or invalid.
     """
     file = Path(path).expanduser() if path else config_home() / "fogctl.yaml"
-    file_settings = resolve_pem_paths(config.load(file, Settings), file) if path or file.exists() else Settings()
+    document = config.read(file) if path or file.exists() else config.Document({}, str(file))
+    refuse_empty_keys(document, ("identity",))
+    file_settings = resolve_pem_paths(document.to(Settings), file)
     broker_config = file_settings.broker
     if broker is not None:
         host, port = parse_address(broker, broker_config.has_tls)

@@ -87,7 +87,7 @@ class ChangeRun:
         self.stolen = fleet.folder / "stolen"
 
     def add_operators(self, *init_options: str) -> None:
-        operators = ("--operator", "ben", "--operator", "eve")
+        operators = ("--operator", "ben:admin", "--operator", "eve:admin")
         # This fleet's broker keeps its user, so a private folder will do under root too.
         with mock.patch("fogctl.commands.broker._check_mosquitto_can_enter"):
             fogctl("broker", "init", "--out", str(self.fleet.broker_dir), *init_options, *operators)

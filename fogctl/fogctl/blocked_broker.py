@@ -14,7 +14,7 @@ from fog_common.bus.base import BrokerConfig
 from fog_common.bus.tls import tls_context
 from fog_common.errors import FogError
 from fog_coordinator.shell.broker_alarms import Alarm, read_alarms
-from fog_coordinator.shell.config import read_config
+from fog_coordinator.shell.config import load_config
 from foglearn.fleet.broker_folder import COORDINATOR_FILE
 
 HANDSHAKE_TIMEOUT_S: Final = 2.0
@@ -49,7 +49,7 @@ def _ask_management_api(broker: BrokerConfig) -> tuple[Alarm, ...] | None:
     if not broker.tls_ca:
         return None
     try:
-        config, _ = read_config(Path(broker.tls_ca).expanduser().with_name(COORDINATOR_FILE))
+        config = load_config(Path(broker.tls_ca).expanduser().with_name(COORDINATOR_FILE))
         shared_hosts = {each.host for each in config.broker.endpoints} & {each.host for each in broker.endpoints}
         return read_alarms(config.broker, config.rabbitmq) if config.rabbitmq and shared_hosts else None
     except (FogError, OSError):

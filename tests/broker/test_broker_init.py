@@ -42,7 +42,7 @@ pytestmark = pytest.mark.skipif(find_mosquitto() is None, reason="mosquitto is n
 
 MEMBERS = [
     Member("coordinator", "coordinator"),
-    Member("operator", "operator"),
+    Member("operator", "operator", role="admin"),
     Member("pi-1", "node", "edge", "home"),
     Member("pi-2", "node", "edge", "home"),
     Member("cloud-1", "node", "cloud", "cloud"),
@@ -325,7 +325,7 @@ def test_the_coordinators_file_has_the_first_records_and_roles(
     init = ["broker", "init", "--listen", "127.0.0.1", "--out", str(folder)]
     assert (
         fogctl.run(
-            [*init, "--node", "pi-1:thing:hall", "--node", "007", "--operator", "ada", "--operator", "ben:submit"]
+            [*init, "--node", "pi-1:thing:hall", "--node", "007", "--operator", "ada:admin", "--operator", "ben:submit"]
         )
         == 0
     )
@@ -345,7 +345,7 @@ def test_the_coordinators_file_has_the_first_records_and_roles(
 def test_a_second_run_adds_nobody_who_was_not_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = _open_folder(tmp_path) / "lan"
     init = ["broker", "init", "--listen", "127.0.0.1", "--out", str(folder), "--insecure"]
-    assert fogctl.run([*init, "--node", "server:cloud", "--operator", "ada"]) == 0
+    assert fogctl.run([*init, "--node", "server:cloud", "--operator", "ada:admin"]) == 0
     before = (folder / "passwords").read_text()
     assert fogctl.run([*init, "--node", "007", "--json"]) == 0
     assert [

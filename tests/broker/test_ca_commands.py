@@ -60,7 +60,7 @@ class Server:
         monkeypatch.setattr(ca_change, "START_TIMEOUT_S", 0.0)  # here a service is ready when its start returns
         monkeypatch.setattr(services, "is_installed", lambda unit, folder: self.is_installed)
         monkeypatch.setattr(SystemdUnit, "start", lambda unit: self.restart(unit.name))
-        self.init("--operator", "ada", "--operator", "ben", "--operator", "eve", "--node", "pi-1", "--node", "pi-lost")
+        self.init("--operator", "ada:admin", "--operator", "ben:admin", "--operator", "eve:admin", "--node", "pi-1", "--node", "pi-lost")
         self.old = self.authority()
         self.restart("fog-broker", "fog-coordinator")
         self.restarts.clear()
@@ -266,7 +266,7 @@ def test_a_hosted_broker_with_passwords_needs_no_step(server: Server) -> None:
 def test_broker_init_in_the_middle_keeps_the_old_nodes_able_to_connect(server: Server) -> None:
     server.is_installed = True
     server.ca("replace")
-    server.init("--node", "pi-2", "--operator", "kim", "--address", "server.example")
+    server.init("--node", "pi-2", "--operator", "kim:admin", "--address", "server.example")
     assert server.is_old("broker.crt") and server.is_old("node-pi-2.crt")
     assert not server.is_old("operator-kim.crt")
     server.ca("finish")

@@ -46,7 +46,7 @@ class MigratingFleet(Fleet):
             self.file(name).write_text(text + yaml.safe_dump({"state_dir": str(folder / name / "state"), **more}))
 
     def init(self, port: int, plain: broker_folder.PlaintextMode, *nodes: Member) -> None:
-        members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes]
+        members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator", role="admin"), *nodes]
         broker_folder.write_fleet_folder(
             self.lan,
             f"{HOST}:{port}",

@@ -11,7 +11,6 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
@@ -55,15 +54,12 @@ SERVICE_STATE_DIR: Final = Path("/var/lib/foglearn-agent")
 INBOX_REFUSED_HINT: Final = "correct its access list, unless the node is revoked (`fogctl node list`)"
 
 
-def check(
-    config: AgentConfig, as_json: bool = False, config_problems: Sequence[str] = (), picture_folder: Path | None = None
-) -> int:
+def check(config: AgentConfig, as_json: bool = False, picture_folder: Path | None = None) -> int:
     """Run all checks and print the results.
 
     Args:
         config: The agent's configuration.
         as_json: Whether to print JSON instead of text.
-        config_problems: Problems that were already found while reading the configuration file.
         picture_folder: Where to save a picture of each camera, if anywhere.
 
     Returns:
@@ -72,7 +68,7 @@ def check(
     """
     logging.getLogger("fog_common.bus").addHandler(logging.NullHandler())  # its errors are reported as problems
     results: dict[str, Any] = {"node": config.node, "tier": config.tier, "site": config.site}
-    problems: list[FogError] = [ConfigError(text) for text in config_problems]
+    problems: list[FogError] = []
     sampler, readings = take_first_sample(config)
     site = SiteCheck(config, picture_folder)
     for name, run_check in (

@@ -29,7 +29,7 @@ from fog_agent.shared.source_config import SiteBroker, SourceConfig
 from fog_agent.shared.source_paths import with_absolute_paths
 from fog_common.bus.base import BrokerConfig
 from fog_common.config import read
-from fog_common.config.empty_keys import empty_key_warnings
+from fog_common.config.empty_keys import refuse_empty_keys
 from fog_common.config.passwords import may_hold_password
 from fog_common.energy.model import EnergyConfig
 from fog_common.energy.sensors import check_reader
@@ -50,35 +50,12 @@ AllowedModule = Annotated[
     ),
 ]
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
-_EMPTY_LIST_HINT: Final = (
-    "allows all",
-    "List those that are allowed, write `[]` to allow none, or remove the key to allow all",
+RESTRICTING_KEYS: Final = (
+    "identity",
+    *(f"policy.{key}" for key in ("operators", "jobs", "methods", "logs", "max_kbit", "day.*", "month.bytes")),
+    *(f"policy.{key}" for key in ("*rows_to", "*rows_from", "activations_to", "secure_aggregation.*")),
 )
-_EMPTY_ALLOW_LIST_HINT: Final = (
-    "adds no restriction",
-    "Name `sites` or `nodes`, write `{}` to allow nobody, or remove the key",
-)
-_EMPTY_LIMIT_HINT: Final = ("sets no limit", "Give a number, or remove the key")
-PERMISSIVE_IF_EMPTY: Final = {
-    **{f"policy.{key}": _EMPTY_LIST_HINT for key in ("operators", "jobs", "methods")},
-    **{
-        f"policy.{key}": _EMPTY_ALLOW_LIST_HINT
-        for key in ("rows_to", "rows_from", "activations_to", "datasets.*.rows_to", "datasets.*.rows_from")
-    },
-    **{
-        f"policy.{key}": _EMPTY_LIMIT_HINT
-        for key in ("day.bytes", "day.joules", "day.hours", "month.bytes", "max_kbit")
-    },
-    "policy.secure_aggregation.max_row_share": _EMPTY_LIMIT_HINT,
-    "policy.logs": (
-        "shows the logs of jobs without differential privacy",
-        "Write `true` or `false`, or remove the key",
-    ),
-    "identity": ("accepts jobs that are not sealed", "Name `ca`, `certificate` and `key`, or remove the key"),
-}
-"""The keys that allow access if they are written without a value. Each has the two parts of its warning: what the empty
-key does, and the remedy. See `fog_common.config.empty_keys`.
-"""
+"""The keys that restrict nothing if they are left out, and so must not be written without a value."""
 
 
 class DeclaredLink(Link, frozen=True, forbid_unknown_fields=True):
@@ -128,8 +105,8 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
     policy: Policy = Policy()
     """Which jobs may run on this node, who may receive its samples, and how much it may use. The agent enforces the
     policy whatever the coordinator places here. A key that is left out allows everything, except `modules` (code
-    shipped with jobs), `capture` (keeping inference requests) and `record` (recording a source). A key without a value
-    also allows everything, but the agent warns of it, and `fog-agent check` refuses it.
+    shipped with jobs), `capture` (keeping inference requests) and `record` (recording a source). An empty list allows
+    nothing. A restriction without a value, or with `null`, is refused.
 
     The names of operators, nodes and sites come from the coordinator, so the policy protects against jobs but not
     against a dishonest coordinator. Only `modules`, a privacy budget, and `capture.labellers` on a node with a
@@ -283,21 +260,15 @@ class AgentConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
 def load_config(path: str | Path) -> AgentConfig:
     """Read a configuration file. A ConfigError names the file, line, key, value found and values allowed."""
-    config, _ = read_config(path)
-    return config
-
-
-def read_config(path: str | Path) -> tuple[AgentConfig, dict[str, str]]:
-    """Read a configuration file, and also return a warning for each key in `PERMISSIVE_IF_EMPTY` without a value."""
     document = read(path)
+    refuse_empty_keys(document, RESTRICTING_KEYS)
     config = resolve_pem_paths(document.to(AgentConfig), path)
     folder = Path(path).parent
-    config = replace(
+    return replace(
         config,
         sources={name: with_absolute_paths(source, folder) for name, source in config.sources.items()},
         brokers={name: with_absolute_paths(broker, folder) for name, broker in config.brokers.items()},
     )
-    return config, empty_key_warnings(document, PERMISSIVE_IF_EMPTY)
 
 
 def require_utf8_path(path: str | Path, key: str) -> Path:

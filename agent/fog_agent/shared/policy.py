@@ -74,22 +74,18 @@ class DayLimits(Struct, frozen=True, forbid_unknown_fields=True):
     """Limits on what the workers of this node may use in 24 hours."""
 
     bytes: PositiveLimit | None = None
-    """The payload in bytes that the workers may send and receive, including the files that are fetched for them. `null`
-    means no limit.
-    """
+    """The payload in bytes that the workers may send and receive, including the files that are fetched for them."""
     joules: PositiveLimit | None = None
-    """The energy in joules that the node may use while a worker runs. It needs an energy sensor or model. `null` means
-    no limit.
-    """
+    """The energy in joules that the node may use while a worker runs. It needs an energy sensor or model."""
     hours: Annotated[float, Meta(gt=0, le=24)] | None = None
-    """The hours during which a worker may run. `null` means no limit."""
+    """The hours during which a worker may run."""
 
 
 class SecureAggregationPolicy(Struct, frozen=True, forbid_unknown_fields=True):
     max_row_share: Annotated[float, Meta(gt=0, le=1)] | None = None
     """The largest share of the training rows behind a secure sum that may come from this node, such as 0.5. A sum
     hardly hides an update with a larger share. The node sends no update if the share could exceed this after the
-    drop-outs that its group allows. `null` means no limit.
+    drop-outs that its group allows.
     """
 
 
@@ -97,13 +93,13 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """The section `policy` of the agent's configuration."""
 
     operators: tuple[Id, ...] | None = None
-    """The users whose jobs may run here. `null` allows all."""
+    """The users whose jobs may run here."""
     jobs: tuple[JobNamePattern, ...] | None = None
-    """The names of the jobs that may run here, in which `*` matches any characters. `null` allows all. `fogctl data
-    stats` counts as a job named `stats`.
+    """The names of the jobs that may run here, in which `*` matches any characters. `fogctl data stats` counts as
+    a job named `stats`.
     """
     methods: tuple[str, ...] | None = None
-    """The learning methods that may run here. `null` allows all. `fogctl data stats` counts as the method `stats`."""
+    """The learning methods that may run here. `fogctl data stats` counts as the method `stats`."""
     withhold: tuple[Statistic, ...] = ()
     """What the node keeps to itself. `class_counts` withholds the number of samples in each class, and the confusion
     counts of a federated evaluation. The node then helps to fit a `ridge` classifier only with secure aggregation, and
@@ -133,12 +129,12 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     """
     max_kbit: Annotated[float, Meta(ge=16, le=1e9)] | None = None
     """The rate in kbit/s that training and downloads may use in each direction, all together. Heartbeats and serving
-    are not limited. `null` means no limit.
+    are not limited.
     """
     logs: bool | None = None
     """Whether operators may read the log of this agent (`fogctl node logs`) and those of its workers
-    (`fogctl job logs --node`), which can contain values from the node's data. `null` allows it unless the node has a
-    privacy budget or the worker's job has `privacy.dp`.
+    (`fogctl job logs --node`), which can contain values from the node's data. By default they may, unless the node has
+    a privacy budget or the worker's job has `privacy.dp`.
     """
     modules: ModuleTrust = ModuleTrust()
     """The code that is shipped with jobs (project folders and model modules) and may run here. Nothing is trusted by

@@ -29,9 +29,7 @@ class MonthLimits(Struct, frozen=True, forbid_unknown_fields=True):
     """The limit on the node's traffic in one billing month."""
 
     bytes: Annotated[float, Meta(gt=0, le=1e15)] | None = None
-    """The IP bytes that the agent and its workers may send and receive, both directions together. `null` means no
-    limit.
-    """
+    """The IP bytes that the agent and its workers may send and receive, both directions together."""
     first_day: Annotated[int, Meta(ge=1, le=28)] = 1
     """The day on which the month begins, in the node's local time. Use the day on which the SIM card's allowance
     renews.

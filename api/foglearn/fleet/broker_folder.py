@@ -479,6 +479,10 @@ def _register_members(folder: Path, members: list[Member], is_new: bool) -> dict
     file = folder / COORDINATOR_FILE
     unrecorded = {}
     previous_text = text = file.read_text(encoding="utf-8")
+    named_roles = {member.role for member in members if member.kind == "operator"}
+    if named_roles - {"admin"} and "operators" not in _read_yaml(file):  # without the list, all would be admins
+        roles = {member.name: member.role for member in [*members_in(folder), *members] if member.kind == "operator"}
+        text, _ = config_edits.add_entries(f"{text.rstrip()}\noperators:\n", "operators", roles)
     for section, kinds in (("nodes", ("node", "device")), ("operators", ("operator",))):
         is_allowlist = not is_new and config_edits.is_allowlist(text, section)
         entries = {
@@ -502,7 +506,7 @@ def _register_members(folder: Path, members: list[Member], is_new: bool) -> dict
 def _config_entry(member: Member) -> str:
     """Return the YAML value that stands after the member's name in the coordinator's file."""
     if member.kind == "operator":
-        return member.role or "admin"
+        return member.role or "read"
     device_flag = ", device: true" if member.kind == "device" else ""
     return f"{{tier: {member.tier}, site: {config_edits.yaml_scalar(member.site)}{device_flag}}}"
 

@@ -32,9 +32,9 @@ def read_section(text: str, section: str) -> dict[str, Any]:
 def is_allowlist(text: str, section: str) -> bool:
     """Whether the section restricts who is admitted, which it does even after its last entry was removed.
 
-    A file that lacks the section, or sets it to `null`, admits everyone.
+    A file that lacks the section admits everyone.
     """
-    return f"{section}:" in text.splitlines() or isinstance((load_yaml(text) or {}).get(section), dict)
+    return section in (load_yaml(text) or {})
 
 
 def add_entries(text: str, section: str, entries: Mapping[str, str]) -> tuple[str, dict[str, str]]:

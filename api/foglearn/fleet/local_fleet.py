@@ -330,7 +330,8 @@ class LocalFleet:
         path = self.folder / f"{name}.yaml"
         path.touch()
         path.chmod(0o600)  # an address under `notify` may hold a token
-        path.write_text(json.dumps(msgspec.to_builtins(config), indent=1) + "\n")  # JSON is YAML
+        given = {key: value for key, value in config.items() if value is not None}
+        path.write_text(json.dumps(msgspec.to_builtins(given), indent=1) + "\n")  # JSON is YAML
         return path
 
     # -- processes -------------------------------------------------------------------------

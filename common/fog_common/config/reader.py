@@ -70,8 +70,6 @@ class Document:
     """The line number of each key."""
     override_options: dict[KeyPath, str] = field(default_factory=dict)
     """For each overridden key, the command-line option that gave its value."""
-    blank_keys: tuple[KeyPath, ...] = ()
-    """The keys that have no value in the file, or only empty quotes."""
     number_literals: dict[KeyPath, str] = field(default_factory=dict)
     """For each key whose value is a number, that number as it was written, in case the key takes text (`1.10`)."""
 
@@ -121,7 +119,6 @@ class Document:
             self.source,
             self.lines,
             {**self.override_options, first_added_path: option},
-            self.blank_keys,
             number_literals,
         )
 
@@ -278,7 +275,6 @@ class _Composer:
     def __init__(self, source: str) -> None:
         self.source = source
         self.lines: dict[KeyPath, int] = {}
-        self.blank_keys: list[KeyPath] = []
         self.number_literals: dict[KeyPath, str] = {}
 
     def compose(self, text: str) -> Document:
@@ -300,9 +296,7 @@ class _Composer:
             raise ConfigError(f"{self.source}:{line}: not text: character {error.character!r} is not allowed") from None
         except (yaml.YAMLError, ValueError, OverflowError) as error:
             raise ConfigError(f"{self.source}: not YAML: {' '.join(str(error).split())[:200]}") from None
-        return Document(
-            root, self.source, self.lines, blank_keys=tuple(self.blank_keys), number_literals=self.number_literals
-        )
+        return Document(root, self.source, self.lines, number_literals=self.number_literals)
 
     def _read_document(self, events: Iterator[Any]) -> dict[str, Any]:
         import yaml
@@ -373,8 +367,6 @@ class _Composer:
 
     def _read_scalar(self, event: Any, path: KeyPath) -> Any:
         text = event.value
-        if not text:
-            self.blank_keys.append(path)
         if not event.implicit[0]:  # quoted: text, unless the key takes only numbers
             # Up to 18 digits always fit into 64 bits.
             if len(text) < 19 and (_INT.fullmatch(text) or _FLOAT.fullmatch(text)):

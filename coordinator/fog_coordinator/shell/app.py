@@ -11,7 +11,6 @@ the missing pip extra.
 from __future__ import annotations
 
 import fcntl
-import logging
 import os
 import sys
 from collections.abc import Sequence
@@ -32,13 +31,11 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.ids import validate_id
 from fog_common.system.inbox import stop_on_signals
 from fog_common.system.logs import log_to_stderr
-from fog_coordinator.shell.config import CoordinatorConfig, load_config, read_config, state_dir
+from fog_coordinator.shell.config import CoordinatorConfig, load_config, state_dir
 from fog_coordinator.shell.message_sender import MessageSender
 from fog_coordinator.shell.object_store import describe_store_error, open_store
 from fog_coordinator.state.credentials import Credentials
 from fog_learning.core.registry import METHODS
-
-log = logging.getLogger(__name__)
 
 SERVICE_CONFIG: Final = Path("/etc/foglearn/coordinator.yaml")
 SERVICE_STATE: Final = Path("/var/lib/foglearn-coordinator")
@@ -99,8 +96,7 @@ def run(
     Running jobs continue while the coordinator is down, and it takes them over again when it starts.
     If another coordinator leads with the same journal in PostgreSQL, this one stands by.
     """
-    settings, warnings = _load_settings(config, broker, fleet, state, debug)
-    raise typer.Exit(serve(settings, warnings))
+    raise typer.Exit(serve(_load_settings(config, broker, fleet, state, debug)))
 
 
 @app.command()
@@ -116,9 +112,7 @@ def check(
 
     Exit codes: 0 ok, 2 bad configuration, 4 another coordinator uses the state folder.
     """
-    settings, warnings = _load_settings(config, broker, fleet, state, debug)
-    if warnings:
-        raise ConfigError("; ".join(warnings))
+    settings = _load_settings(config, broker, fleet, state, debug)
     METHODS.allow(settings.methods)
     _load_credentials(settings)
     MessageSender(settings.notify)  # only to check the addresses
@@ -256,13 +250,11 @@ def migrate(
         )
 
 
-def serve(config: CoordinatorConfig, warnings: Sequence[str] = ()) -> int:
-    """Run the coordinator until SIGTERM, and return the exit code. `warnings` about the configuration are logged."""
+def serve(config: CoordinatorConfig) -> int:
+    """Run the coordinator until SIGTERM, and return the exit code."""
     from fog_coordinator.shell.leadership import CoordinatorProcess
 
     log_to_stderr(config.log_level, "coordinator")
-    for text in warnings:
-        log.warning("%s", text)
     METHODS.allow(config.methods)  # the learning methods from plug-ins that jobs may use
     folder = state_dir(config)
     with _lock_folder(folder):
@@ -277,17 +269,17 @@ def _installed_settings(
     """Return the settings, their file and the state folder. They default to those of the installed service."""
     if config is None and (state is None or Path(state) == SERVICE_STATE) and os.path.exists(SERVICE_CONFIG):
         config = SERVICE_CONFIG
-    settings, _ = _load_settings(config, None, None, state, debug)
+    settings = _load_settings(config, None, None, state, debug)
     is_service = config is not None and config.resolve() == SERVICE_CONFIG.resolve() and not settings.state_dir
     return settings, config, SERVICE_STATE if is_service else state_dir(settings)
 
 
 def _load_settings(
     file: str | Path | None, broker: str | None, fleet: str | None, state: str | None, debug: bool
-) -> tuple[CoordinatorConfig, list[str]]:
-    """Return the settings, in which command-line options override the file, and the warnings about the file."""
+) -> CoordinatorConfig:
+    """Return the settings, in which command-line options override the file."""
     config = None if file is None else Path(file)
-    settings, warnings = read_config(config) if config is not None else (CoordinatorConfig(), [])
+    settings = load_config(config) if config is not None else CoordinatorConfig()
     if broker is not None:
         host, port = parse_address(broker, settings.broker.has_tls)
         settings = replace(settings, broker=replace(settings.broker, host=host, port=port, hosts=()))
@@ -301,7 +293,7 @@ def _load_settings(
             settings = replace(settings, broker=replace(settings.broker, password_file=str(password_path)))
     if debug:
         settings = replace(settings, log_level="DEBUG")
-    return settings, warnings
+    return settings
 
 
 def _load_credentials(config: CoordinatorConfig) -> Credentials:

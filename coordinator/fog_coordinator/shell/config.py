@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from fog_common.bus.base import BrokerConfig
 from fog_common.config import Document, read
-from fog_common.config.empty_keys import empty_key_warnings
+from fog_common.config.empty_keys import refuse_empty_keys
 from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.pem_files import resolve_pem_paths
@@ -40,26 +40,8 @@ from fog_coordinator.state.timeouts import Rules
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
 MAX_ADDRESSES: Final = 20
 """Each takes up to three threads, and systemd allows the service 128."""
-PERMISSIVE_IF_EMPTY: Final = {
-    "nodes": (
-        "admits every node",
-        "List the nodes, write `{}` to admit only those that you enrol or set, or remove the key to admit all",
-    ),
-    "operators": (
-        "makes every operator an admin",
-        "List them with their roles, or remove the key to let all do everything",
-    ),
-    "nodes.*.rights": (
-        "gives the node the rights of its tier",
-        "List its rights, write `[]` to give it none, or remove the key",
-    ),
-    "identity": ("leaves jobs unsealed", "Name `ca`, `certificate` and `key`, or remove the key"),
-    "metrics.host": ("opens the pages on all interfaces", "Write 127.0.0.1 for this machine alone, or 0.0.0.0 for all"),
-}
-"""The keys that open up access if they are written without a value, each with that effect and its remedy.
-
-See `fog_common.config.empty_keys`.
-"""
+RESTRICTING_KEYS: Final = ("nodes", "nodes.*.rights", "operators", "identity", "metrics.host")
+"""The keys that would open access if they could be written without a value."""
 
 
 class Metrics(Struct, frozen=True, forbid_unknown_fields=True):
@@ -191,14 +173,14 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     without a record is shown but gets no tasks. `fogctl node set` adds and changes records while the coordinator runs,
     and its changes override this file.
 
-    With `null` the fleet is open: every node is admitted with the tier and site that it announces.
+    Without this key the fleet is open: every node is admitted with the tier and site that it announces.
     """
     operators: dict[Id, OperatorRole] | None = None
     """The role of each operator, by user name at the broker. `read` may see everything except nodes' logs, including
     results and models. `submit` may also submit jobs, push models, manage its own jobs and versions, and read the
     worker logs of its own jobs. `admin` may do everything.
 
-    With `null`, every user whom the broker lets send requests to the coordinator may do everything.
+    Without this key, every user whom the broker lets send requests to the coordinator may do everything.
     """
     metrics: Metrics = Metrics()
     """The HTTP pages for Prometheus and health checks: `/metrics`, `/healthz` and `/readyz`."""
@@ -237,14 +219,10 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
 def load_config(path: str | Path) -> CoordinatorConfig:
     """Read and validate the file. A ConfigError names the file, line and key, what was found and what is allowed."""
-    return read_config(path)[0]
-
-
-def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
-    """Do as `load_config`, and also return a warning for each key of PERMISSIVE_IF_EMPTY that has no value."""
     try:
         document = read(path)
         _check_addresses(document)
+        refuse_empty_keys(document, RESTRICTING_KEYS)
         config = resolve_pem_paths(document.to(CoordinatorConfig), path)
     except ConfigError as error:  # it may quote a misplaced address of `notify`, of which any part can be a token
         for each in (error, *error.others):
@@ -259,8 +237,7 @@ def read_config(path: str | Path) -> tuple[CoordinatorConfig, list[str]]:
     if config.store is not None:
         tls_ca = resolve_config_path(Path(path).parent, config.store.tls_ca)
         config = replace(config, store=replace(config.store, tls_ca=tls_ca))
-    config = replace(config, ca_key=resolve_config_path(Path(path).parent, config.ca_key))
-    return config, list(empty_key_warnings(document, PERMISSIVE_IF_EMPTY).values())
+    return replace(config, ca_key=resolve_config_path(Path(path).parent, config.ca_key))
 
 
 def _check_addresses(document: Document) -> None:

@@ -72,7 +72,7 @@ def init(
         typer.Option(
             metavar="NAME[:ROLE]",
             help=(
-                "Add an operator with the role read, submit or admin (the default). Repeatable. "
+                "Add an operator with the role read (the default), submit or admin. Repeatable. "
                 "Without it, one admin called operator is added."
             ),
         ),
@@ -172,19 +172,22 @@ def init(
         fleet = fleet_in(out) or DEFAULT_FLEET
     fleet = validate_id(fleet, "--fleet")
     nodes = [_parse_node(text) for text in node or []]
-    operators = [_parse_operator(text) for text in operator or []]
     existing_members = members_in(out)
+    roles = {member.name: member.role for member in existing_members if member.kind == "operator"}
+    operators = [_parse_operator(text, roles) for text in operator or []]
+    if operator and not roles and ":" not in operator[0] and not any(each.role == "admin" for each in operators):
+        raise ConfigError(f"a new fleet needs somebody to run it; give a role, as in --operator {operator[0]}:admin")
     if not any(member.tier == "cloud" for member in nodes):
         existing_cloud_nodes = [member for member in existing_members if member.tier == "cloud"]
         nodes += existing_cloud_nodes or [Member("cloud-1", "node", "cloud", "cloud")]
     # Only operators have a role, and one whom the coordinator's configuration no longer admits has none.
     operators = operators or [member for member in existing_members if member.role]
-    if not operators and any(member.kind == "operator" for member in existing_members):
+    if not operators and roles:
         raise ConfigError(
             f"{out / COORDINATOR_FILE} lists none of the earlier operators under `operators:`; "
             "name one with --operator NAME[:ROLE]"
         )
-    operators = operators or [_parse_operator("operator")]
+    operators = operators or [Member("operator", "operator", role="admin")]
     members = [Member("coordinator", "coordinator"), *operators, *nodes, *map(_parse_device, device or [])]
     if not cluster_hosts:
         _check_mosquitto_can_enter(out)
@@ -292,13 +295,18 @@ def _apparmor_instructions(folder: Path) -> list[str]:
     ]
 
 
-def _parse_operator(text: str) -> Member:
+def _parse_operator(text: str, roles: dict[str, str]) -> Member:
+    """Without a role, an operator keeps the one in `roles`, and a new one may read."""
     from foglearn.fleet.broker_folder import Member
 
     name, _, role = text.partition(":")
     if role and role not in OPERATOR_ROLES:
         raise ConfigError(f"--operator {text}: role {role!r} is not one of {', '.join(OPERATOR_ROLES)}")
-    return Member(validate_id(name, "--operator"), "operator", role=role or "admin")
+    if role and roles.get(name) and roles[name] != role:
+        raise ConfigError(
+            f"--operator {text}: {name} has the role {roles[name]}; change it under `operators:` in coordinator.yaml"
+        )
+    return Member(validate_id(name, "--operator"), "operator", role=role or roles.get(name) or "read")
 
 
 def _parse_node(text: str) -> Member:
@@ -384,7 +392,7 @@ def _setup_instructions(setup: dict[str, Any]) -> list[str]:
         if member["kind"] != "operator":
             continue
         name = member["name"]
-        heading = f"# operator {name}, who may {ROLE_DESCRIPTIONS[member['role'] or 'admin']}"
+        heading = f"# operator {name}, who may {ROLE_DESCRIPTIONS[member['role']]}"
         if "installed" in setup:
             lines.append(f"{heading}: {config_files[name]} {extra_files[name]}")
         else:

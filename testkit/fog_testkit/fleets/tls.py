@@ -63,7 +63,7 @@ class TlsFleet(LocalFleet):
             self.password_port = free_port()
             # A tier is the kind of node, such as edge or cloud.
             nodes = [Member(node, "node", tier, site) for node, (tier, site) in self.tiers_and_sites().items()]
-            members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator"), *nodes]
+            members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator", role="admin"), *nodes]
             broker_folder.write_fleet_folder(
                 self.broker_dir, f"{HOST}:{port}", self.fleet, members, password_port=self.password_port
             )

@@ -1,9 +1,7 @@
-"""Keys that grant access when left without a value: `check` fails on them, and `run` warns and ignores them."""
+"""A key without a value never opens access: the file is refused."""
 
 from __future__ import annotations
 
-import io
-import logging
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +9,12 @@ import msgspec.inspect as kinds
 import pytest
 
 from fog_agent import app as agent_app
-from fog_agent.commands import check as agent_check
-from fog_agent.daemon.core import AgentCore
-from fog_agent.daemon.service import Daemon
 from fog_agent.shared import config as agent
+from fog_common.errors import ConfigError
+from fog_coordinator.security.operators import Operators
 from fog_coordinator.shell import app as coordinator_app
 from fog_coordinator.shell import config as coordinator
-from fog_coordinator.shell import leadership
+from foglearn.settings import Settings, load_settings
 
 
 def written(folder: Path, text: str) -> Path:
@@ -39,94 +36,51 @@ def nullable(kind: Any, key: str = "") -> set[str]:
     return {key} if isinstance(kind, kinds.NoneType) else set()
 
 
-def test_every_key_that_takes_null_is_known_to_open_access_or_not():
-    harmless = ("energy.", "links.", "providers", "sd_card", "sources.", "brokers.", "policy.alarms")
-    assert {key for key in nullable(kinds.type_info(agent.AgentConfig)) if not key.startswith(harmless)} == set(
-        agent.PERMISSIVE_IF_EMPTY
-    )
-    assert nullable(kinds.type_info(coordinator.CoordinatorConfig)) - {"store", "rabbitmq"} == set(
-        coordinator.PERMISSIVE_IF_EMPTY
-    ) - {"metrics.host"}
+def written_as(key: str, value: str) -> str:
+    """A file in which the dotted key has this text for a value."""
+    parts = key.replace("*", "gait").split(".")
+    return "\n".join(f"{'  ' * depth}{part}:" for depth, part in enumerate(parts)) + f" {value}\n"
 
 
-@pytest.mark.parametrize(
-    ("text", "key", "line"),
-    [
-        ("policy:\n  operators:\n  # - ada\n", "policy.operators", 4),
-        ("policy: {rows_to: , logs: true}\n", "policy.rows_to", 3),
-        ("policy: {jobs}\n", "policy.jobs", 3),
-        ("policy:\r\n  datasets:\r\n    gait:\r\n      rows_from:   # nobody\r\n", "policy.datasets.gait.rows_from", 6),
-        ("policy:\n  day:\n    bytes:\n", "policy.day.bytes", 5),
-        ("identity:\n", "identity", 3),
-    ],
-)
-def test_agent_check_fails_on_an_empty_key_that_grants_access(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], text: str, key: str, line: int
-):
-    monkeypatch.setattr(agent_check, "_check_broker", lambda config: "not asked")
-    monkeypatch.delenv("FOGLEARN_DATA", raising=False)
-    path = written(tmp_path, f"node: pi-1\n{text}")
-    assert agent_app.main(["check", "--config", str(path)]) == 2
-    (problem,) = capfd.readouterr().err.splitlines()
-    assert (
-        problem.startswith(f"fog-agent: {path}:{line}: {key}: this key has no value, which ")
-        and "what is meant?" in problem
-    )
+CLOSED_OR_HARMLESS = ("energy.", "links.", "providers", "sd_card", "sources.", "brokers.", "policy.alarms")
+CLOSED_OR_HARMLESS += ("store", "rabbitmq")
+PROGRAMS = [
+    (agent.AgentConfig, agent.load_config, "node: pi-1\n"),
+    (coordinator.CoordinatorConfig, coordinator.load_config, ""),
+    (Settings, lambda path: load_settings(str(path)), ""),
+]
 
 
-@pytest.mark.parametrize(
-    "policy", ["{}", "{operators: [], rows_to: {}}", "{operators: null, rows_to: ~}", "{operators: [ada]}"]
-)
-def test_an_explicit_value_raises_no_warning(tmp_path: Path, policy: str):
-    assert agent.read_config(written(tmp_path, f"node: pi-1\npolicy: {policy}\nenergy:\n  board:\n"))[1] == {}
+@pytest.mark.parametrize("value", ["# - ada", "null", "~", '""'])
+@pytest.mark.parametrize(("struct", "load", "start"), PROGRAMS)
+def test_every_restriction_that_has_no_value_is_refused(tmp_path: Path, struct: Any, load: Any, start: str, value: str):
+    keys = {key for key in nullable(kinds.type_info(struct)) if not key.startswith(CLOSED_OR_HARMLESS)}
+    assert "identity" in keys
+    for key in keys:
+        (path := tmp_path / "file.yaml").write_text(text := start + written_as(key, value))
+        with pytest.raises(ConfigError) as error:
+            load(path)
+        assert str(error.value).startswith(
+            f"{path}:{len(text.splitlines())}: {key.replace('*', 'gait')}: this key has no value"
+        )
 
 
-def test_an_agent_with_empty_policy_keys_starts_allows_all_and_warns(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-):
-    cores: list[AgentCore] = []
-    monkeypatch.setattr(Daemon, "run", lambda daemon: cores.append(daemon._core) or daemon._state_dir.close() or 0)
-    for name in ("log_to_stderr", "stop_on_signals"):
-        monkeypatch.setattr(agent_app, name, lambda *arguments: None)
-    monkeypatch.delenv("FOGLEARN_DATA", raising=False)
-    path = written(tmp_path, "node: pi-1\npolicy:\n  operators:\n  rows_to:\n")
-    with caplog.at_level(logging.WARNING):
-        assert agent_app.main(["run", "--config", str(path)]) == 0
-    assert agent.load_config(path).policy == agent.AgentConfig("pi-1").policy
-    assert (
-        f"{path}:4: policy.operators: this key has no value" in caplog.text
-        and f"{path}:5: policy.rows_to:" in caplog.text
-    )
-    assert any(text.endswith(": policy.operators, policy.rows_to") for text in cores[0].profile.warnings)
+@pytest.mark.parametrize("command", ["run", "check"])
+def test_neither_program_starts_with_such_a_file(tmp_path: Path, capfd: pytest.CaptureFixture[str], command: str):
+    path = written(tmp_path, "node: pi-1\npolicy:\n  operators:\n  # - ada\n")
+    assert agent_app.main([command, "--config", str(path)]) == 2 and "policy.operators" in capfd.readouterr().err
+    path = written(tmp_path, 'metrics: {host: "", port: 9464}\n')
+    assert coordinator_app._run([command, "--config", str(path)]) == 2 and "metrics.host" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("text", "key"),
-    [
-        ("operators:\n  # ben: read\n", "operators"),
-        ("nodes:\n", "nodes"),
-        ("nodes: {gate: {tier: fog, site: hall, rights: }}\n", "nodes.gate.rights"),
-        ('metrics: {host: "", port: 9464}\n', "metrics.host"),
-    ],
-)
-def test_an_empty_access_key_fails_coordinator_check_and_warns_on_run(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    caplog: pytest.LogCaptureFixture,
-    text: str,
-    key: str,
-):
-    path = written(tmp_path, text)
-    request = f"{path}:2: {key}: this key has no value"
-    assert coordinator_app._run(["check", "--config", str(path)]) == 2 and request in capsys.readouterr().err
-    monkeypatch.setattr(leadership.Service, "run", lambda service: 0)
-    monkeypatch.setattr(leadership.MetricsPages, "serve", lambda *arguments: io.StringIO())
-    for name in ("log_to_stderr", "stop_on_signals"):
-        monkeypatch.setattr(coordinator_app, name, lambda *arguments: None)
-    with caplog.at_level(logging.WARNING):
-        assert coordinator_app._run(["run", "--config", str(path)]) == 0
-    assert request in caplog.text
+@pytest.mark.parametrize("key", ["operators", "jobs", "methods"])
+def test_an_empty_list_allows_nobody(tmp_path: Path, key: str):
+    assert agent.load_config(written(tmp_path, "node: pi-1\nenergy:\n  board:\n")).policy.stats_refusal("ada") is None
+    assert agent.load_config(written(tmp_path, f"node: pi-1\npolicy: {{{key}: []}}\n")).policy.stats_refusal("ada")
+
+
+def test_an_empty_list_of_operators_has_no_admin(tmp_path: Path):
+    assert Operators(coordinator.load_config(written(tmp_path, "operators: {}\n")).operators).role("ada") == ""
 
 
 def test_no_unit_and_no_script_of_a_package_runs_check():

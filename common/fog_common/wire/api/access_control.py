@@ -57,7 +57,7 @@ class NodeRecord(Struct, frozen=True, forbid_unknown_fields=True):
     With `see_samples` it may receive samples, activations or labels of other nodes, and hold replicas of tasks that do.
     With `infer` it may send requests to served models as plain MQTT messages.
 
-    If this is `null`, the tier decides: `thing` has `hold_copies`, `edge` also has `head`, and `fog` and `cloud` have
+    Without this key, the tier decides: `thing` has `hold_copies`, `edge` also has `head`, and `fog` and `cloud` have
     every right except `infer`. A device has only `infer`.
     """
     device: bool = False

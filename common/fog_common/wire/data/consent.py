@@ -41,12 +41,11 @@ class RowPolicy(Struct, frozen=True, forbid_unknown_fields=True):
 
     rows_to: NodeAllowList | None = None
     """The nodes that may receive this node's samples in a job that shares samples, and the inputs of its requests to a
-    split model. `{}` allows nobody, and `null` adds no restriction. A sample moves only if the job's
+    split model. `{}` allows nobody. A sample moves only if the job's
     `privacy.share_samples`, the receiver's `rows_from` and the receiver's right `see_samples` allow it too.
     """
     rows_from: NodeAllowList | None = None
-    """The nodes whose samples, or whose inputs and activations of a split model, this node accepts. `{}` allows nobody,
-    and `null` adds no restriction.
+    """The nodes whose samples, or whose inputs and activations of a split model, this node accepts. `{}` allows nobody.
     """
 
     def to_sharing_terms(self, may_see_samples: bool) -> RowTerms:
@@ -62,8 +61,8 @@ class RowPolicies(RowPolicy, frozen=True, forbid_unknown_fields=True):
     data set. These entries do not apply to inference requests.
     """
     activations_to: NodeAllowList | None = None
-    """The nodes that may receive the activations of this node's requests to a split model. `{}` allows nobody. With
-    `null`, `rows_to` applies.
+    """The nodes that may receive the activations of this node's requests to a split model. `{}` allows nobody. By
+    default, `rows_to` applies.
     """
 
     def for_dataset(self, dataset: str) -> RowPolicy:

@@ -19,7 +19,7 @@ def test_a_revoked_name_is_pointed_out_and_a_damaged_file_stops_nothing(tmp_path
         "--out",
         str(tmp_path),
         "--operator",
-        "ada",
+        "ada:admin",
         "--operator",
         "ben",
     ]

@@ -34,7 +34,7 @@ def files(folder: Path) -> dict[Path, bytes]:
 
 @pytest.mark.parametrize("more", [(), ("--operator", "cy:read")])
 def test_a_removed_operator_stays_removed_until_it_is_named(more: tuple[str, ...], tmp_path: Path, capsys: Capture):
-    init(capsys, tmp_path, "--operator", "ada", "--operator", "ben:read")
+    init(capsys, tmp_path, "--operator", "ada:admin", "--operator", "ben:read")
     remove(tmp_path, "ben")
     code, out, _ = init(capsys, tmp_path, *more)
     assert code == 0 and "ben" not in (load_config(tmp_path / "coordinator.yaml").operators or {"ben": ""})
@@ -61,13 +61,40 @@ def test_a_removed_cloud_node_gets_no_record_again(tmp_path: Path, capsys: Captu
 
 
 def test_an_operator_that_cannot_be_added_to_the_config_still_gets_broker_access(tmp_path: Path, capsys: Capture):
-    init(capsys, tmp_path, "--operator", "ada")
+    init(capsys, tmp_path, "--operator", "ada:admin")
     file = tmp_path / "coordinator.yaml"
     file.write_text(file.read_text().replace("operators:\n  ada: admin", "operators: {ada: admin}"))
     assert (
         "ben: read" in init(capsys, tmp_path, "--operator", "ben:read")[1]
         and "ctl/ben/" in (tmp_path / "acl").read_text()
     )
+
+
+def roles(folder: Path) -> object:
+    return load_config(folder / "coordinator.yaml").operators
+
+
+def test_nobody_becomes_an_admin_without_being_called_one(tmp_path: Path, capsys: Capture):
+    code, _, error = init(capsys, tmp_path, "--operator", "ada")
+    assert code == 2 and "--operator ada:admin" in error and not files(tmp_path)
+    init(capsys, tmp_path, "--operator", "ben", "--operator", "ada:admin")
+    code, out, _ = init(capsys, tmp_path, "--operator", "ada", "--operator", "cy")
+    assert roles(tmp_path) == {"ada": "admin", "ben": "read", "cy": "read"}
+    assert "ada, who may do everything" in out and "cy, who may see everything" in out
+
+
+def test_a_role_that_would_not_take_effect_is_refused(tmp_path: Path, capsys: Capture):
+    init(capsys, tmp_path)
+    code, _, error = init(capsys, tmp_path, "--operator", "operator:read")
+    assert code == 2 and "has the role admin" in error
+
+
+def test_a_reader_is_no_admin_in_a_fleet_that_had_no_list_of_operators(tmp_path: Path, capsys: Capture):
+    init(capsys, tmp_path)
+    file = tmp_path / "coordinator.yaml"
+    file.write_text(file.read_text().replace("operators:\n  operator: admin\n", ""))
+    assert roles(tmp_path) is None and init(capsys, tmp_path, "--operator", "ben")[0] == 0
+    assert roles(tmp_path) == {"operator": "admin", "ben": "read"}
 
 
 def test_the_fleet_keeps_its_name(tmp_path: Path, capsys: Capture):
@@ -83,7 +110,7 @@ def test_the_fleet_keeps_its_name(tmp_path: Path, capsys: Capture):
 def test_a_lost_file_of_the_coordinator_is_written_again_with_the_fleet_and_its_members(
     tmp_path: Path, capsys: Capture
 ):
-    init(capsys, tmp_path, "--fleet", "plant", "--operator", "ada")
+    init(capsys, tmp_path, "--fleet", "plant", "--operator", "ada:admin")
     (tmp_path / "coordinator.yaml").unlink()
     assert init(capsys, tmp_path)[0] == 0
     config = load_config(tmp_path / "coordinator.yaml")

@@ -25,7 +25,7 @@ def alarmed(*resources):
 
 @pytest.fixture
 def config(tmp_path):
-    members = [Member("coordinator", "coordinator"), Member("ada", "operator")]
+    members = [Member("coordinator", "coordinator"), Member("ada", "operator", role="admin")]
     write_fleet_folder(tmp_path, HOSTS[0], "main", members, hosts=HOSTS)
     return load_config(tmp_path / "coordinator.yaml")
 
