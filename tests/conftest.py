@@ -23,6 +23,7 @@ __all__ = ["broker", "real_data"]
 os.environ.pop("FOGLEARN_DATA", None)  # otherwise agents open these data sets as well
 _CACHE = tempfile.TemporaryDirectory(prefix="foglearn-tests-")
 os.environ["XDG_CACHE_HOME"] = _CACHE.name  # otherwise experiments resume from the runs of the person who tests
+os.environ["XDG_STATE_HOME"] = _CACHE.name  # cameras' certificates are pinned there
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 os.environ["FOGLEARN_TRY_EXPORT"] = "0"  # it would cost each job with a Learner seconds
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):

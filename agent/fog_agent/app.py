@@ -146,7 +146,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         if arguments.command == "check":
             from fog_agent.commands.check import check
 
-            return check(load_config(arguments.config), arguments.json, arguments.pictures)
+            pin_folder = str(state_dir(_read_service_config(arguments)))
+            return check(load_config(arguments.config), arguments.json, arguments.pictures, pin_folder)
         if arguments.command == "ledger":
             return _run_ledger_command(arguments)
         if arguments.command == "capture":

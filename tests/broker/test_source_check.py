@@ -173,7 +173,7 @@ def test_a_folder_shows_its_newest_photo_and_an_empty_or_damaged_one_is_a_warnin
 def test_a_busy_device_is_no_failure_unlike_other_errors(run_check, monkeypatch, source, error, exit_code, words):
     (kind,) = source
     camera = Mock(read=lambda _: [], health=lambda: SourceHealth(state="failed", problem=explain(kind, error)))
-    monkeypatch.setattr(source_check, "open_source", lambda *_: camera)
+    monkeypatch.setattr(source_check, "open_source", lambda *_, **__: camera)
     code, output = run_check(f"sources: {{belt: {json.dumps(source)}}}")
     assert code == exit_code
     assert words in output
@@ -183,7 +183,7 @@ def test_a_busy_device_is_no_failure_unlike_other_errors(run_check, monkeypatch,
 def test_a_source_that_is_stuck_does_not_hold_up_the_check(run_check, monkeypatch):
     released = threading.Event()
     monkeypatch.setattr(source_check, "STUCK_AFTER_S", 0.0)
-    monkeypatch.setattr(source_check, "open_source", lambda *_: released.wait())
+    monkeypatch.setattr(source_check, "open_source", lambda *_, **__: released.wait())
     code, output = run_check("sources: {drop: {folder: share}}")
     released.set()
     assert code == 3

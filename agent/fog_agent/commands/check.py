@@ -54,13 +54,14 @@ SERVICE_STATE_DIR: Final = Path("/var/lib/foglearn-agent")
 INBOX_REFUSED_HINT: Final = "correct its access list, unless the node is revoked (`fogctl node list`)"
 
 
-def check(config: AgentConfig, as_json: bool = False, picture_folder: Path | None = None) -> int:
+def check(config: AgentConfig, as_json: bool = False, picture_folder: Path | None = None, pin_folder: str = "") -> int:
     """Run all checks and print the results.
 
     Args:
         config: The agent's configuration.
         as_json: Whether to print JSON instead of text.
         picture_folder: Where to save a picture of each camera, if anywhere.
+        pin_folder: Where the agent keeps the certificates of its cameras.
 
     Returns:
         0, or the exit code of the first problem: 2 for the configuration, 3 for an unreachable broker or camera, 4 for
@@ -70,7 +71,7 @@ def check(config: AgentConfig, as_json: bool = False, picture_folder: Path | Non
     results: dict[str, Any] = {"node": config.node, "tier": config.tier, "site": config.site}
     problems: list[FogError] = []
     sampler, readings = take_first_sample(config)
-    site = SiteCheck(config, picture_folder)
+    site = SiteCheck(config, picture_folder, pin_folder)
     for name, run_check in (
         ("state_dir", _check_state_dir),
         ("datasets", lambda config: _check_datasets(config, problems)),

@@ -55,9 +55,10 @@ class Finding(Struct, frozen=True):
 class SiteCheck:
     """Starts the checks of all sources and site brokers. With `picture_folder`, a picture of each camera is saved."""
 
-    def __init__(self, config: AgentConfig, picture_folder: Path | None = None) -> None:
+    def __init__(self, config: AgentConfig, picture_folder: Path | None = None, pin_folder: str = "") -> None:
         self._config = config
         self._picture_folder = picture_folder
+        self._pin_folder = pin_folder
         self._deadline = time.monotonic() + STUCK_AFTER_S
         self._brokers = {name: _start(partial(self._check_broker, name)) for name in config.brokers}
         self._sources = {name: _start(partial(self._check_source, name)) for name in config.sources}
@@ -114,7 +115,9 @@ class SiteCheck:
             raise type(error)(f"it cannot be read until brokers.{config.mqtt.broker} works")
         # The whole image is read, so that the picture can show where the region lies in it.
         any_frame = replace(config, region=None, parts=False)
-        with contextlib.closing(open_source(name, any_frame, self._config.brokers)) as source:
+        with contextlib.closing(
+            open_source(name, any_frame, self._config.brokers, pin_folder=self._pin_folder)
+        ) as source:
             source.start()
             if config.mqtt is not None:
                 detail, warning = _check_sensor(source)

@@ -37,6 +37,7 @@ from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.pem_files import resolve_pem_paths
 from fog_common.ids import Id
+from fog_common.system.credentials import user_state_dir
 from fog_common.wire.control.link_report import LinkKind
 from fog_common.wire.facts import Link
 from fog_common.wire.serving.deployment import Provider
@@ -292,8 +293,7 @@ def state_dir(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> P
         return require_utf8_path(Path(config.state_dir).expanduser(), "state_dir")
     if systemd_dirs := environ.get("STATE_DIRECTORY"):
         return require_utf8_path(systemd_dirs.split(":")[0], "STATE_DIRECTORY")
-    home = environ.get("XDG_STATE_HOME") or os.path.join(environ.get("HOME", "/"), ".local", "state")
-    return require_utf8_path(Path(home) / "foglearn" / config.node, "state_dir")
+    return require_utf8_path(user_state_dir(environ) / config.node, "state_dir")
 
 
 def datasets(config: AgentConfig, environ: Mapping[str, str] = os.environ) -> dict[str, str]:

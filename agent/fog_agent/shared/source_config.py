@@ -158,7 +158,8 @@ class SourceConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     tls_ca: str = ""
     """A PEM file with the certificate of an `rtsps://` or `https://` camera, or that of its CA. The camera's
-    certificate must then also name the host in its address. Without this key, it is not verified.
+    certificate must then also name the host in its address. Without this key, the node trusts the first certificate
+    that the camera shows, and no other.
     """
     size: tuple[Pixels, Pixels] | None = None
     """The width and height to ask of a `device`, which takes the nearest that it has. `null` keeps its current size."""

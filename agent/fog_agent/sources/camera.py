@@ -50,7 +50,9 @@ class Camera:
         ConfigError: PyAV is not installed, or the password or `tls_ca` cannot be read.
     """
 
-    def __init__(self, name: str, config: SourceConfig, place: MachinePlace = MachinePlace()) -> None:
+    def __init__(
+        self, name: str, config: SourceConfig, place: MachinePlace = MachinePlace(), pin_folder: str = ""
+    ) -> None:
         self._place = place
         require_pyav(f"sources.{name}")
         address = address_with_login(name, config) if config.address else config.device or config.video
@@ -58,7 +60,9 @@ class Camera:
             _check_ca_file(name, config.tls_ca)
         region = config.region or WHOLE_IMAGE
         parts = PartSettings(region, config.rate) if config.parts else None
-        self._settings = Open(video_kind(config), address, config.frame_rate, region, config.tls_ca, config.size, parts)
+        self._settings = Open(
+            video_kind(config), address, config.frame_rate, region, config.tls_ca, config.size, parts, pin_folder
+        )
         self._skip_unchanged = False if config.parts else config.skip_unchanged
         self._decoder = SharedDecoder(name, self._settings)
         self._is_closed = False
@@ -177,7 +181,6 @@ def require_pyav(subject: str) -> None:
 
 
 def _check_ca_file(name: str, path: str) -> None:
-    """FFmpeg goes on without a file that it cannot read, and then blames the camera."""
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(path)
     except ssl.SSLError:

@@ -56,7 +56,14 @@ def main() -> None:
     settings = receive_message(requests)
     assert isinstance(settings, Open)
     reader = FrameReader(
-        settings.kind, settings.address, settings.rate, send, settings.tls_ca, settings.size, settings.parts
+        settings.kind,
+        settings.address,
+        settings.rate,
+        send,
+        settings.tls_ca,
+        settings.size,
+        settings.parts,
+        settings.pin_folder,
     )
     arguments = (requests, send, reader, settings.region)
     threading.Thread(target=_answer_requests, args=arguments, daemon=True).start()

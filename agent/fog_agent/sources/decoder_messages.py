@@ -23,6 +23,10 @@ PARTS_DROPPED: Final = "parts came faster than they were taken, so some got no a
 _LENGTH_BYTES: Final = 4
 
 
+class NoVideo(Exception):
+    """The input gives no frames. The message quotes no address."""
+
+
 class PartSettings(Struct, frozen=True):
     """Has a reader give one frame for each part."""
 
@@ -44,6 +48,7 @@ class Open(Struct, frozen=True, tag=True):
     tls_ca: str = ""
     size: tuple[int, int] | None = None
     parts: PartSettings | None = None
+    pin_folder: str = ""
 
     def __repr__(self) -> str:
         return f"Open({self.kind})"

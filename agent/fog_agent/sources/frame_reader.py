@@ -9,23 +9,25 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import av
 from av.container import InputContainer
 
-from fog_agent.sources.decoder_messages import MAX_WAITING_PARTS, PartSettings, Report, VideoKind
+from fog_agent.sources.camera_tls import TlsTunnel
+from fog_agent.sources.decoder_messages import MAX_WAITING_PARTS, NoVideo, PartSettings, Report, VideoKind
 from fog_agent.sources.frozen_pictures import FrozenPicture
 from fog_agent.sources.part_frames import PartFinder
 from fog_agent.sources.video_input import (
     HTTP_STREAM_FORMATS,
     READ_TIMEOUT_S,
-    NoVideo,
     decode_packet,
     explain,
     file_frames,
     open_video,
 )
+from fog_common.system.credentials import user_state_dir
 
 REPORT_INTERVAL_S: Final = 0.5
 MIN_SILENCE_S: Final = 3.0
@@ -169,6 +171,7 @@ class FrameReader:
         tls_ca: str = "",
         size: tuple[int, int] | None = None,
         parts: PartSettings | None = None,
+        pin_folder: str = "",
     ) -> None:
         self.frames = WaitingParts() if parts else NewestFrame(rate)
         self.last_frame: av.VideoFrame | None = None
@@ -180,7 +183,8 @@ class FrameReader:
         """The length of a file's earlier loops. Its parts are found by its own time, whatever the node's load."""
         self._kind = kind
         self._address = address
-        self._tls_ca = tls_ca
+        has_tls = address.lower().startswith(("https://", "rtsps://"))
+        self._tunnel = TlsTunnel(address, tls_ca, Path(pin_folder or user_state_dir())) if has_tls else None
         self._wanted_size = size
         self._snapshot_every_s = max(1 / rate, MIN_SNAPSHOT_INTERVAL_S)
         self._on_report = on_report
@@ -198,7 +202,7 @@ class FrameReader:
             self._send_report()
             opened_at = time.monotonic()
             try:
-                with open_video(self._kind, self._address, self._tls_ca, self._wanted_size) as container:
+                with open_video(self._kind, self._address, self._tunnel, self._wanted_size) as container:
                     if self._kind == "video":
                         self._play(container)
                     elif self._kind == "http" and container.format.name not in HTTP_STREAM_FORMATS:
@@ -216,6 +220,8 @@ class FrameReader:
                 is_login_refused = isinstance(error, av.error.HTTPUnauthorizedError)
                 self._stopped.wait(LOGIN_RETRY_S if is_login_refused else self._retry_s)
                 self._retry_s = min(2 * self._retry_s, MAX_RETRY_S)
+        if self._tunnel:
+            self._tunnel.close()
 
     def stop(self) -> None:
         self._stopped.set()

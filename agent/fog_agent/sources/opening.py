@@ -18,11 +18,13 @@ def open_source(
     by_position: bool = False,
     place: MachinePlace = MachinePlace(),
     file: Path | None = None,
+    pin_folder: str = "",
 ) -> Source:
     """Return the source's reader, which has not been started yet.
 
     `by_position` has a sensor name its quantities as recordings of format 1 do. In `file`, a sensor or a folder
-    keeps what lets it go on after a restart. Close a source before another one gets its file.
+    keeps what lets it go on after a restart. Close a source before another one gets its file. A camera's
+    certificate is pinned in `pin_folder`, which is the node's state folder, or by default the user's.
 
     Raises:
         ConfigError: A file with a password or a certificate cannot be read, or a needed extra is not installed.
@@ -47,4 +49,4 @@ def open_source(
         return PhotoFolder(name, config, place, SourceFile(file, (config.folder, config.region)) if file else None)
     from fog_agent.sources.camera import Camera
 
-    return Camera(name, config, place)
+    return Camera(name, config, place, pin_folder)

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.camera import require_pyav, video_kind
-from fog_agent.sources.decoder_messages import PARTS_DROPPED, PartSettings, Report, VideoKind
+from fog_agent.sources.decoder_messages import PARTS_DROPPED, NoVideo, PartSettings, Report, VideoKind
 from fog_agent.sources.image_rows import WHOLE_IMAGE
 from fog_common.errors import ConfigError
 from fog_common.wire.serving.deployment import Signature
@@ -103,7 +103,7 @@ def _file_frames(
 ) -> Iterator[tuple[float, VideoFrame]]:
     import av
 
-    from fog_agent.sources.video_input import NoVideo, explain, file_frames, open_video
+    from fog_agent.sources.video_input import explain, file_frames, open_video
 
     damaged_packets = 0
 

@@ -5,7 +5,6 @@ PyAV's errors quote the address, which may hold a password. Only `explain` may t
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import stat
@@ -15,7 +14,8 @@ from typing import Any, Final
 import av
 from av.container import InputContainer
 
-from fog_agent.sources.decoder_messages import OPEN_TIMEOUT_S, VideoKind
+from fog_agent.sources.camera_tls import TlsTunnel
+from fog_agent.sources.decoder_messages import OPEN_TIMEOUT_S, NoVideo, VideoKind
 
 READ_TIMEOUT_S: Final = 4.0
 _FILE_FORMATS: Final = (
@@ -33,11 +33,12 @@ _LENIENT_METADATA: Final[dict[str, Any]] = (
 """PyAV 18 needs this for a file whose title is not UTF-8. Later releases accept such a file, but not the argument."""
 
 _NETWORK_OPTIONS: Final[dict[VideoKind, dict[str, str]]] = {
-    "rtsp": {"rtsp_transport": "tcp", "protocol_whitelist": "tcp,tls", "allowed_media_types": "video"},
+    "rtsp": {"rtsp_transport": "tcp", "protocol_whitelist": "tcp", "allowed_media_types": "video"},
     "http": {
         "protocol_whitelist": "http,https,tcp,tls",
         "format_whitelist": _HTTP_FORMATS,
         "seekable": "0",
+        "tls_verify": "0",  # only a redirect leads FFmpeg to TLS, and it takes no password along
         "http_proxy": "none",  # in place of the environment's, which would get the password
     },
 }
@@ -49,12 +50,6 @@ _WRONG_LOGIN: Final = "the camera refuses the user name or password (401); corre
 _NO_ANSWER: Final = "the camera does not answer; check its power, its cable and its address"
 _NO_ROUTE: Final = "the camera cannot be reached; check its power, its cable and its address"
 _CLOSED: Final = "the camera closed the connection; if that goes on, check how many viewers it allows"
-_UNTRUSTED: Final = (
-    "the camera's certificate is not signed by `tls_ca`, or has expired; check that file, and this machine's clock"
-)
-_OTHER_HOST: Final = (
-    "the camera's certificate is for another host; in its address, use the name that the certificate has"
-)
 _DEVICE_FORBIDDEN: Final = (
     "the device may not be opened; for the service, run `sudo fog-agent install`, or else join the group video"
 )
@@ -94,28 +89,30 @@ _PROBLEMS_BY_ERRNO: Final[dict[VideoKind, dict[int, str]]] = {
 }
 
 
-class NoVideo(Exception):
-    """The input gives no frames. The message quotes no address."""
-
-
-def open_video(kind: VideoKind, address: str, tls_ca: str = "", size: tuple[int, int] | None = None) -> InputContainer:
+def open_video(
+    kind: VideoKind, address: str, tunnel: TlsTunnel | None = None, size: tuple[int, int] | None = None
+) -> InputContainer:
     """Open an input that has a video stream which can be decoded. Pass any error to `explain`.
 
-    A camera's certificate is verified only if `tls_ca` names a file.
+    A camera with TLS is reached through its `tunnel`.
     """
     if kind in _NETWORK_OPTIONS:
         options = _NETWORK_OPTIONS[kind] | {
             "probesize": "32"
         }  # the least; frames that are read for probing arrive late
-        # FFmpeg 9 verifies by default, and FFmpeg 8 does not.
-        options |= {"tls_verify": "1", "ca_file": tls_ca} if tls_ca else {"tls_verify": "0"}
+        if tunnel:
+            address = tunnel.address
+            options |= {"tls_verify": "1", "ca_file": tunnel.tls_ca} if tunnel.tls_ca else {}
+            options |= {"headers": f"Host: {tunnel.authority}\r\n"} if kind == "http" else {}
         if kind == "http":  # FFmpeg may take an address that ends in .jpg for numbered files, and drop these options
             address += "#"
         timeouts = (OPEN_TIMEOUT_S, READ_TIMEOUT_S if kind == "rtsp" else HTTP_READ_TIMEOUT_S)
-        with _naming_refused_certificates() if tls_ca else contextlib.nullcontext():
+        try:
             container = av.open(
                 address, format="rtsp" if kind == "rtsp" else None, container_options=options, timeout=timeouts
             )
+        except av.FFmpegError as error:
+            raise tunnel.error if tunnel and tunnel.error else error from None
     elif kind == "device":
         options = {"probesize": "32"} | ({"video_size": f"{size[0]}x{size[1]}"} if size else {})
         container = av.open(address, format="v4l2", container_options=options)
@@ -128,24 +125,6 @@ def open_video(kind: VideoKind, address: str, tls_ca: str = "", size: tuple[int,
         container.close()
         raise NoVideo("there is no video in a known codec; use H.264, H.265 or MJPEG")
     return container
-
-
-@contextlib.contextmanager
-def _naming_refused_certificates() -> Iterator[None]:
-    """FFmpeg gives a refused certificate the same error as an unknown host, and only its log tells the two apart."""
-    level = av.logging.get_level()
-    av.logging.set_level(av.logging.ERROR)
-    av.logging.set_skip_repeated(False)  # each new attempt fails with the same line
-    try:
-        with av.logging.Capture() as log:
-            yield
-    except OSError:
-        reasons = " ".join(text for _, component, text in log if component == "tls")
-        if "certificate" not in reasons:
-            raise
-        raise NoVideo(_OTHER_HOST if "hostname" in reasons else _UNTRUSTED) from None
-    finally:
-        av.logging.set_level(level)
 
 
 def decode_packet(packet: av.Packet[av.VideoStream], on_damage: Callable[[], None]) -> list[av.VideoFrame]:

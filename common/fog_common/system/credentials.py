@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 
 from fog_common.errors import ConfigError
@@ -30,6 +31,10 @@ def resolve_config_path(folder: Path, name: str) -> str:
     This also works for a systemd service, whose credentials share a folder with its configuration.
     """
     return str(folder.absolute() / Path(name).expanduser()) if name else ""
+
+
+def user_state_dir(environ: Mapping[str, str] = os.environ) -> Path:
+    return Path(environ.get("XDG_STATE_HOME") or Path(environ.get("HOME", "/"), ".local", "state"), "foglearn")
 
 
 def write_text_atomically(path: Path, text: str, secret: bool) -> None:

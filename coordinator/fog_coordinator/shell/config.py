@@ -32,7 +32,7 @@ from fog_common.errors import ConfigError
 from fog_common.identity.config import IdentityConfig
 from fog_common.identity.pem_files import resolve_pem_paths
 from fog_common.ids import Id
-from fog_common.system.credentials import resolve_config_path
+from fog_common.system.credentials import resolve_config_path, user_state_dir
 from fog_common.urls import REDACTED, without_password
 from fog_common.wire.api.access_control import NodeRecord, OperatorRole
 from fog_coordinator.state.timeouts import Rules
@@ -256,5 +256,4 @@ def state_dir(config: CoordinatorConfig, environ: Mapping[str, str] = os.environ
         return Path(config.state_dir).expanduser()
     if systemd_state_dirs := environ.get("STATE_DIRECTORY"):
         return Path(systemd_state_dirs.split(":")[0])
-    home = environ.get("XDG_STATE_HOME") or os.path.join(environ.get("HOME", "/"), ".local", "state")
-    return Path(home) / "foglearn" / "coordinator"
+    return user_state_dir(environ) / "coordinator"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from importlib.util import find_spec
 from typing import Any, Final
@@ -9,6 +10,7 @@ from typing import Any, Final
 import sqlalchemy as sql
 from sqlalchemy.exc import SQLAlchemyError
 
+from fog_common.bus.tls import is_loopback
 from fog_common.errors import ConfigError
 from fog_common.system.redaction import redact_url_secrets
 from fog_common.urls import without_password
@@ -51,6 +53,8 @@ def create_engine(url: str, name: str = "foglearn", **options: Any) -> sql.Engin
     hosts = ",".join(parsed.normalized_query.get("host", ())) or parsed.host or ""
     if "," in hosts:
         defaults["target_session_attrs"] = "read-write"
+    if not all(not host or host.startswith("/") or is_loopback(host) for host in hosts.split(",")):
+        defaults["sslmode"] = os.environ.get("PGSSLMODE", "verify-full")  # libpq would trust any certificate, or none
     return sql.create_engine(parsed.set(query={**defaults, **parsed.query, "application_name": name}), **options)
 
 

@@ -183,7 +183,9 @@ def main() -> None:
         signal.signal(signal_number, lambda *_: exit_requested.set())
     setup = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=RecorderSetup)
     try:
-        source = open_source(setup.recording.source, setup.source, setup.brokers, setup.recording.format == 1)
+        source = open_source(
+            setup.recording.source, setup.source, setup.brokers, setup.recording.format == 1, pin_folder=setup.state_dir
+        )
     except ConfigError as error:
         RecordingStore(Path(setup.state_dir)).save(replace(setup.recording, ended=True, reason=str(error)))
         return

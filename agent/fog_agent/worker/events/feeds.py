@@ -49,6 +49,7 @@ class Feeds:
                     setup.brokers,
                     place=setup.machine_place(name, is_only_source),
                     file=files[name],
+                    pin_folder=setup.state_dir,
                 ),
                 partial(_open_publisher, setup, model, name, plan, submitted_at) if plan.events else None,
                 reports_counts="class_counts" not in setup.withhold and not setup.privacy_budgets,

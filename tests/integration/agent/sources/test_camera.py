@@ -195,8 +195,9 @@ def self_signed(file, name):
         ("DNS:camera", "camera.pem", "certificate is for another host"),
     ],
 )
-def test_a_cameras_certificate_is_verified_only_with_tls_ca(tmp_path, name, tls_ca, words):
+def test_a_cameras_certificate_is_verified_with_tls_ca(tmp_path, monkeypatch, name, tls_ca, words):
     """The camera answers 404 to whoever gets through the handshake."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(self_signed(tmp_path / "camera.pem", name))
     self_signed(tmp_path / "other.pem", name)

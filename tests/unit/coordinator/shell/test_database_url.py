@@ -38,6 +38,7 @@ def test_among_several_servers_the_writable_one_is_chosen(rest, host, port, sess
 
 def test_the_name_of_a_database_may_hold_an_at_sign():
     found = driver_arguments("postgresql://fog:s3cret@db/fog@hall-2?sslmode=require")
+    assert found["sslmode"] == "require"
     assert (found["password"], found["host"], found["dbname"]) == ("s3cret", "db", "fog@hall-2")
 
 
@@ -68,3 +69,14 @@ def test_a_mistyped_url_is_explained_without_its_password(url, words):
     with pytest.raises(ConfigError, match=words) as caught:
         Lease(url)
     assert "s3cret" not in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize(
+    ("rest", "mode"),
+    [
+        *((rest, "verify-full") for rest in ("db/fog", "127.0.0.1:1,db:2/fog", "/fog?host=db")),
+        *((rest, None) for rest in ("localhost/fog", "[::1]:5432/fog", "/fog?host=/run/postgresql")),
+    ],
+)
+def test_the_password_leaves_this_machine_only_for_a_verified_server(rest: str, mode: str | None):
+    assert driver_arguments(f"postgresql://fog:s3cret@{rest}").get("sslmode") == mode
