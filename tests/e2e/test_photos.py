@@ -104,6 +104,8 @@ def test_texts_become_a_model_that_answers_text_and_a_rollout_exports_its_succes
             "model.source=base-tiny:1",
             "--set",
             "model.train=all",
+            "--set",
+            "train.lr=0.1",  # this base has random weights, and much to learn
         )
         fogctl(capsys, "rollout", "reports:2", "--canary", "0%")
         found = fogctl(capsys, "infer", "reports", table)

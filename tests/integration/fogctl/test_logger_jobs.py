@@ -25,11 +25,11 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys):
     monkeypatch.setenv("FOGLEARN_DATA", str(tmp_path))
     (tmp_path / "log").mkdir()
 
-    def train(table, **data):
+    def train(table, is_refused=False, **data):
         Path("log/log.csv").write_text(table)
         Path("job.yaml").write_text(json.dumps(JOB | {"data": {"name": "log", **data}}))
         code, _, notes = run(capsys, "sim", "job.yaml", "--local", "--nodes", "2", "--out", ".")
-        assert code == 0, notes
+        assert bool(code) == is_refused, notes
         return notes
 
     return train
@@ -63,7 +63,7 @@ def records(rows):
     return "RECORD,AirT,RH\n" + "".join(f"{row},{rng.normal(20, 2):.2f},{rng.normal(60, 2):.2f}\n" for row in rows)
 
 
-def test_the_note_on_a_counter_comes_once_and_its_remedy_ends_the_false_alarms(train, capsys):
-    assert train(records(range(200))).count("data.ignore: [RECORD]") == 1
+def test_a_counter_is_refused_and_the_remedy_ends_the_false_alarms(train, capsys):
+    assert "RECORD only counts rows" in train(records(range(200)), is_refused=True)
     assert "RECORD" not in train(records(range(200)), ignore=["RECORD"])
     assert sum(anomalies(capsys, records(range(900, 920)))) <= 3

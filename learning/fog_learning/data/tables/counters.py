@@ -53,6 +53,10 @@ def find_counters(columns: Mapping[str, Array]) -> list[str]:
     return counters
 
 
+def is_named_as_counter(name: str) -> bool:
+    return _COUNTER_NAME.fullmatch(split_words(name)) is not None
+
+
 def _middle(values: Array, rows: int) -> Array:
     start = max(0, (len(values) - rows) // 2)
     return values[start : start + rows]
