@@ -20,7 +20,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.requests import ReadModel
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import StoredFile
@@ -118,7 +118,11 @@ def _push(client: Client, kind: str, source: str, file: StoredFile) -> str:
     """Put a cached file into the registry, under a name made of `kind` and the source's. Return its NAME:N."""
     short_name = re.split("[@:]", source)[0].rpartition("/")[2].lower()  # the NAME of OWNER/NAME@REVISION
     name = re.sub(r"[^a-z0-9]+", "-", f"{kind}-{short_name}")[:32].rstrip("-")
-    return push_weights(client, name, base_cache().path(file.digest)).model
+    path = base_cache().path(file.digest)
+    try:
+        return push_weights(client, name, path).model
+    except Refused:  # the name belongs to an operator who has packed this model in another way
+        return push_weights(client, f"{name[:23]}-{file.digest[:8]}", path).model
 
 
 def _pack_from_source(source: str, for_registry: bool, log: Callable[[str], None]) -> tuple[str, StoredFile]:

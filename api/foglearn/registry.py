@@ -90,7 +90,7 @@ def read_source(path: Path, factory: str) -> bytes:
 class Registry:
     """The model versions of a fleet (a coordinator and its nodes), available as `Fleet.models`.
 
-    A version is named NAME:N, NAME:TAG, or NAME for the newest.
+    A version is named NAME:N, NAME:TAG, or NAME for the newest that is not set aside.
     """
 
     def __init__(self, client: Client) -> None:
@@ -244,7 +244,7 @@ class Registry:
 
         Args:
             model: The version.
-            tag: Such as "stable".
+            tag: Such as "stable". With "latest", the model's name alone means this version, until a newer one comes.
             remove: Take the tag away instead.
 
         Returns:

@@ -45,6 +45,8 @@ REMOVED_FIELDS = {
     "journal/jobs.serving.memory{}.has_old_agent",
     "journal/jobs.serving.rollout.tested_nodes{}.counts_copies",
     "journal/nodes.profile.oldest_peer",
+    # Every gate waits for room, whether a user has chosen it or not.
+    "journal/jobs.serving.rollout.has_chosen_gates",
     # The table's MAC tells the same.
     "node/assignment.new_data_rules",
     # A serving job has no checkpoints, so its messages were never stored.

@@ -21,7 +21,7 @@ from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.security.privacy import ZERO_RDP
 from fog_common.wire.text import format_list
 from fog_coordinator.api import job_status
-from fog_coordinator.api.models import check_owner
+from fog_coordinator.api.models import check_name_owner, check_owner
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE, uninformed_nodes
 from fog_coordinator.jobs.version_pinning import inherited_base, inherited_inputs, pin_versions, unpinned_spec
@@ -64,6 +64,8 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
             if earlier_spec != new_spec:
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
             return JobSubmitted(job=job.id, state=job_status.displayed_state(core, job), repeated=True)
+    if method.gives_model:
+        check_name_owner(core, user, job_file.name)
     served_model = registered_model(job_file) if method.serves else None
     note = core.models.choose_for_serving(served_model.registry).note if served_model else ""
     # Replace references to the model registry, such as tags, by fixed version numbers.

@@ -35,7 +35,17 @@ from fog_common.wire.api.jobs import (
     WaitInfo,
 )
 from fog_common.wire.api.plans import StepBytes
-from fog_common.wire.api.states import ENDED_STATES, FAILED, OFFLINE, PAUSED, PLACED_STATES, QUEUED, RUNNING, WAITING
+from fog_common.wire.api.states import (
+    ENDED_STATES,
+    FAILED,
+    FINISHED,
+    OFFLINE,
+    PAUSED,
+    PLACED_STATES,
+    QUEUED,
+    RUNNING,
+    WAITING,
+)
 from fog_common.wire.byte_counters import CHECKPOINT_BYTES_COUNTER, SENT_COUNTER_BY_USE
 from fog_common.wire.control.messages import WorkerState
 from fog_common.wire.text import format_list
@@ -66,6 +76,7 @@ from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE, outdated_node
 from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
 from fog_coordinator.registry.model_report import job_report
+from fog_coordinator.registry.set_aside import set_aside_warnings
 from fog_coordinator.registry.training_nodes import unseen_node_warnings
 from fog_coordinator.serving.sources import unread_source_warnings
 from fog_coordinator.state.jobs.assignments import Assignment
@@ -79,6 +90,7 @@ from fog_coordinator.state.jobs.job_warnings import warning_lines
 from fog_coordinator.state.jobs.privacy_spent import job_privacy
 from fog_coordinator.state.jobs.worker_reports import worker_of, workers_of
 from fog_coordinator.state.problem_texts import merge_similar_problems
+from fog_coordinator.state.retraining import is_cycle_job
 from fog_coordinator.telemetry.missing_updates import missing_update_lines
 from fog_learning.core.evaluation.source_contributions import GAIN_PREFIX, metrics_by_slot, without_breakdowns
 from fog_learning.features.differential_privacy import few_nodes_warning
@@ -205,6 +217,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
             *unseen_node_warnings(job, core.models),
             *consent_warnings(job, core.node_table),
             *result_warnings(entry),
+            *set_aside_warnings(registered_model if job.state == FINISHED and not is_cycle_job(job.token) else None),
         ),
         notes=note_lines(job) or UNSET,
         energy_j=job.energy(),
@@ -228,6 +241,7 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         buddies=dict(job.replica_holders),
         digest=job.digest,  # of the final weights
         version=registered_model.ref if registered_model is not None else "",
+        set_aside=(registered_model.set_aside if registered_model is not None else "") or UNSET,
         module=job.module,  # the Python file of a custom model
         # A warning if cluster heads (intermediate aggregators) train as well.
         heads_with_data=heads_with_data_warning(job) or "",

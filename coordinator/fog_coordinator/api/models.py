@@ -30,6 +30,7 @@ from fog_common.wire.serving.deployment import StoredFile
 from fog_coordinator.core import Core
 from fog_coordinator.registry.model_report import version_report
 from fog_coordinator.registry.registry import MissingExport
+from fog_coordinator.registry.set_aside import set_aside_warnings
 from fog_coordinator.registry.shipped_modules import check_model_name
 from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.state.effects import CheckModel
@@ -84,9 +85,8 @@ def _find_pushed_version(core: Core, check: CheckModel) -> ModelPushed | None:
     version = next((stored for stored in core.models.versions(check.name) if stored.source == check.source), None)
     if version is None:
         return None
-    return ModelPushed(
-        model=version.ref, notes=version.exports["float32"].notes if "float32" in version.exports else UNSET
-    )
+    notes = version.exports["float32"].notes if "float32" in version.exports else UNSET
+    return ModelPushed(model=version.ref, notes=(*set_aside_warnings(version), *(notes or ())) or UNSET)
 
 
 def push(core: Core, user: str, request: PushModel) -> ModelPushed:
@@ -97,6 +97,7 @@ def push(core: Core, user: str, request: PushModel) -> ModelPushed:
     check_model_name(core.models, check.name)
     if (pushed := _find_pushed_version(core, check)) is not None:
         return replace(pushed, repeated=True)
+    check_name_owner(core, user, check.name)
     if not checks.has(check) and sum(other.user == check.user for other in checks) >= MAX_PENDING_PUSHES:
         raise Refused(f"{MAX_PENDING_PUSHES} files of {check.user} wait for their check; push again when they are done")
     checks.add(check)
@@ -117,11 +118,19 @@ def push_state(core: Core, request: ReadPush) -> ModelPushed:
 
 
 def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
-    """Add or remove a tag. Adding it takes it away from any other version of the model."""
+    """Add or remove a tag. Adding it takes it away from any other version. `latest` is kept as `set_aside`."""
     version = core.models.resolve(request.model)
     tag = request.tag
+    if not request.remove:
+        check_name_owner(core, user, version.name)
     if tag == LATEST:
-        raise ConfigError(f"the tag {LATEST} always means the newest version; choose another")
+        if request.remove:
+            raise ConfigError(f"the tag {LATEST} cannot be removed; give it to another version")
+        for newer in core.models.versions(version.name):
+            if newer.number > version.number:
+                core.models.set_aside(newer.name, newer.number, newer.set_aside or f"{user} has chosen {version.ref}")
+        core.models.set_aside(version.name, version.number, None)
+        return ModelTagged(model=version.ref, tags=version.tags)
     tagged_version = next(
         (other for other in core.models.versions(version.name) if tag in other.tags and other is not version), None
     )
@@ -179,6 +188,7 @@ def push_module(core: Core, now: float, user: str, request: PushModule) -> Model
         )
     if versions and versions[-1].module == replace(module, version=versions[-1].number):
         return ModelPushed(model=versions[-1].ref, repeated=True)
+    check_name_owner(core, user, name)
     new_version = ModelVersion(name=name, source=module.file, format="py", user=user, module=module)
     return ModelPushed(model=core.registrar.add(now, new_version).ref)
 
@@ -190,6 +200,7 @@ def push_weights(core: Core, now: float, user: str, request: PushWeights) -> Mod
     versions = core.models.versions(request.model)
     if existing := next((version for version in versions if version.source == request.file), None):
         return ModelPushed(model=existing.ref, repeated=True)
+    check_name_owner(core, user, request.model)
     base = ModelVersion(name=request.model, source=request.file, user=user, is_base=True, provenance=request.provenance)
     return ModelPushed(model=core.registrar.add(now, base).ref)
 
@@ -197,6 +208,15 @@ def push_weights(core: Core, now: float, user: str, request: PushWeights) -> Mod
 def _check_uploaded(core: Core, file: StoredFile) -> None:
     if not core.files.has(file):
         raise ConfigError(f"file {file.digest[:12]} has not been uploaded; push it again")
+
+
+def check_name_owner(core: Core, user: str, name: str) -> None:
+    """Raise Refused if the name is another operator's. A watch or a job holds it until its first version is there."""
+    watch = core.alarms.watches.running(name)
+    trainers = (entry.job.user for entry in core.job_table.live if entry.job.name == name and entry.method.gives_model)
+    owner = core.models.owner(name) or (watch.user if watch else next(trainers, ""))
+    if owner and not core.operators.may_change(user, owner):
+        raise Refused(f"the name {name} belongs to {owner}; choose another (--name), or ask {owner} or an admin")
 
 
 def check_owner(core: Core, user: str, ref: str, owner: str) -> None:

@@ -36,7 +36,6 @@ from fog_learning.serving.inference.flat_answers import is_anomaly_detector
 BASELINE_SLOWDOWN: Final = 20.0
 """The default for the model `baseline`, which takes microseconds, but more for its causes and for each further state."""
 KEYS_OF_OTHER_GATES: Final = frozenset({"min_agreement", "min_requests", "max_slowdown", "max_more_errors", "labels"})
-CHOSEN_GATE_KEYS: Final = KEYS_OF_OTHER_GATES | {"canary"}
 
 
 def read_rollout(core: Core, now: float, request: ReadRollout) -> RolloutStatus:
@@ -136,7 +135,6 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
                     last_rollout.fault_gate = None
                     last_rollout.attempt += 1
                 last_rollout.policy = policy
-                last_rollout.has_chosen_gates |= not CHOSEN_GATE_KEYS.isdisjoint(request.policy)
                 if not policy.canary and not (policy.breaking and last_rollout.fault_gate):
                     last_rollout.promote()
         return
@@ -150,7 +148,6 @@ def _start_or_update(core: Core, now: float, user: str, request_id: str, job: Jo
         validate_candidate(job, version, policy, core.models, core.node_table)
         policy = _with_default_slowdown(policy, serving, version)
         rollout = Rollout(serving.active.version, version.number, policy, now, request_id=request_id)
-        rollout.has_chosen_gates = not CHOSEN_GATE_KEYS.isdisjoint(request.policy)
         # `breaking` always comes without canaries, which is no wish to skip the faults.
         has_default_gate = (policy.canary or policy.breaking) and KEYS_OF_OTHER_GATES.isdisjoint(request.policy)
         if has_default_gate and _may_have_faults(core, job, serving):

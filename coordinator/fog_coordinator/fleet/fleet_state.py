@@ -23,6 +23,7 @@ from fog_common.wire.text import format_list
 from fog_coordinator.fleet.desired_state import DesiredStateTracker
 from fog_coordinator.placement.eligible import occupied_nodes
 from fog_coordinator.registry.registry import ModelRegistry
+from fog_coordinator.registry.set_aside import mark_untested
 from fog_coordinator.security.broker_users import BrokerUsers
 from fog_coordinator.security.job_keys import JobKeys
 from fog_coordinator.security.revocations import Revocations
@@ -338,6 +339,7 @@ class FleetState:
         job.since = now
         job.ended_at = now
         job.reason = reason
+        mark_untested(self.models, job)
         self.log(now, job, f"{state}: {reason}" if reason else state)
         self.write_job(job)
         self._reconcile_at.pop(job.id, None)

@@ -27,6 +27,7 @@ from fog_coordinator.registry.model_card import build_model_card
 from fog_coordinator.registry.model_report import job_report
 from fog_coordinator.registry.registry import ModelRegistry, export_check_for, needs_torch
 from fog_coordinator.registry.result_files import ResultFiles
+from fog_coordinator.registry.set_aside import shortfall
 from fog_coordinator.registry.training_nodes import job_training_nodes
 from fog_coordinator.registry.version_uses import model_uses
 from fog_coordinator.security.audit import AuditTrail
@@ -103,7 +104,11 @@ class Registrar:
         numbers_in_use = [
             number for job in self._job_table.jobs for name, number in job.model_versions() if name == version.name
         ]
-        version = self._models.add(replace(version, created_at=now), after=max(numbers_in_use, default=0))
+        owner = self._models.owner(version.name) or version.user
+        if owner != version.user and not self._operators.may_change(version.user, owner):  # the owner was quicker
+            version = replace(version, set_aside=f"its name belongs to {owner}")
+        version = replace(version, created_at=now, name_owner=owner)
+        version = self._models.add(version, after=max(numbers_in_use, default=0))
         if self._keep_versions is not None:
             self._prune(now, version, self._keep_versions)
         return version
@@ -118,7 +123,10 @@ class Registrar:
         if files.model is not None:
             version = _version_from_result(entry, files.model)
             nodes = job_training_nodes(entry, self._models)
-            version = self.add(now, replace(version, provenance=self._base_provenance(entry), nodes=nodes))
+            version = replace(version, provenance=self._base_provenance(entry), nodes=nodes)
+            is_refit = entry.file.retrain and entry.file.learns_machines  # it keeps all that its parent has learned
+            reason = None if is_refit else shortfall(self._models, version, bool(job.stop_reason))
+            version = self.add(now, replace(version, set_aside=reason or UNSET))
             job.registered_as = version.number
             self._effects.write(entry.log.add(now, f"its model is {version.ref} in the registry"))
         job.personalised_models = files.personalised
@@ -186,7 +194,7 @@ class Registrar:
                 card=outcome.card,
                 exports={} if outcome.export is None else {outcome.export.precision: outcome.export},
             )
-            self.add(now, version)
+            self.add(now, replace(version, set_aside=shortfall(self._models, version) or UNSET))
             complete_cards(self._models)  # the file may be of any release, and the ancestor of another
         else:
             self._audit.record_refusal(now, check.user, PushModel.command, check.name, outcome.reason)
@@ -198,10 +206,10 @@ class Registrar:
         """
         uses = model_uses(self._job_table, self._nodes, self._models)
         user_versions = [version for version in self._models.versions(newest.name) if version.user == newest.user]
-        # However many versions are set aside after it, the last good one must stay. The newest is not judged yet.
+        # However many versions are set aside after it, the last good one must stay. The newest may follow yet.
         earlier = user_versions[:-1]
         last_good = [version for version in earlier if not version.set_aside][-1:]
-        kept = last_good if earlier and earlier[-1].set_aside else []
+        kept = last_good if any(version.set_aside for version in user_versions[-2:]) else []
         for version in user_versions[:-keep_versions]:
             if not (version in kept or version.tags or version.ref in uses or version.ref in self._protected_refs):
                 self._models.remove(version.name, version.number)

@@ -95,6 +95,15 @@ class ModelRegistry:
         record = self._records.get(name, {}).get(number)
         return record.version if record is not None else None
 
+    def current(self, name: str) -> ModelVersion | None:
+        """Return the newest version that is not set aside."""
+        return next((version for version in reversed(self.versions(name)) if not version.set_aside), None)
+
+    def owner(self, name: str) -> str:
+        """Return the operator who has first used the name, or '' if none is known."""
+        versions = self.versions(name)
+        return next(filter(None, [*(each.name_owner for each in versions), *(each.user for each in versions)]), "")
+
     def was_removed(self, name: str, number: int) -> bool:
         return (
             number <= self._last_number(name)
@@ -129,6 +138,8 @@ class ModelRegistry:
             raise ConfigError(
                 f"model {name!r}: {config.unknown_name_message(name, names, 'model') if names else empty_message}"
             )
+        if selector == LATEST and (current := self.current(name)):
+            return current
         for version in reversed(versions):
             if selector in (LATEST, version.number, *version.tags):
                 return version
@@ -138,7 +149,7 @@ class ModelRegistry:
         )
 
     def choose_for_serving(self, reference: str, in_use: Collection[int] = ()) -> VersionChoice:
-        """Resolve a reference as `resolve` does, but let a name alone skip the versions that are set aside."""
+        """Resolve a reference as `resolve` does, but say what a name alone skips, and refuse if all is set aside."""
         version = self.resolve(reference)
         if split_reference(reference)[1] != LATEST:
             return VersionChoice(version.ref)

@@ -18,7 +18,7 @@ from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.requests import StartLoop
 from fog_common.wire.api.retraining import LoopFile, LoopList, LoopStatus
 from fog_coordinator.api.job_commands import MAX_SPEC_BYTES
-from fog_coordinator.api.models import check_owner
+from fog_coordinator.api.models import check_name_owner, check_owner
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.version_pinning import pin_versions
 from fog_coordinator.registry.projects import check_files
@@ -45,6 +45,7 @@ def start_loop(core: Core, now: float, user: str, request: StartLoop) -> LoopSta
             "serve the model under another --name"
         )
     check_owner(core, user, serving_job.id, serving_job.user)
+    check_name_owner(core, user, file.model)
     # The serving nodes must be able to compare the accuracy of two versions.
     check_label_gate(serving_job.serving)
     # Validate the training job that a cycle would submit, so that the user sees errors now.

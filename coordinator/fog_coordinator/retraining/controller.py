@@ -47,6 +47,7 @@ from fog_coordinator.core import Core
 from fog_coordinator.placement import node_selection
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.registry.registry import MissingExport, needs_torch
+from fog_coordinator.registry.set_aside import lost_knowledge
 from fog_coordinator.retraining.labels import FleetLabels, check_triggers
 from fog_coordinator.serving.rollout_candidate import check_label_gate
 from fog_coordinator.serving.rollout_controller import NODES_PER_S
@@ -197,7 +198,7 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
     if serving_job is None or (serving := serving_job.serving) is None or serving_job.state != RUNNING:
         return f"{file.model}:{cycle.version} waits for a running job that serves {file.model}"
     if (rollout := _find_rollout(serving_job, loop)) is not None:
-        status_line = rollout_line(file.model, rollout)
+        status_line = "; ".join(filter(None, (rollout_line(file.model, rollout), _cycle_loss(core, file, cycle))))
         if (worse_nodes := tuple(rollout.worse_nodes) or UNSET) != cycle.worse_nodes:
             _update_cycle(core, loop, worse_nodes=worse_nodes)
         if reason := _reason_to_make_way(core, now, loop, serving_job, rollout):
@@ -225,9 +226,16 @@ def _advance_cycle(core: Core, now: float, loop: Loop, cycle: Cycle) -> str:
     _update_cycle(core, loop, phase="gating")
     # Every node is a canary: it compares both versions on its own labels before the switch.
     # `file.gate` says what the new version must achieve in that comparison.
-    policy = {"canary": 1.0, "labels": msgspec.to_builtins(file.gate)}
+    gate = replace(file.gate, promote="manual") if _cycle_loss(core, file, cycle) else file.gate
+    policy = {"canary": 1.0, "labels": msgspec.to_builtins(gate)}
     reply = start_rollout(core, now, loop.user, loop.token("gate"), StartRollout(serving_job.id, version.ref, policy))
     return reply.line
+
+
+def _cycle_loss(core: Core, file: LoopFile, cycle: Cycle) -> str | None:
+    """Return what the cycle's version lacks of its parent. The gate's labels need not show that."""
+    new, old = (core.models.get(file.model, number) for number in (cycle.version, cycle.parent))
+    return lost_knowledge(new, old) if new and old else None
 
 
 def _reason_to_make_way(core: Core, now: float, loop: Loop, serving_job: Job, rollout: Rollout) -> str | None:
@@ -236,10 +244,9 @@ def _reason_to_make_way(core: Core, now: float, loop: Loop, serving_job: Job, ro
     That takes a trigger that fires again, on labels that came after the gate began. A version is kept all the same
     while it may be much better, or while it waits for the promotion that the loop file leaves to a person.
     """
-    gate = rollout.policy.labels
     if rollout.awaits_labels and rollout.tested_nodes and is_gain_ruled_out(rollout.label_counts, LARGE_GAIN):
         problem = "it is not clearly better"
-    elif rollout.awaits_promotion and gate and gate.promote == "auto":
+    elif rollout.awaits_promotion and (loop.cycle_file or loop.file).gate.promote == "auto":
         problem = "nobody has promoted it"
     else:
         return None

@@ -164,6 +164,7 @@ class FirstModel:
             return f"trains a first model, in job {job.id}: {job_status.summary(core, self._now, job).line}"
         if job.state != FINISHED:
             return self._retry(f"job {job.id} has {job.state}: {job.reason}")
+        core.models.set_aside(watch.model, job.registered_as, None)  # an earlier watch may have had other nodes
         watch.phase, watch.failure, self._progress.problems = "serving", "", {}
         self._table.save(watch)
         return ""

@@ -17,6 +17,7 @@ import typer
 
 from fog_common.config import parse_assignment
 from fog_common.errors import ConfigError
+from fog_common.wire.api.models import LATEST
 from fog_common.wire.api.requests import ListModels, ReadModel, RemoveModel
 from fog_common.wire.serving.deployment import Precision
 from fog_common.wire.text import format_list, printable
@@ -315,7 +316,7 @@ def list_(
     )
     set_aside = [f"{row.model} ({row.set_aside})" for row in reply.versions if row.set_aside]
     if set_aside and not session.out.json:
-        write_wrapped(f"set aside, so served only by number or tag: {format_list(set_aside)}")
+        write_wrapped(f"set aside, so used only by number or tag: {format_list(set_aside)}")
 
 
 @command(app, "show")
@@ -336,7 +337,10 @@ def tag_(
     session: Session,
     model: ModelArgument,
     tag: Annotated[
-        str, typer.Argument(metavar="TAG", help="A tag such as stable. NAME:TAG then refers to this version.")
+        str,
+        typer.Argument(
+            metavar="TAG", help="A tag such as stable, for NAME:TAG. With latest, NAME alone means this version."
+        ),
     ],
     remove: Annotated[bool, typer.Option("--remove", help="Remove the tag.")] = False,
 ) -> None:
@@ -346,6 +350,7 @@ def tag_(
     with session.client() as client:
         reply = set_tag(client, model, tag, remove)
     tags = f"is tagged {', '.join(reply.tags)}" if reply.tags else "has no tag"
+    tags = "is what its name alone means" if tag == LATEST else tags
     moved_remark = f"; {tag} was on {reply.moved_from}" if reply.moved_from else ""
     session.out.result(reply, [f"{reply.model} {tags}{moved_remark}"])
 

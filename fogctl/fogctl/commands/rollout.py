@@ -52,7 +52,7 @@ def rollout(
         typer.Argument(
             metavar="NAME[:N|:TAG]",
             help="With a version or a gate's option, roll it out. `latest`, or NAME alone, is the newest version that "
-            "was not cancelled or rejected. Otherwise show the last rollout.",
+            "is not set aside. Otherwise show the last rollout.",
         ),
     ] = "",
     job: Annotated[

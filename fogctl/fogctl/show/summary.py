@@ -77,6 +77,8 @@ def _cost_line(status: JobStatus) -> str:
 def _next_command(status: JobStatus, serve_options: str) -> str:
     """Return the command that serves the model. Custom code may have no export, so its result is fetched instead."""
     assert status.report
+    if status.set_aside and status.state == FINISHED:
+        return f"fogctl model list {status.name}"
     has_one_model = bool(status.version) and not status.own_models and "learner" not in status.spec
     if has_one_model and status.state == FINISHED and status.report.kind != "metrics":
         return f"fogctl serve {status.name}{serve_options}"

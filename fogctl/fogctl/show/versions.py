@@ -69,7 +69,7 @@ def version_lines(details: ModelDetails) -> Iterator[str]:
         yield from (f"  {line}" if line else "" for line in report_lines(details.report, details=True))
         yield ""
     if version.set_aside:
-        yield f"  set aside, because {version.set_aside}; `serve` and `rollout` take it only by number or tag"
+        yield f"  set aside, because {version.set_aside}; it is used only by number or tag"
     uses = [
         ("in use", use.text + (f"; answers on {_format_names(use.nodes)}" if use.nodes else "")) for use in details.uses
     ]

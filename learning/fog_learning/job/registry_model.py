@@ -21,7 +21,7 @@ from fog_learning.job.sections import JobFile
 
 class RegisteredModel(Struct, frozen=True, forbid_unknown_fields=True):
     registry: ModelReference
-    """A trained model in the registry, as `NAME:N`, `NAME:TAG`, or just `NAME` for the newest version. The version is
+    """A trained model in the registry, as `NAME:N`, `NAME:TAG`, or just `NAME` for the newest that is not set aside. The version is
     fixed when the job is submitted.
     """
     precision: Precision = "float32"

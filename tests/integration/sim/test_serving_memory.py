@@ -192,11 +192,10 @@ def test_room_for_a_second_version_is_reserved_only_during_a_rollout():
 
 @pytest.mark.parametrize("sealed", [False, True])
 def test_a_small_node_swaps_in_place_and_back_without_losing_a_request(sessions_at_load, sealed):
-    world = SmallWorld(sealed=sealed).roll_out()
+    world = SmallWorld(sealed=sealed).roll_out(canary=0)
     assert reserved(world) == ONE_VERSION
-    assert world.settle().line == (
-        "m:2 has replaced m:1; swapped in place on node-1, for lack of memory for both versions, "
-        "so no gate has compared them"
+    assert (
+        world.settle().line == "m:2 has replaced m:1; swapped in place on node-1, for lack of memory for both versions"
     )
     world.request("rollout.steer", job="s", action="rollback")
     assert world.settle().answering == {1: 1}
@@ -204,14 +203,14 @@ def test_a_small_node_swaps_in_place_and_back_without_losing_a_request(sessions_
 
 
 def test_the_old_version_returns_if_the_new_one_does_not_load(sessions_at_load):
-    world = SmallWorld().roll_out(b"standin:broken")
+    world = SmallWorld().roll_out(b"standin:broken", canary=0)
     end = world.settle()
     assert (end.phase, end.answering) == ("rolled_back", {1: 1}) and "it is not a model" in end.line
     assert world.replies.keys() == {1} and sessions_at_load == [0, 0, 0]
 
 
 def test_the_new_version_returns_if_a_rollback_cannot_load_the_old_one(monkeypatch):
-    world = SmallWorld().roll_out()
+    world = SmallWorld().roll_out(canary=0)
     world.settle()
     open_session = StandinSessions.open
     monkeypatch.setattr(
@@ -230,12 +229,13 @@ def test_a_request_that_has_waited_is_checked_against_the_new_inputs():
     assert world.settle().answering == {2: 1} and world.replies.keys() == {1, "bad_input"}
 
 
-@pytest.mark.parametrize("policy", [{"min_agreement": 0.9}, {"canary": 1.0}, {"labels": {}}])
-def test_a_chosen_gate_is_never_left_out(policy):
+@pytest.mark.parametrize("policy", [{}, {"min_agreement": 0.9}, {"labels": {}}])
+def test_no_gate_is_left_out_for_lack_of_room(policy):
     world = SmallWorld().roll_out(**policy)
     world.wait(30.0)
     status = world.rollout
     assert status.stalled and "waits for your decision" in status.line and status.answering == {1: 1}
+    assert "`fogctl rollout m --promote`" in status.advice and world.replies.keys() == {1}
     world.request("rollout.steer", job="s", action="promote")
     assert "no gate has compared them" in world.settle().line and world.replies.keys() == {1, 2}
 
@@ -265,7 +265,7 @@ def test_a_version_is_refused_only_if_it_does_not_fit_alone():
         "rollout.start", job="s", model=too_large
     )
     memory = SessionMemory(load_bytes=LARGE, held_bytes=LARGE, row_bytes=20 * MB)
-    assert world.roll_out(fields={"memory": memory}).settle().answering == {3: 1}
+    assert world.roll_out(fields={"memory": memory}, canary=0).settle().answering == {3: 1}
     assert "batches are limited to 8" in world.servers()[NODE].note
 
 

@@ -31,11 +31,21 @@ def test_a_version_names_the_nodes_of_its_job_even_if_an_earlier_release_stored_
     assert [world.coordinator.ask(ReadModel(ref)).version.nodes for ref in ("a:1", "a:2")] == [stored.nodes, UNSET]
 
 
-@pytest.mark.parametrize(("bitsets", "slots"), [((b"\1", b"", b"\4"), {0, 2}), ((b"", b""), {0, 1, 2})])
-def test_a_slot_has_trained_if_any_round_has_its_data(bitsets, slots):
+@pytest.mark.parametrize(
+    ("bitsets", "unchosen", "is_from_sums", "slots"),
+    [
+        ((b"\1", b"\5", b""), b"", False, {0, 2}),
+        ((b"", b""), b"", False, {0, 1, 2}),
+        ((b"\7",) * 6 + (b"\3", b"\1"), b"", False, {0, 1}),  # slot 2 has died, and slot 1 was late once
+        ((b"\3", b"\1"), b"\6", False, {0, 1}),  # sampling has left slot 1 out once, and slot 2 always
+        ((b"\3", b"\7", b"\5"), b"", True, {0}),
+    ],
+)
+def test_a_slot_is_in_the_model_unless_it_has_dropped_out(bitsets, unchosen, is_from_sums, slots):
     history = RoundHistory("a")
-    history.add(0.0, tuple(RoundRecord(number, 0.0, slots=bits) for number, bits in enumerate(bitsets, 1)))
-    assert history.contributing_slots([0, 1, 2]) == slots
+    records = (RoundRecord(number, 0.0, slots=bits, unchosen=unchosen) for number, bits in enumerate(bitsets, 1))
+    history.add(0.0, tuple(records))
+    assert history.contributing_slots([0, 1, 2], is_from_sums) == slots
 
 
 def test_only_a_model_of_local_data_gets_a_warning_about_nodes_that_it_has_not_seen():

@@ -354,6 +354,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """The digest of the weights; '' before the end."""
     version: str = ""
     """The `NAME:N` of the job's model, as long as the model registry has it."""
+    set_aside: str | UnsetType = UNSET
+    """Why the model's name alone does not mean that version."""
     module: ShippedModule | None = None
     """The Python file of a custom model, which was sent to the nodes."""
     sealed: bool = False

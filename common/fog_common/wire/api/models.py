@@ -25,7 +25,7 @@ _TAG: Final = r"[a-z][a-z0-9-]{0,31}"
 _REFERENCE: Final = re.compile(rf"([a-z0-9][a-z0-9-]{{0,31}})(?::(?:([1-9][0-9]{{0,8}})|({_TAG})))?")
 _REFERENCE_HELP: Final = "NAME, NAME:NUMBER or NAME:TAG, as in digits:3; names and tags are 1 to 32 of a-z, 0-9 and '-'"
 LATEST: Final = "latest"
-"""Stands for the newest version, as a name alone does."""
+"""Stands for the newest version that is not set aside, as a name alone does."""
 
 ModelReference = Annotated[str, Meta(pattern=rf"^{_REFERENCE.pattern}\Z", description=_REFERENCE_HELP)]
 VersionTag = Annotated[
@@ -99,6 +99,8 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     format: ModelFormat = "safetensors"
     created_at: float = 0.0
     user: str = ""
+    name_owner: str = ""
+    """The operator to whom the model's name belongs. If no version says it, that is the `user` of the oldest."""
     job: str = ""
     """The job that produced the version. For a pushed file it is empty, as are `method` and `data`."""
     method: str = ""
@@ -136,8 +138,8 @@ class ModelVersion(Struct, frozen=True, kw_only=True):
     baseline: Baseline | UnsetType = UNSET
     """How the job's model compared with trivial predictions."""
     set_aside: str | UnsetType = UNSET
-    """Why `serve` and `rollout` skip the version unless they get its number or a tag, such as 'its job was cancelled'.
-    It is empty if the version was rolled out after all.
+    """Why the model's name alone skips the version, such as 'its job was cancelled'. It is empty if the version was
+    rolled out, or tagged `latest`, after all.
     """
     report: ModelReport | UnsetType = UNSET
     """How good the model is. The coordinator's reply has it in `ModelDetails.report` instead."""

@@ -184,10 +184,17 @@ class RoundHistory:
         expected_rounds = self.expected_rounds(missed)
         return {slot: rounds for slot, rounds in missed.items() if 2 * rounds > expected_rounds[slot]}
 
-    def contributing_slots(self, slots: Collection[int]) -> set[int]:
-        """Return those of the slots whose data is in any round's model, or all if the method does not report that."""
-        bitsets = {closed_round.record.slots for closed_round in self.rounds.values()} - {b""}
-        return {slot for slot, count in count_slot_occurrences(bitsets, slots).items() if count or not bitsets}
+    def contributing_slots(self, slots: Collection[int], needs_all_rounds: bool) -> set[int]:
+        """Return those of the slots whose data is in the last model, or all if the method does not report that.
+
+        A network forgets a slot that has delivered nothing in the last quarter of the rounds, although it was asked.
+        """
+        records = [closed_round.record for closed_round in self.rounds_after(0) if closed_round.record.slots]
+        late = records if needs_all_rounds else records[len(records) * 3 // 4 :]
+        ever, lately = (count_slot_occurrences((each.slots for each in part), slots) for part in (records, late))
+        unasked = count_slot_occurrences((each.unchosen for each in late), slots)
+        needed = {slot: min(len(late) - unasked[slot], len(late) if needs_all_rounds else 1) for slot in slots}
+        return {slot for slot in slots if not records or (ever[slot] and lately[slot] >= needed[slot])}
 
     def expected_rounds(self, slots: Collection[int], after_round: int = 0) -> dict[int, int]:
         """Count, for each slot, the rounds after `after_round` in which client sampling did not leave it out."""

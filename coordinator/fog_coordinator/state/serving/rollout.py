@@ -33,8 +33,8 @@ These rules always hold:
 - With the gate on faults (`rollout_faults`), all nodes are canaries. If machines are held back, the rollout returns to
   `exporting` with another version.
 - A node without room for both versions *swaps in place*. It is no canary, only fetches the files in `loading`, and
-  drops the old version in `switching`. If no node has room, the default gates are left out, which the status says. Any
-  gate that a user has chosen, and any confirmed fault that stays untested, waits for an operator.
+  drops the old version in `switching`. If no node has room, the rollout waits for an operator, unless its gate is that
+  on faults and has none to test.
 
 The rollout is stored with its job in the coordinator's database, so it continues after a crash of the coordinator.
 """
@@ -218,8 +218,6 @@ class Rollout(Struct):
     """The nodes that keep their version, because the new one would cost them traffic and change nothing for them."""
     swapping_nodes: Annotated[tuple[Id, ...], Meta(max_length=MAX_FLEET_ITEMS)] = ()
     """The nodes that swap in place."""
-    has_chosen_gates: bool = False
-    """Whether a user has asked for canaries or for a gate's limit, so that they are not left out for lack of memory."""
     lacks_canary: bool = False
     """Whether no node had room to compare the versions, at the last step of the canary phase."""
 
@@ -430,7 +428,7 @@ class Rollout(Struct):
         elif self.phase == "canary" and reports and all(map(self._is_stuck_with_new, reports)):
             self._enter_phase("loading")  # no node has another version to compare it with
         elif self.phase == "canary" and self._has_no_room_to_compare(reports):
-            self._go_on_without_canary(faults or {})
+            self._step_without_canary(faults or {})
         elif self.phase == "canary":
             self.lacks_canary = False
             self._choose_canaries(elapsed_s, now - self.started_at, reports)
@@ -455,16 +453,14 @@ class Rollout(Struct):
             report.swaps_in_place or self._is_stuck_with_new(node) for node, report in reports.items()
         )
 
-    def _go_on_without_canary(self, faults: ConfirmedFaults) -> None:
+    def _step_without_canary(self, faults: ConfirmedFaults) -> None:
         self.transitions = {}
         if self.fault_gate:
             self.lacks_canary = not self.fault_gate.follow({}, faults, {*self.waived_alarms})
-            may_go_on = not self.lacks_canary
+            if not self.lacks_canary:
+                self._enter_phase("loading")
         else:
             self.lacks_canary = not self.label_gate_passed
-            may_go_on = not (self.policy.labels or self.has_chosen_gates)
-        if may_go_on:
-            self._enter_phase("loading")
 
     def _try_to_finish_rollback(self, reports: Mapping[str, NodeReport]) -> None:
         """End the rollback once it waits only for failed nodes. Those that answer with the new version become stuck."""

@@ -25,7 +25,7 @@ function actions({ job, ...status }) {
         verb("Cancel", "The job ends as cancelled. Its newest model stays available.", { keep: true }),
     ];
   if (status.serving || !(status.digest || status.state === "finished")) return null;
-  const model = status.state === "finished" && !session.simulated && status.version?.split(":")[0];
+  const model = status.state === "finished" && !session.simulated && !status.set_aside && status.version?.split(":")[0];
   const modelPage = `#/models/${model}`;
   const next = status.isModelServed
     ? html`<a class="button primary" href=${modelPage}>Open ${model}</a>` // there, a served model takes another version by a rollout
