@@ -126,7 +126,7 @@ def _window_model(
         features, reason = "values", "the values"
     name = default_model(task)
     if task == "anomalies":
-        finding = f"{subject}. All of it is taken as normal, and the model learns to report what is different."
+        finding = f"{subject}. All of it except marked faults is taken as normal, and the model learns to report what is different."
     else:
         words = f" ({names_text(facts.words(label))})" if facts.words(label) else ""
         finding = f"{subject}, and the model learns to predict {printable(label, 40)}{words}; --label changes that."

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_common.wire.data.name_words import is_fault_mark, split_words
+from fog_common.wire.data.name_words import faulty_values, is_fault_mark, may_mark_faults, split_words
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
 from foglearn.choosing.baseline import suits_baseline, use_baseline
@@ -48,7 +48,7 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
         return draft_for_series(survey, facts, label, task or "forecast", [])  # the label is one of its quantities
     if not label and task is None and facts.label and facts.has_one_class:
         task = "anomalies"
-    label = facts.label
+    given_label, label = label, facts.label
     if label and task != "anomalies":
         survey.leave_out(lambda holding: _lacks_label(facts, holding.node, label))
         facts = TableFacts({node: summary for node, summary in facts.summaries.items() if label in summary.columns})
@@ -85,8 +85,8 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
         draft = _draft_for_rows(survey, facts, label, task, features)
     if task == "classes":
         draft.withholds_classes = facts.withholds_classes
-    if marks := [name for name, reason in left_out.items() if reason == "mark"]:
-        draft.warnings.append(f"the rows that are marked in {names_text(marks)} are learned as normal too; remove them")
+    if task == "anomalies" and given_label:
+        draft.data["label"] = given_label
     if left_out and not survey.is_recorded:
         draft.data["ignore"] = list(left_out)
         draft.details.append(f"Left out: {_left_out_text(left_out)}. --set data.ignore=[…] changes that.")
@@ -211,7 +211,7 @@ def _left_out_columns(facts: TableFacts, label: str, task: Task, uses_windows: b
             left_out[name] = "label"
         elif name == label or name in ordering or is_long:
             continue
-        elif task == "anomalies" and role == "category" and is_fault_mark(split_words(name)):
+        elif task == "anomalies" and role == "category" and _marks_faults(facts, name):
             left_out[name] = "mark"
         elif role == "measurement" and name in _ordering_columns(facts) - ordering:
             left_out[name] = "identifier"
@@ -222,6 +222,12 @@ def _left_out_columns(facts: TableFacts, label: str, task: Task, uses_windows: b
         elif uses_windows and facts.is_text(name):
             left_out[name] = "text"
     return left_out
+
+
+def _marks_faults(facts: TableFacts, name: str) -> bool:
+    if facts.is_text(name) and faulty_values(name, dict.fromkeys(facts.words(name), 1)):
+        return True
+    return may_mark_faults(split_words(name)) and name.lower() != "y"
 
 
 def _left_out_text(left_out: dict[str, str]) -> str:
@@ -239,7 +245,7 @@ def _draft_for_rows(survey: Survey, facts: TableFacts, label: str, task: Task, f
     columns = "the columns that you chose" if survey.features or survey.ignore else names_text(features)
     data: dict[str, Any] = {}
     if task == "anomalies":
-        finding = f"{subject}. They are all taken as normal, and the model learns to report unusual ones."
+        finding = f"{subject}. All but marked faults are taken as normal, and the model learns to report unusual ones."
         name = default_model(task)
         draft = Draft(task, {"name": name}, finding, f"It is `{name}` on {columns}, {NO_TUNING}.", data)
         draft.warnings += few_normal_examples(facts.rows, "rows")

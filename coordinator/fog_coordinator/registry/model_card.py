@@ -46,7 +46,7 @@ def build_model_card(entry: JobEntry, kept_round: int = 0, final_records: Iterab
     base_card = job_card(
         job.id,
         file,
-        job.classes.output_count if job.classes is not None else None,
+        (job.classes.output_count or None) if job.classes is not None else None,
         job.inputs,
         class_names,
         job.initial_weights_digest,

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -24,6 +23,7 @@ from fog_learning.data.series.columns import SeriesColumns, open_series, read_op
 from fog_learning.data.series.findings import summarise_windows
 from fog_learning.data.series.machines import GroupRows, rows_by_group
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
+from fog_learning.data.tables.fault_marks import marked_rows, read_marks
 from fog_learning.job.table_format import TableFormat
 from fog_learning.models.baseline_outputs import LongWindow
 from fog_learning.serving.inference.arrays import array_tensor
@@ -34,8 +34,6 @@ from fogctl.prediction.log_alarms import Replay, alarms_of, faults_of
 from fogctl.prediction.log_options import LogOptions
 from foglearn.long_work import long_work
 from foglearn.prediction import MAX_REQUEST_BYTES, MAX_REQUEST_ROWS, ServedModel
-
-_NO_FAULT: Final = re.compile(r"(?i)|0*(\.0*)?|-.*|normal|ok|good|healthy|false|no|none|off|no[ _]?(fault|failure)")
 
 
 def log_answers(
@@ -120,6 +118,9 @@ def _read_log(files: Sequence[Path], signature: Signature, format: TableFormat) 
     others = [name for name in source.names if name not in signature.features]
     marks = [name for name in others if is_fault_mark(split_words(name))]
     marks += [name for name in others if name.lower() in LABEL_COLUMNS[:2]]
+    if not marks:
+        masks = read_marks(source, replace(options, labelled=False), signature.features)
+        marks = [name for name, mask in masks.items() if mask.any() and name != signature.windows.group]
     windowing = msgspec.structs.replace(signature.windows, label=next(iter(marks), ""))
     return read_open_series(source, replace(options, labelled=bool(marks)), windowing, "prediction", keeps_missing=True)
 
@@ -127,8 +128,8 @@ def _read_log(files: Sequence[Path], signature: Signature, format: TableFormat) 
 def _fault_marks(columns: SeriesColumns, found: GroupRows) -> Array | None:
     if columns.label is None:
         return None
-    is_fault = np.array([*(not _NO_FAULT.fullmatch(word) for word in columns.label.words), False])
-    return np.asarray(is_fault[columns.label.values[found.rows]])
+    name = "fault" if columns.windowing.label.lower() in LABEL_COLUMNS[:2] else columns.windowing.label
+    return np.asarray(marked_rows(name, columns.label, LoadOptions())[found.rows])
 
 
 def _machine_of(signature: Signature, in_log: str, given: str) -> LearnedMachine:

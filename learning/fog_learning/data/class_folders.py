@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from fog_learning.data.base import DataError
+from fog_common.wire.data.name_words import faulty_values
+from fog_common.wire.text import format_list
+from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.labels import Labels, normalise_label
 from fog_learning.data.train_test import VALIDATION_NAMES, list_visible
@@ -126,6 +129,39 @@ def files_by_class(root: Path, kind: FileKind) -> dict[str, list[Path]]:
             f"put the {kind.plural} into CLASS/, or into train/CLASS/ and test/CLASS/",
         )
     return classes
+
+
+def without_faults(
+    roots: list[Path], parts: list[dict[str, list[Path]]], options: LoadOptions
+) -> tuple[list[dict[str, list[Path]]], list[Path], list[str]]:
+    """Leave out the folders whose names say that they hold faults, if the job learns what is normal.
+
+    Returns:
+        The files by class of each part that has any left, the files that are left out, and a note on them.
+    """
+    if options.labelled:
+        return parts, [], []
+    folders = {
+        file: file.relative_to(root).parent.parts
+        for root, classes in zip(roots, parts, strict=True)
+        for files in classes.values()
+        for file in files
+    }
+    faults: dict[Path, str] = {}
+    for depth in (0, -1):  # as in defect/night/1.jpg and pump-1/abnormal/1.wav
+        names = {file: path[depth] for file, path in folders.items() if len(path) > -depth}
+        faulty = faulty_values("class", Counter(name for name in names.values() if not name.isdecimal()))
+        faults |= {file: name for file, name in names.items() if name in faulty}
+    if options.keeps_test_faults:
+        faults = {file: name for file, name in faults.items() if file.is_relative_to(roots[0])}
+    if not faults:
+        return parts, [], []
+    kept = [{name: [file for file in files if file not in faults] for name, files in part.items()} for part in parts]
+    finding = f"the folders {format_list(sorted({*map(repr, faults.values())}))} seem to hold faults"
+    if not any(kept[0].values()):
+        raise DataError(f"{roots[0]}: {finding}; add normal examples", "it has only faults; add normal examples")
+    note = f"{roots[0]}: {len(faults)} files are left out, because {finding}; move normal ones into the folder `good`"
+    return [part for part in kept if any(part.values())], [*faults], [note]
 
 
 def no_class_folders_error(root: Path, kind: FileKind) -> NoClassFolders:

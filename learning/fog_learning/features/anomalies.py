@@ -68,9 +68,6 @@ FEATURE: Final = Feature(
             "the threshold comes from held-out examples; set federated or central",
             lambda job: job.evaluation.where == "none" and not job.learns_machines,
         ),
-        conflict_unless_default(
-            "data.label", "`loss: reconstruction` learns without labels; to leave a column out, list it in data.ignore"
-        ),
         # The only value of this key is `as_written`, which takes all columns but the label in the order of the file.
         Conflict("data.columns", "as_written needs a label; give the order of the columns in data.features"),
         *(

@@ -1,8 +1,9 @@
-"""What the words in the name of a column or a quantity suggest."""
+"""What the words in the name of a column or a quantity suggest, and which of its values mark faults."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 _MEASUREMENT: Final = re.compile(
@@ -10,9 +11,28 @@ _MEASUREMENT: Final = re.compile(
     r"|\b(age|heat|wear|rms|peak|m?bar|psi|[hkm]?pa|dp|deg ?[cf]?|celsius|ph|co2)\b"
     r"|^[pt]\d*\b|\b(pd|[ptlf])(t|i|e|it|ic) ?\d+"  # a symbol, or the tag of an instrument, such as PT-101
 )
-_FAULT_MARK: Final = re.compile(
-    r"((is|has|machine) )?(anomal(y|ies|ous|ie)|abnormal|fault|faulty|failure|failed|attack|outlier|change ?point)"
-    r"( (label|flag|class|type|number|id))?|ground truth"
+_SETTING: Final = re.compile(r"speed|rpm|freq|\b(set\w*|sp|target|mode|gear|priority|program|recipe|position|load)\b")
+_FAULT: Final = (
+    r"anomal(y|ies|ous|ie)|abnormal|fault[sy]?|fail(ed|ure)?|attack|outlier|change ?point|defect(ive)?|broken"
+    r"|malfunction|breakdown|st(ö|oe)rung|defekt"
+)
+_TROUBLE: Final = (
+    r"err(or)?|alarm|alert|trip(ped)?|bad|nok|ng|reject(ed)?|scrap|leak(ing)?|clog(ged)?|jam(med)?|blocked|crack(ed)?"
+    r"|damaged?|worn|overheat(ed|ing)?|incident|problem|issue|fehler|panne"
+)
+"""As a name, each of these may also be a measurement, such as `position_error`."""
+_GOOD: Final = r"ok(ay)?|good|normal|nominal|healthy|pass(ed)?|valid|gut|i ?o"
+_AROUND: Final = (
+    r"(?!.*\b(to|since|until|no|not|non)\b)(.* )?({})( ?\d+)?"
+    r"( (label|flag|class|type|number|id|code|state|status|active|detected|present))?"
+)
+_FAULT_MARK: Final = re.compile(_AROUND.format(_FAULT) + "|ground truth")
+_ANY_FAULT: Final = re.compile(_AROUND.format(f"{_FAULT}|{_TROUBLE}") + f"|not ({_GOOD})")
+_GOOD_MARK: Final = re.compile(_AROUND.format(_GOOD) + f"|no ?({_FAULT}|{_TROUBLE})s?")
+_NO_FAULT: Final = re.compile(rf"(\d+ )?({_GOOD}|no ?({_FAULT}|{_TROUBLE})s?|defect free)( .*)?")
+_UNSET: Final = re.compile(r"(?i)|0*(\.0*)?|-.*|f(alse)?|n(o|one|ein)?|off")
+_OPERATING: Final = re.compile(
+    r"on|off|idle|run(ning)?|stop(ped)?|standby|start(ing| ?up)?|warm ?up|auto|manual|eco|boost|fast|slow|unknown"
 )
 _TIME_NAME: Final = re.compile(
     r"(time|timestamp|datetime|date|epoch|unix ?time|zeit|zeitstempel|t|ts|millis|elapsed|seconds)"
@@ -34,8 +54,51 @@ def suggests_measurement(words: str) -> bool:
     return _MEASUREMENT.search(words) is not None
 
 
+def suggests_setting(words: str) -> bool:
+    """Whether the words name something that one machine may vary, and another keep fixed."""
+    return _SETTING.search(words) is not None
+
+
 def is_fault_mark(words: str) -> bool:
     return _FAULT_MARK.fullmatch(words) is not None
+
+
+def may_mark_faults(words: str) -> bool:
+    """Whether numbers or booleans under this name can mark faults. Words can do so under any name."""
+    is_label = words in ("label", "class", "target", "y")
+    return is_label or is_fault_mark(words) or any(pattern.fullmatch(words) for pattern in (_ANY_FAULT, _GOOD_MARK))
+
+
+def faulty_values(name: str, counts: Mapping[str, int], is_declared: bool = False) -> set[str]:
+    """Return the values of a column that mark faults.
+
+    Args:
+        counts: The number of rows with each value as it is written. That of an empty field is ''.
+        is_declared: Whether the user has said that the column marks faults.
+    """
+    words, usual = split_words(name), max(counts, key=counts.__getitem__, default="")
+    if any(re.fullmatch(r"-?\d*[.,]\d*[1-9]\d*", text) for text in counts):  # a measurement
+        return set()
+    unset = set(filter(_UNSET.fullmatch, counts))
+    good = {text for text in counts if _NO_FAULT.fullmatch(split_words(text))}
+    named = {text for text in counts if _ANY_FAULT.fullmatch(split_words(text))} - good
+    others = {text for text in counts if not _OPERATING.fullmatch(split_words(text))} - good - unset
+    signs = {text.removesuffix(".0") for text in counts}
+    if is_fault_mark(words) and (unset or good or len(counts) == 1) and signs != {"-1", "1"}:
+        return {*counts} - good - unset
+    if is_declared or is_fault_mark(words) or (signs == {"-1", "1"} and may_mark_faults(words)):
+        return {*counts} - {""} - (good or {usual} - named)
+    if _GOOD_MARK.fullmatch(words) and usual not in unset:
+        return unset - {""} | named
+    if _GOOD_MARK.fullmatch(words) or any(re.match(r"-\d", text) for text in counts):
+        return named
+    is_mostly_unset = 2 * sum(counts[text] for text in unset) > sum(counts.values())
+    is_setpoint = words in ("target", "y") and not signs <= {"", "0", "1"} and not good
+    if may_mark_faults(words) and (good or is_mostly_unset) and not is_setpoint:
+        return others
+    if usual in good and not suggests_setting(words):
+        return others
+    return named if len(named) < len(counts) else set()
 
 
 def names_time(words: str) -> bool:

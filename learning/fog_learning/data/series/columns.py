@@ -18,7 +18,7 @@ from msgspec.structs import replace as replace_in_struct
 from fog_common.disclosure import Problem, problem_of, public
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind
-from fog_common.wire.data.name_words import names_series, names_time, split_words
+from fog_common.wire.data.name_words import may_mark_faults, names_series, names_time, split_words
 from fog_common.wire.data.recorded_tables import resolve_names
 from fog_common.wire.data.windows import Windowing
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
@@ -47,6 +47,8 @@ from fog_learning.data.tables.column_roles import (
 )
 from fog_learning.data.tables.column_warnings import column_warnings
 from fog_learning.data.tables.dataset import check_numeric_column
+from fog_learning.data.tables.error_codes import error_code_notes, find_error_codes
+from fog_learning.data.tables.fault_marks import marked_rows, merge_marks, read_marks
 from fog_learning.data.tables.long_layout import value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles, open_table
 from fog_learning.data.tables.reader.field_values import BOOLEANS
@@ -195,11 +197,16 @@ class _SeriesReader:
         time = self._time_column(table, columns)
         group = columns.get(self.windowing.group)
         values = {name: columns[name] for name in (*features, label) if name in columns}
+        all_rows = np.arange(table.rows)
+        readings = {name: Readings(all_rows, column) for name, column in values.items()}
+        is_marked = self._marked_rows(table)
         if self.windowing.resampled and time is not None:
-            all_rows = np.arange(table.rows)
-            readings = {name: Readings(all_rows, column) for name, column in values.items()}
-            return self._resample(table, time, group, readings, features)
-        return self._in_order(table, time, group, values, features)
+            return self._resample(table, time, group, readings, features, is_marked)
+        left_out = is_marked.copy()
+        for name, column in self._without_error_codes(readings, time, group).items():
+            left_out |= np.isinf(column.values) & np.isfinite(values[name].values)
+            values[name] = column
+        return self._in_order(table, time, group, values, features, left_out)
 
     # -- long tables ---------------------------------------------------------------------------
 
@@ -252,7 +259,13 @@ class _SeriesReader:
         elif label in rows_by_name and label not in readings:
             readings[label] = (values.numbers if self.options.regression else values.words)(rows_by_name[label])
         self._report_layout(layout, features, [name for name in rows_by_name if name not in (*numeric, label)])
-        return self._resample(table, time, group, readings, features)
+        marks = {
+            name: _held(marked_rows(name, values.words(rows).column, self.options), rows, time, group)
+            for name, rows in rows_by_name.items()
+            if not self.options.labelled and (name == self.options.label or may_mark_faults(split_words(name)))
+        }
+        is_marked = self._marked_rows(table, marks, (*layout.quantity, layout.value, quality or ""))
+        return self._resample(table, time, group, readings, features, is_marked)
 
     def _under_the_jobs_names(self, rows_by_name: dict[str, Array]) -> dict[str, Array]:
         """Rename the recorded quantities that the job or the model knows by an alias."""
@@ -352,6 +365,33 @@ class _SeriesReader:
             )
         return features, label
 
+    def _marked_rows(self, table: Table, marks: Mapping[str, Array] | None = None, used: Sequence[str] = ()) -> Array:
+        """Return the mask of the faults that the columns mark, or the quantities in `marks`."""
+        if self.purpose == "prediction":
+            return np.zeros(table.rows, bool)
+        used = (*used, self.windowing.time, self.time_partner, self.windowing.group)
+        marks = {**read_marks(self.source, self.options, used), **(marks or {})}
+        is_later_part = self.keeps_missing and self.purpose == "testing"
+        is_marked, notes = merge_marks(self.location, marks, table.rows, self.options, may_be_all=is_later_part)
+        self.warnings += notes
+        return is_marked
+
+    def _without_error_codes(
+        self, readings: Mapping[str, Readings], time: Column | None, group: Column | None
+    ) -> dict[str, Column]:
+        """Return the columns that had codes. The last reading bridges up to two, and a longer outage is infinite."""
+        masks: dict[str, Array] = {}
+        if self.purpose != "prediction" and not self.options.private:
+            for columns in _by_length(readings):
+                masks |= find_error_codes(columns, self.windowing.label, is_series=True)
+        self.warnings += error_code_notes(self.location, {name: readings[name].column for name in masks}, masks)
+        bridged = {}
+        for name, is_code in masks.items():
+            latest = _latest(~is_code, readings[name].rows, time, group)
+            is_outage = is_code & ((latest < 0) | (np.bincount(latest + 1)[latest + 1] > 3))
+            bridged[name] = Column("number", np.where(is_outage, np.inf, readings[name].column.values[latest]))
+        return bridged
+
     def _require(self, key: str, names: Sequence[str], present: Collection[str]) -> None:
         """Raise `DataError` unless the columns or quantities that the job's `key` names are present."""
         if missing := [name for name in names if name and name not in present]:
@@ -416,31 +456,30 @@ class _SeriesReader:
         group: Column | None,
         readings: Mapping[str, Readings],
         features: tuple[str, ...],
+        is_marked: Array,
     ) -> SeriesColumns:
+        bridged, cleaned = self._without_error_codes(readings, time, group), {}
         for name, found in readings.items():
             _check_finite(table, name, found.column, found.rows)
-        resampled = resample_table(self.location, table, time, group, readings, len(features), self.windowing)
+            column = bridged.get(name, found.column)
+            if is_marked.any():  # infinity spreads to each row in which the reading is averaged or held
+                column = Column("number", np.where(is_marked[found.rows], np.inf, column.values))
+            cleaned[name] = Readings(found.rows, column)
+        resampled = resample_table(self.location, table, time, group, cleaned, len(features), self.windowing)
         self.windowing = self.windowing.with_period(resampled.period)
         if self.purpose != "prediction":
             lost_rows = [] if self.keeps_missing else lost_row_warnings(self.location, resampled.columns)
-            self.warnings += [*resampled.warnings, *lost_rows, *self._reading_warnings(readings)]
+            self.warnings += [*resampled.warnings, *lost_rows]
+            for columns in _by_length(readings):  # counters are hard to find among averages
+                self.warnings += column_warnings(self.location, columns, self.windowing.label)
         self.notes += resampled.notes
         new_table = Table(
             len(resampled.time.values),
             dict(enumerate(resampled.columns.values())),
             lambda row: f"{self.location}, at {format_time(resampled.time, row)}",
         )
-        return self._in_order(new_table, resampled.time, resampled.group, resampled.columns, features)
-
-    def _reading_warnings(self, readings: Mapping[str, Readings]) -> list[str]:
-        """Name counters and error codes before resampling averages them with other readings."""
-        columns_by_length: dict[int, dict[str, Column]] = {}
-        for name, found in readings.items():
-            columns_by_length.setdefault(len(found.rows), {})[name] = found.column
-        label = self.windowing.label
-        return [
-            note for columns in columns_by_length.values() for note in column_warnings(self.location, columns, label)
-        ]
+        left_out = np.logical_or.reduce([np.isinf(column.values) for column in resampled.columns.values()])
+        return self._in_order(new_table, resampled.time, resampled.group, resampled.columns, features, left_out)
 
     def _in_order(
         self,
@@ -449,16 +488,23 @@ class _SeriesReader:
         group: Column | None,
         values: Mapping[str, Column],
         features: tuple[str, ...],
+        left_out: Array,
     ) -> SeriesColumns:
-        """Check the values of the features and the label, sort the rows, and find their gaps."""
+        """Check the values of the features and the label, sort the rows, and find their gaps, which `left_out` adds to."""
         windowing = self.windowing
+        if left_out.any():
+            numbers = {name: column.values for name, column in values.items() if column.kind != "word"}
+            values = {
+                **values,
+                **{name: Column("number", np.where(left_out, np.nan, x)) for name, x in numbers.items()},
+            }
         columns = {name: column for name, column in ((windowing.time, time), (windowing.group, group)) if column}
         usable = np.ones(table.rows, bool)
         for name, column in {**columns, **values}.items():
             _check_finite(table, name, column)
             is_optional = self.purpose == "prediction" and name == windowing.label and name not in features
             if not (is_optional or (self.keeps_missing and name in features)):
-                usable &= ~self._missing_rows(table, name, column)
+                usable &= ~self._missing_rows(table, name, column, left_out)
         if not usable.any():
             empty = format_column_names(repr(name) for name, column in values.items() if column.missing.all())
             remedy = "give rows with all values"
@@ -482,15 +528,16 @@ class _SeriesReader:
             (*self.notes, *series.notes),
         )
 
-    def _missing_rows(self, table: Table, name: str, column: Column) -> Array:
+    def _missing_rows(self, table: Table, name: str, column: Column, left_out: Array) -> Array:
         """Return the mask of the rows without a value. Raise `DataError` if there are any, and none are allowed."""
         is_missing = column.missing
         if name == self.windowing.label and column.kind == "word":
             # The last entry is for the index -1 of a missing word.
             is_missing = np.array([*(not normalise_label(word) for word in column.words), True])[column.values]
-        if not is_missing.any() or self.windowing.skips_missing or self.windowing.resampled:
+        is_empty = is_missing & ~left_out
+        if not is_empty.any() or self.windowing.skips_missing or self.windowing.resampled:
             return is_missing
-        finding = f"{table.locate_row(int(is_missing.argmax()))}, column {name}: the value is missing"
+        finding = f"{table.locate_row(int(is_empty.argmax()))}, column {name}: the value is missing"
         if self.purpose != "prediction":
             remedy = (
                 "complete or remove the row, or set data.missing: drop, with which it leaves a gap, "
@@ -499,6 +546,29 @@ class _SeriesReader:
             raise DataError(f"{finding}; {remedy}", f"in column {name}, a value is missing; {remedy}")
         self.notes.append(f"{finding}; each such row leaves a gap")
         return is_missing
+
+
+def _by_length(readings: Mapping[str, Readings]) -> list[dict[str, Column]]:
+    columns_by_length: dict[int, dict[str, Column]] = {}
+    for name, found in readings.items():
+        columns_by_length.setdefault(len(found.rows), {})[name] = found.column
+    return [*columns_by_length.values()]
+
+
+def _latest(is_chosen: Array, rows: Array, time: Column | None, group: Column | None) -> Array:
+    """Return for each of `rows` the index of the latest chosen one in its group, which may be itself, or else -1."""
+    groups = np.zeros(len(rows)) if group is None else group.values[rows]
+    order = np.lexsort((groups,) if time is None else (~is_chosen, time.values[rows], groups))
+    latest = np.empty_like(order)
+    latest[order] = order[np.maximum.accumulate(np.arange(len(order)) * is_chosen[order])]
+    return np.where(is_chosen[latest] & (groups[latest] == groups), latest, -1)
+
+
+def _held(marks: Array, rows: Array, time: Column, group: Column | None) -> Array:
+    """Spread the marks of a quantity, which has these rows of a long table, to all rows until its next reading."""
+    state = np.full(len(time.values) + 1, -1, np.int8)
+    state[rows] = marks
+    return np.asarray(state[_latest(state[:-1] >= 0, np.arange(len(time.values)), time, group)] > 0)
 
 
 def _matched_features(names: Collection[str], features: Sequence[str], renamed: Collection[str] = ()) -> dict[str, str]:

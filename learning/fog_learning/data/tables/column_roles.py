@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from fog_common.disclosure import public
+from fog_common.wire.data.name_words import is_fault_mark, split_words
 from fog_learning.data.base import AmbiguousDataError, DataError, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN
 from fog_learning.data.labels import natural_sort_key
@@ -122,6 +123,9 @@ def drop_label_columns(file: Path, names: Iterable[str], options: LoadOptions, n
     `y` is kept, since it is often a coordinate.
     """
     labels = [name for name in names if name.lower() in LABEL_COLUMNS and name.lower() != "y"]
+    labels += [
+        name for name in names if name not in labels and (name == options.label or is_fault_mark(split_words(name)))
+    ]
     if labels and not options.features:
         notes.append(
             f"{file}: column {format_column_names(labels)} is left out, since the job learns without labels; "

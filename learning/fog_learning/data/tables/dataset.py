@@ -38,6 +38,8 @@ from fog_learning.data.tables.column_roles import (
     select_columns,
 )
 from fog_learning.data.tables.column_warnings import column_warnings
+from fog_learning.data.tables.error_codes import error_code_notes, find_error_codes
+from fog_learning.data.tables.fault_marks import merge_marks, read_marks
 from fog_learning.data.tables.files import find_table_files
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column, Table, TableFiles, open_table
@@ -70,26 +72,41 @@ def drop_incomplete_rows(file: object, table: Table, positions: Collection[int])
     incomplete = np.logical_or.reduce([table.columns[position].missing for position in positions])
     if not incomplete.any():
         return table
-    kept_rows = np.flatnonzero(~incomplete)
-    locate_row = table.locate_row
-    if not len(kept_rows):
+    if incomplete.all():
         raise DataError(
             f"{file}: every row lacks a value, so data.missing: drop leaves none; "
             "leave empty columns out with data.ignore",
             "every row lacks a value, so data.missing: drop leaves none; leave empty columns out with data.ignore",
         )
     note = (
-        f"{table.rows - len(kept_rows)} of {table.rows} rows lack a value and are dropped (data.missing); "
-        f"the first is {locate_row(int(incomplete.argmax()))}"
+        f"{incomplete.sum()} of {table.rows} rows lack a value and are dropped (data.missing); "
+        f"the first is {table.locate_row(int(incomplete.argmax()))}"
     )
+    return _without_rows(table, incomplete, [note])
+
+
+def _without_rows(table: Table, mask: Array, notes: Sequence[str]) -> Table:
+    if not notes:
+        return table
+    kept_rows, locate_row = np.flatnonzero(~mask), table.locate_row
     columns = {position: replace(column, values=column.values[kept_rows]) for position, column in table.columns.items()}
-    return replace(
-        table,
-        rows=len(kept_rows),
-        columns=columns,
-        locate_row=lambda row: locate_row(int(kept_rows[row])),
-        notes=(note, *table.notes),
-    )
+    return Table(len(kept_rows), columns, lambda row: locate_row(int(kept_rows[row])), (*notes, *table.notes))
+
+
+def _without_error_codes(source: TableFiles, table: Table, selection: ColumnSelection) -> Table:
+    """Drop the rows with an error code. If that would cost over a fifth of them, a feature gets its median instead."""
+    label = None if selection.label is None else source.names[selection.label]
+    positions = selection.features | ({} if label is None or selection.label is None else {label: selection.label})
+    columns = {name: table.columns[position] for name, position in positions.items()}
+    masks = find_error_codes(columns, label)
+    notes = error_code_notes(source.files[0], columns, masks)
+    is_dropped = np.logical_or.reduce([np.zeros(table.rows, bool), *masks.values()])
+    if is_dropped.mean() > 0.2:
+        is_dropped = masks.get(label or "", np.zeros(table.rows, bool))
+        for name, mask in masks.items():
+            values = columns[name].values
+            table.columns[positions[name]] = Column("number", np.where(mask, np.nanmedian(values[~mask]), values))
+    return _without_rows(table, is_dropped, notes)
 
 
 def describe_raw_columns(
@@ -262,8 +279,11 @@ def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[Tabl
 
 
 def _read_complete_rows(source: TableFiles, selection: ColumnSelection, options: LoadOptions) -> Table:
-    """Read the selected columns, without the rows that `data.missing: drop` leaves out."""
+    """Read the selected columns, without marked faults, error codes and the rows that `data.missing: drop` leaves out."""
     table = read_selected_columns(source, selection, options)
+    table = _without_rows(table, *merge_marks(source.files[0], read_marks(source, options), table.rows, options))
+    if not options.private:  # there, no row may decide about another, and clipping limits what a code does
+        table = _without_error_codes(source, table, selection)
     if options.missing == "drop":
         positions = [position for position in (*selection.features.values(), selection.label) if position is not None]
         table = drop_incomplete_rows(source.files[0], table, positions)

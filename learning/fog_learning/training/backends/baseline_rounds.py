@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from fog_common.disclosure import public
 from fog_common.errors import OpError
 from fog_common.telemetry.node_speed import NodeSpeed
+from fog_common.wire.control.preflight_findings import ClassSet
 from fog_common.wire.data.baselines import MAX_LEARNED_MACHINES, MachinePlace
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.array_backend import run_numpy_op
@@ -43,6 +44,8 @@ class BaselineRounds(BackendDefaults, ABC, Generic[OfferT]):
     _offers: msgspec.msgpack.Decoder[Any]
     _result_tensor: str
     untrained_tensors: frozenset[str] = UntrainedNames()
+    classes: ClassSet | None = ClassSet(0, 0)
+    """It has none, but the notes on the data travel with them."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Counters and error codes are named, and healthy columns are not."""
+"""Counters are named, and healthy columns are taken neither for counters nor for error codes."""
 
 import numpy as np
 import pytest
@@ -6,6 +6,7 @@ from sklearn import datasets
 
 from fog_common.wire.data.notes import MAX_NOTE_CHARS
 from fog_learning.data.tables.column_warnings import column_warnings
+from fog_learning.data.tables.error_codes import find_error_codes
 from fog_learning.data.tables.reader import Column
 
 
@@ -79,13 +80,17 @@ def test_a_counter_is_named(kind, rows):
 @pytest.mark.parametrize("rows", [2, 120, 20_000])
 @pytest.mark.parametrize("kind", MEASUREMENTS)
 def test_a_measurement_is_not_named(kind, rows):
-    assert notes_for(MEASUREMENTS[kind](np.random.default_rng(0), rows)) == []
+    values = np.asarray(MEASUREMENTS[kind](np.random.default_rng(0), rows), np.float64)
+    assert notes_for(values) == []
+    assert find_error_codes({"x": Column("number", values)}, None) == {}
 
 
 @pytest.mark.parametrize("load", ["load_iris", "load_wine", "load_breast_cancer", "load_diabetes", "load_digits"])
 def test_the_bundled_sets_get_no_note(load):
     x = getattr(datasets, load)().data
-    assert column_warnings("a", {f"x{index}": Column("number", values) for index, values in enumerate(x.T)}) == []
+    columns = {f"x{index}": Column("number", values) for index, values in enumerate(x.T)}
+    assert column_warnings("a", columns) == []
+    assert find_error_codes(columns, None) == {}
 
 
 def test_a_table_without_rows_gets_no_note():
@@ -100,39 +105,8 @@ def test_a_label_may_count():
     assert notes_for(np.arange(200)[::-1], "remaining", label="remaining") == []
 
 
-@pytest.mark.parametrize("share", [0, 0.05, 0.95])
-@pytest.mark.parametrize("code", ["-9999", "-999.9", "9999", "-127", "85", "65535", "3276.7", "-200", "9.9e+37"])
-def test_an_error_code_is_named(code, share):
-    (note,) = notes_for(with_code(np.random.default_rng(0).normal(22, 2, 10_000), float(code), share))
-    assert f"({code} in column x)" in note
-    assert note.endswith(f"data.format.missing: [{code}]")
-
-
-def test_several_codes_are_named_and_no_other_value():
-    values = np.random.default_rng(0).normal(22, 2, 1000)
-    values[:4] = -127, 85, 85, 4321
-    (note,) = notes_for(values)
-    assert note.endswith("[-127, 85]")
-    assert "4321" not in note
-
-
-def test_a_code_is_found_in_float32():
-    (note,) = notes_for(with_code(np.random.default_rng(0).normal(22, 2, 100), -999.9, 0.1).astype(np.float32))
-    assert note.endswith("[-999.9]")
-
-
-def test_a_sensor_that_never_answers_is_named():
-    assert notes_for([-127] * 50)[0].endswith("[-127]")
-
-
-def test_a_negative_code_is_found_among_large_positive_readings():
-    assert notes_for(with_code(np.random.default_rng(0).uniform(2, 1500, 500), -200, 0.1))[0].endswith("[-200]")
-
-
-def test_long_notes_still_end_in_their_remedy():
-    values = with_code(np.arange(300), -9999, 0)
-    columns = {f"a long name, {'x' * 20} {index}": Column("number", values) for index in range(600)}
-    notes = column_warnings("/folder" * 8, columns)
-    assert [len(note) <= MAX_NOTE_CHARS for note in notes] == [True, True]
-    assert f'data.ignore: ["a long name, {"x" * 20} 0"' in notes[0]
-    assert notes[1].endswith("[-9999]")
+def test_a_long_note_still_ends_in_its_remedy():
+    columns = {f"a long name, {'x' * 20} {index}": Column("number", np.arange(300.0)) for index in range(600)}
+    (note,) = column_warnings("/folder" * 8, columns)
+    assert len(note) <= MAX_NOTE_CHARS
+    assert f'data.ignore: ["a long name, {"x" * 20} 0"' in note

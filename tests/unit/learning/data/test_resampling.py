@@ -307,10 +307,11 @@ def test_a_short_influx_table_is_not_dropped_for_a_longer_one_with_more_tags(tmp
         load(write(tmp_path, ",result,table,time,_value,_field", rows))
 
 
-def test_an_error_code_is_named_before_it_is_averaged(tmp_path: Path):
+def test_an_error_code_is_left_out_before_it_is_averaged(tmp_path: Path):
     rows = [("temp", -127 if row % 50 == 7 else 21 + row * 7 % 5, iso(10 * row)) for row in range(400)]
     dataset = load(write(tmp_path, "name,value,time", rows), replace(WINDOWS, period=60, resampled=True))
-    assert "-127 in column temp" in dataset.notes[0]
+    assert "-127 in temp" in dataset.notes[0]
+    assert dataset.train_x.min() >= 21
 
 
 def test_numbered_sensors_are_not_averaged_together(tmp_path: Path):

@@ -68,7 +68,8 @@ def test_lone_spikes_do_not_set_the_threshold(tmp_path, glitches):
     trained = Trained(tmp_path, normal)
     finds_only(trained, SLIGHT_CLOG, 600, within=12)
     finds_only(trained, scaled(pump(900, seed=9), 600, 900, flow=1.3), 600, within=12)
-    assert trained.warnings[0].startswith("flow is unusual")
+    named = (*trained.warnings, *trained.nodes[0].notes[0])
+    assert any(text.startswith("flow is unusual") or text.endswith("in flow)") for text in named)
 
 
 @pytest.mark.parametrize("speed", [3600, cycling(3600)], ids=["steady", "cycling"])
