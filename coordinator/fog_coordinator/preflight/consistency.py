@@ -20,6 +20,7 @@ from fog_common.wire.control.preflight_findings import ClassSet
 from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_common.wire.text import format_list
 from fog_common.wire.types import MAX_ITEMS
+from fog_coordinator.preflight.broken_nodes import broken_node_problem
 from fog_coordinator.preflight.frozen_base import base_mismatch
 from fog_coordinator.preflight.learners import agree_on_learner, late_learner_problem, learners_mismatch
 from fog_coordinator.state.jobs.job import Job
@@ -31,6 +32,7 @@ from fog_learning.data.merged_classes import box_classes_problem, merged_class_n
 from fog_learning.data.scaling import columns_losing_precision, derive_model_inputs
 from fog_learning.data.tables.columns import column_kinds
 from fog_learning.job.detector import is_detector
+from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import is_numpy_model
 from fog_learning.job.sections import Data
 from fog_learning.job.sums import is_from_sums
@@ -45,7 +47,16 @@ def consistency_problem(job: Job, node_table: NodeTable) -> str | None:
         or _classes_mismatch(job, node_table)
         or _public_data_mismatch(job, node_table)
         or _weights_mismatch(job, node_table)
+        or _broken_nodes(job, node_table)
     )
+
+
+def _broken_nodes(job: Job, node_table: NodeTable) -> str | None:
+    data = _data_section(job)
+    # With a scale for each node or a baseline for each machine, no node's values reach the others.
+    if not data.local or data.scale != "shared" or traits_of((job.spec.get("model") or {}).get("name")).learns_machines:
+        return None
+    return broken_node_problem(example_sets(job, node_table).get("", {}), data.label or "the label")
 
 
 def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
