@@ -436,7 +436,7 @@ def test_a_drift_is_a_feature_but_a_total_and_a_mark_of_faults_are_not(tmp_path)
     amounts = np.cumsum(100 + 20 * noise(0)).round()
     columns = {"a": 9e6 - amounts, "T-12": 80 + amounts / 1e5, "b": amounts, "Anomaly": (ROWS > 1100) * 1}
     chosen = choose_local_job(str(table(tmp_path / "log.csv", time=times(5), **columns)), task="anomalies")
-    assert chosen.job["data"]["ignore"] == ["b", "Anomaly"] and "marked in Anomaly" in str(chosen.warnings)
+    assert chosen.job["data"]["ignore"] == ["b", "Anomaly"] and not chosen.warnings
 
 
 def test_the_columns_of_a_log_without_a_header_are_numbered(tmp_path):

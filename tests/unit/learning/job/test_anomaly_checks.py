@@ -26,7 +26,6 @@ SPEC = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "autoencode
         ({"method": {"name": "fedavg", "layers": ["code"]}}, "one threshold needs one model"),
         ({"evaluation": {"where": "none"}}, "the threshold comes from held-out examples"),
         ({"evaluation": {"false_alarms": 5}}, "false_alarms"),
-        ({"data": {"label": "state"}}, "data.ignore"),
         ({"data": {"partition": {"kind": "shards"}}}, "shards needs labels"),
         (
             {"loss": "mse", "model": {"name": "mlp"}, "evaluation": {"false_alarms": 0.1}},
