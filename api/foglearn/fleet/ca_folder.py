@@ -22,6 +22,7 @@ from fog_common.identity.keyring import verify_certificate
 from fog_common.identity.keys import certificate_der, certificate_pem, read_certificate
 from fog_common.identity.pem_files import certificates_pem, read_certificates_der, read_fleet_cas
 from fog_common.system.durable_files import sync_folder
+from fog_common.wire.text import path_argument
 from foglearn.fleet import mosquitto, rabbitmq, site_folder
 from foglearn.fleet.broker_folder import Member, cluster_in, members_in
 from foglearn.fleet.identities import CA_FILE, CA_KEY_FILE, COORDINATOR_CERTIFICATE, VALIDITY_S, is_issued_by
@@ -124,7 +125,9 @@ class CaFolder:
         try:
             return revoked_serials(file.read_text(encoding="utf-8")) if file.exists() else []
         except ValueError:
-            raise ConfigError(f"{file} is damaged; write it again with `fogctl broker crl {file}`") from None
+            raise ConfigError(
+                f"{file} is damaged; write it again with `fogctl broker crl {path_argument(file)}`"
+            ) from None
 
     def _write_revocation_lists(self, authority: CertificateAuthority, serials: list[int]) -> None:
         file = self.path / mosquitto.CRL_FILE

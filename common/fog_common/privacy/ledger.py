@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shlex
 from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -77,7 +78,7 @@ class LedgerStore(Protocol):
 def missing_ledger_message(dataset: str) -> str:
     return (
         f"data set {dataset} has a privacy budget, but its ledger is missing; restore it from a backup, "
-        f"or if nothing was spent yet, run `fog-agent ledger --config FILE --create {dataset}` on the node"
+        f"or if nothing was spent yet, run `fog-agent ledger --config FILE --create {shlex.quote(dataset)}` on the node"
     )
 
 

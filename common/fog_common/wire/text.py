@@ -7,6 +7,7 @@ nodes.
 from __future__ import annotations
 
 import re
+import shlex
 import unicodedata
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -26,6 +27,16 @@ def printable(text: str, max_length: int = MAX_TEXT_LENGTH) -> str:
         "�" if unicodedata.category(character) in _UNPRINTABLE_CATEGORIES else character
         for character in truncated.translate(_WHITESPACE_TO_SPACE)
     )
+
+
+def last_argument(name: str) -> str:
+    """Quote a name for the end of a printed command, so that neither the shell nor the program takes it for more."""
+    return ("-- " if name.startswith("-") else "") + shlex.quote(name)
+
+
+def path_argument(path: object) -> str:
+    """Quote a path for any place in a printed command."""
+    return shlex.quote(f"./{path}" if str(path).startswith("-") else str(path))
 
 
 def mask_paths_and_numbers(text: str) -> str:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.alarms import VerdictEffect
 from fog_common.wire.serving.verdicts import Effect, GivenVerdict, Outcome, VerdictReceipt
-from fog_common.wire.text import format_list, printable
+from fog_common.wire.text import format_list, last_argument, printable
 
 Stage = Effect | Literal["sent", "stored", "refused", "unteachable", "rolled_back", "lost"]
 
@@ -46,7 +46,7 @@ _STAGES: Final[dict[Stage, tuple[VerdictEffect, str]]] = {
 }
 _DROPPED: Final = "what it had taught was dropped when {machine} was learned anew"
 _STAYS: Final = (
-    "its evidence is gone, so what an earlier verdict has taught stays; `fogctl alarms relearn {machine}` drops that"
+    "its evidence is gone, so what an earlier verdict has taught stays; `fogctl alarms relearn {argument}` drops that"
 )
 _TAKEN_BACK: Final = "the verdict is taken back, and {model} keeps nothing of it"
 _CONFLICTING_FAULT: Final = "it conflicts with {others}, which was called normal and is not learned for that reason"
@@ -145,4 +145,6 @@ class VerdictState(Struct, frozen=True, omit_defaults=True, gc=False):
             template = _CONFLICTING_FAULT
         others = format_list([f"alarm {number}" for number in self.others]) or "another alarm"
         names = {"machine": machine, "node": node, "model": given.model, "number": given.alarm}
-        return template.format(**names, version=self.version, refusal=self.refusal, others=others)
+        return template.format(
+            **names, version=self.version, refusal=self.refusal, others=others, argument=last_argument(machine)
+        )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -10,7 +9,7 @@ from msgspec.structs import replace
 from fog_common.wire.api.alarms import WatchStatus
 from fog_common.wire.api.states import RUNNING, WAITING
 from fog_common.wire.serving.alarms import CONSENT_LINE
-from fog_common.wire.text import format_list, group_nodes_by_text, printable
+from fog_common.wire.text import format_list, group_nodes_by_text, last_argument, printable
 from fog_coordinator.alarms.machine_states import WATCHED_STATES
 from fog_coordinator.alarms.watch_table import MachinePeriod, SourceWatch
 from fog_coordinator.api import job_status
@@ -83,7 +82,7 @@ def _held_text(core: Core, period: MachinePeriod) -> str:
         )
     return (
         f"{period.machine} keeps an earlier baseline, because the one that it has learned cannot be tested on the fault of "
-        f"alarm {format_list([*map(str, period.held_by)])}; run `fogctl alarms relearn {shlex.quote(period.machine)}`"
+        f"alarm {format_list([*map(str, period.held_by)])}; run `fogctl alarms relearn {last_argument(period.machine)}`"
     )
 
 

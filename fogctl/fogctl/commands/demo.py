@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import shlex
 import shutil
 import tempfile
 import time
@@ -28,7 +27,7 @@ from fog_common.privacy.error_bar import names_with_error_bar
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.data.notes import NOTE_PREFIX
-from fog_common.wire.text import group_nodes_by_text
+from fog_common.wire.text import group_nodes_by_text, path_argument
 from fog_learning.job.pretrained import is_numpy_model
 from fogctl.commands.serving import COMMAND_NAME
 from fogctl.commands.ui import WriteOption, require_web_packages, start_web_server
@@ -252,7 +251,7 @@ def demo(
 def _clear_up(folder: Path, has_stayed: bool, is_story: bool) -> None:
     if has_stayed and holds_verdicts_or_labels(folder, own_verdicts=int(is_story)):
         write_note(f"Your verdicts and labels are kept in {folder}, which the system may empty. To go on with them:")
-        write_note(f"  mv {shlex.quote(str(folder))} . && fogctl demo --state {folder.name}")
+        write_note(f"  mv {path_argument(folder)} . && fogctl demo --state {path_argument(folder.name)}")
     else:
         shutil.rmtree(folder, ignore_errors=True)
 

@@ -8,7 +8,6 @@ training class, whose folder of code is its "project". A version's `card` descri
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,6 +23,7 @@ from fog_common.wire.api.models import ModelVersion
 from fog_common.wire.api.requests import ListJobs, ReadModel
 from fog_common.wire.api.states import ENDED_STATES
 from fog_common.wire.serving.deployment import Precision
+from fog_common.wire.text import path_argument
 from fog_learning.job.learner import LearnerSection
 from fog_learning.job.pretrained import is_numpy_model
 from fog_learning.job.sections import job_spec
@@ -202,10 +202,7 @@ def _export_file(
             session.out.note(f"warning: {text}")
     session.out.result(
         {"files": [*map(str, written_files)]},
-        [
-            f"wrote {file}; `fogctl model push {shlex.quote(str(file))}` adds it to the registry"
-            for file in written_files
-        ],
+        [f"wrote {file}; `fogctl model push {path_argument(file)}` adds it to the registry" for file in written_files],
     )
 
 

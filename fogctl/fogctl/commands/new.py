@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Final
@@ -12,6 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from fog_common.errors import ConfigError
+from fog_common.wire.text import path_argument
 from fogctl.session import Session
 from foglearn.bundled_files import examples_folder
 
@@ -60,7 +60,7 @@ def new(
     job_name = re.sub(r"[^a-z0-9]+", "-", folder.absolute().name.lower()).strip("-")[:32] or example
     files["job.yaml"] = files["job.yaml"].replace(f"\nname: {example}\n", "\n" + yaml.safe_dump({"name": job_name}))
     _write_project(folder, files)
-    job_path = shlex.quote(str(folder / "job.yaml"))
+    job_path = path_argument(folder / "job.yaml")
     lines = [
         f"wrote {', '.join(files)} to {folder}",
         f"it needs these packages wherever it trains: {TEMPLATE_PACKAGES[template]}",

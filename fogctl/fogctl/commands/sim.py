@@ -23,6 +23,7 @@ from fog_common.errors import ConfigError
 from fog_common.privacy.error_bar import names_with_error_bar
 from fog_common.wire.api.jobs import JobStatus
 from fog_common.wire.api.json_form import reply_to_json
+from fog_common.wire.text import path_argument
 from fog_learning.job.sections import MAX_NODES
 from fog_learning.training.process.terminal import breakpoints_allowed
 from fogctl.commands.demo import broker_traffic_lines, summary_json
@@ -242,7 +243,7 @@ def sim(
 def _next_line(job: Path, name: str | None, sets: list[str] | None) -> str:
     """Suggest the command that runs the simulated job on a fleet."""
     options = [*(("--name", name) if name else ()), *(word for value in sets or () for word in ("--set", value))]
-    return f"Next, on a fleet: `{shlex.join(['fogctl', 'submit', str(job), *options, '--wait'])}`"
+    return f"Next, on a fleet: `fogctl submit {path_argument(job)} {shlex.join([*options, '--wait'])}`"
 
 
 def _serve_web_page(session: Session, simulation: Simulation, data: dict[str, Any], lines: list[str]) -> None:

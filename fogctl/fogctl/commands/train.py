@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 import tempfile
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from fog_common import config
 from fog_common.errors import ConfigError, Unreachable
 from fog_common.ids import is_id
 from fog_common.wire.api.json_form import reply_to_json
+from fog_common.wire.text import path_argument
 from fogctl.commands.jobs import AtMostOption, DetailsOption, follow_to_end
 from fogctl.commands.recordings import OnOption
 from fogctl.jobfile import SetOption, read_job_spec, validate_job
@@ -74,7 +74,9 @@ def train(
         if label or task or on or write:
             raise ConfigError("--job takes all choices from its file; leave out --label, --task, --on and --out")
         if find_local_path(data) is None and data not in BUILT_IN_LABELS:
-            raise ConfigError(f"{data}: there is no such folder or file; on a fleet, use `fogctl submit {job} --wait`")
+            raise ConfigError(
+                f"{data}: there is no such folder or file; on a fleet, use `fogctl submit {path_argument(job)} --wait`"
+            )
         _train_here(session, data, read_job_spec(job, name=name or None, overrides=sets), details)
         return
     options: dict[str, Any] = {
@@ -93,7 +95,7 @@ def train(
                     choose = partial(choose_job, client, data, nodes=select, log=session.out.note, **options)
                     chosen = _settle(session, choose, label, task)
                     if write is not None:
-                        _write_job(session, chosen, write, ["fogctl", "submit", str(write), "--wait"])
+                        _write_job(session, chosen, write, f"fogctl submit {path_argument(write)} --wait")
                     else:
                         _train_on_fleet(session, client, chosen, at_most, details)
                     return
@@ -106,7 +108,7 @@ def train(
         raise ConfigError(f"--on selects nodes, but {data} is a path on this machine; leave it out, or name a data set")
     chosen = _settle(session, partial(choose_local_job, data, **options), label, task)
     if write is not None:
-        _write_job(session, chosen, write, ["fogctl", "train", data, "--job", str(write)])
+        _write_job(session, chosen, write, f"fogctl train {path_argument(data)} --job {path_argument(write)}")
     else:
         _train_here(session, data, _explained_spec(session, chosen), details)
 
@@ -169,14 +171,14 @@ def _explained_spec(session: Session, chosen: ChosenJob) -> dict[str, Any]:
     return spec
 
 
-def _write_job(session: Session, chosen: ChosenJob, file: Path, next_command: list[str]) -> None:
+def _write_job(session: Session, chosen: ChosenJob, file: Path, next_command: str) -> None:
     _checked_spec(chosen)
     _explain(session, chosen, will_train=False)
     try:
         file.write_text(f"# `fogctl docs job-file` lists all keys.\n{chosen.yaml}", encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"--out: {file} cannot be written: {error.strerror}") from None
-    lines = [f"The job is in {file}.", f"Next: `{shlex.join(next_command)}`"]
+    lines = [f"The job is in {file}.", f"Next: `{next_command}`"]
     session.out.result({**reply_to_json(chosen), "file": str(file)}, lines, wrap=False)
 
 
@@ -232,4 +234,4 @@ def _train_here(session: Session, data: str, spec: dict[str, Any], details: bool
     session.out.result({**reply_to_json(status), "weights": str(file)}, [*lines, "", saved])
     if not session.out.json:
         path = find_local_path(data)
-        write_line(f"Next: `{shlex.join(['fogctl', 'predict', str(file), 'FILE' if path is None else str(path)])}`")
+        write_line(f"Next: `fogctl predict {path_argument(file)} {path_argument(path or 'FILE')}`")

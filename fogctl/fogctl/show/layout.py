@@ -16,8 +16,10 @@ MIN_PROSE_WIDTH: Final = 28
 """The width below which a column of text is not shortened. Narrower columns hold names and numbers, which must stay
 intact.
 """
-_WORD: Final = re.compile(r" *(?:`[^`]{1,56}`|\d (?:%|[µm]?s|min|h|[mk]?J|W|[KMGT]i?B|k?B)(?!\w)|[^ ])+")
-"""A word with the spaces before it. A short `command` and a number with its unit count as one word."""
+_WORD: Final = re.compile(
+    r" *(?:`[^`]{1,56}`|`(?:sudo|fog)[^`]*'[^`]*`|\d (?:%|[µm]?s|min|h|[mk]?J|W|[KMGT]i?B|k?B)(?!\w)|[^ ])+"
+)
+"""A word with the spaces before it. A short `command`, one with quotes and a number with its unit are one word."""
 
 
 def fit_table(table: Cells, width: int, optional_columns: Sequence[str] = ()) -> tuple[Cells, list[str]]:

@@ -67,6 +67,9 @@ export const nodeState = (node) =>
   node.revoked ? "revoked" : node.stopped ? "stopped" : node.draining && node.state === "online" ? "draining" : node.state;
 export const hasEnded = (job) => ["finished", "failed", "cancelled"].includes(job.state);
 
+/** A name and the options that go with it, in an order in which a name such as `-a` is not taken for an option. */
+export const named = (name, ...options) => (name.startsWith("-") ? [...options, "--", name] : [name, ...options]);
+
 /** A fogctl line that is safe to paste into a shell. */
 export const commandLine = (words) =>
   ["fogctl", ...words].map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");

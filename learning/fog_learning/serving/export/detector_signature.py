@@ -6,6 +6,7 @@ the file's maker (see `detector_makers.py`), and a note says so. What nothing te
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -429,7 +430,7 @@ def _choose_output(keys: Keys, role: str, fitting: Sequence[TensorSpec], evidenc
         if len(fitting) != 1:
             raise ConfigError(
                 f"boxes.{role} is missing: say which of {_tensors_text(evidence.outputs)} it is, "
-                f"as in --boxes {role}={(fitting or evidence.outputs)[0].name}"
+                f"as in --boxes {role}={shlex.quote((fitting or evidence.outputs)[0].name)}"
             )
         keys[role] = fitting[0].name
     return next(spec for spec in evidence.outputs if spec.name == keys[role])

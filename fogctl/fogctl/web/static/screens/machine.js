@@ -1,7 +1,7 @@
 // Machine: its readings and score over time, a camera's picture, how readily it alarms, and its alarms.
 import { Action } from "../action.js";
 import { get, post, usePoll } from "../api.js";
-import { short } from "../format.js";
+import { named, short } from "../format.js";
 import { html, useMemo, useState } from "../preact.js";
 import { Card, Heading, modelLink, nodeLink, notice, pending, select, sentence, tiles, tone } from "../widgets.js";
 import { AlarmCards } from "./alarm_cards.js";
@@ -32,13 +32,13 @@ function sensitivity({ machine, threshold, hold_s: hold }) {
   return html`
     <${Action} name="Set" text="Sensitivity…" subject="the sensitivity of ${machine}" fields=${fields}
       about="Higher values give fewer false alarms, but may hide small or short faults. Nothing restarts."
-      check=${(values) => !options(values).length && "Fill in what you want to change."} command=${(values) => ["alarms", "set", machine, ...options(values)]}
+      check=${(values) => !options(values).length && "Fill in what you want to change."} command=${(values) => ["alarms", "set", ...named(machine, ...options(values))]}
       run=${(values) => post("machines.set", { machine, threshold: given(values.threshold), hold_s: given(values.hold) })} />`;
 }
 
 const forget = ({ machine }) => html`
   <${Action} name="Forget" text="Forget…" subject=${machine} about="Do this if it is gone for good. Its alarms stay, and it returns if it is watched again."
-    command=${() => ["alarms", "forget", machine]} run=${() => post("machines.forget", { machine }).then(() => (location.hash = "#/alarms"))} />`;
+    command=${() => ["alarms", "forget", ...named(machine)]} run=${() => post("machines.forget", { machine }).then(() => (location.hash = "#/alarms"))} />`;
 
 function regionHelp({ source, node }, photo) {
   const seen = !photo ? "" : photo.box ? "The frame is its region, and the model sees nothing outside it." : "No region is set.";

@@ -1,7 +1,7 @@
 // A tile for each machine, the silences, and the changed sensitivities.
 import { Action } from "../action.js";
 import { post } from "../api.js";
-import { count, short, when } from "../format.js";
+import { count, named, short, when } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Table, badge, empty, machineLink, machinePath, sentence, tone, useFilter } from "../widgets.js";
 
@@ -44,7 +44,7 @@ export function MachineTiles({ machines }) {
     <//>`;
 }
 
-const silenceWords = ({ machine, site }) => ["alarms", "silence", ...(machine ? [machine] : ["--site", site])];
+const silenceWords = ({ machine, site }, ...options) => ["alarms", "silence", ...(machine ? named(machine, ...options) : ["--site", site, ...options])];
 export const noteField = (value) => ({ label: "Note", value, maxlength: 500 });
 export const noteWords = (note) => (note ? ["--note", note] : []);
 
@@ -59,13 +59,13 @@ export function silence({ machine, site }, note, shortcut) {
   return html`
     <${Action} name="Silence" text="Silence…" shortcut=${shortcut} subject=${machine} fields=${fields}
       about="No message is sent for this time. Alarms are still recorded and shown here, and the silence ends by itself."
-      command=${({ hours, scope, note }) => [...silenceWords(target(scope)), "--for", `${hours}h`, ...noteWords(note)]}
+      command=${({ hours, scope, note }) => silenceWords(target(scope), "--for", `${hours}h`, ...noteWords(note))}
       run=${({ hours, scope, note }) => post("alarms.silence", { ...target(scope), duration_s: 3600 * hours, note })} />`;
 }
 
 const endSilence = ({ machine, site }) => html`
   <${Action} name="End" subject="the silence of ${machine || site}" about="Messages are sent again, also for an alarm that still goes on."
-    command=${() => [...silenceWords({ machine, site }), "--end"]} run=${() => post("alarms.silence", { machine, site, duration_s: 0 })} />`;
+    command=${() => silenceWords({ machine, site }, "--end")} run=${() => post("alarms.silence", { machine, site, duration_s: 0 })} />`;
 
 const SILENCE_COLUMNS = [
   ["Silenced", ({ machine, site }) => (machine ? machineLink(machine) : `the whole site ${site}`), "text"],
@@ -80,7 +80,7 @@ export const silencesCard = (silences) =>
 
 const resetSensitivity = ({ machine }) => html`
   <${Action} name="Reset" text="Reset sensitivity…" subject="the sensitivity of ${machine}" about="It returns to the learned threshold and the job's hold time."
-    command=${() => ["alarms", "set", machine, "--reset"]} run=${() => post("machines.set", { machine, reset: true })} />`;
+    command=${() => ["alarms", "set", ...named(machine, "--reset")]} run=${() => post("machines.set", { machine, reset: true })} />`;
 
 const TUNED_COLUMNS = [
   ["Machine", ({ machine }) => machineLink(machine), "text"],

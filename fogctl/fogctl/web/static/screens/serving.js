@@ -1,7 +1,7 @@
 // A serving job: its nodes, its errors, its rollout with the gates, and a trial with a file.
 import { Action } from "../action.js";
 import { get, post, upload } from "../api.js";
-import { capital, commandLine, count, figure, hasEnded, short } from "../format.js";
+import { capital, commandLine, count, figure, hasEnded, named, short } from "../format.js";
 import { html, useState } from "../preact.js";
 import { Card, Table, badge, empty, meter, modelLink, nodeLink, notice, pending, select, sentence, tiles } from "../widgets.js";
 import { boxText, markedPhoto } from "./marked_photo.js";
@@ -122,7 +122,7 @@ export function Trial({ serving: { model, nodes: all } }) {
     <${Card} name="Try it" tools=${select("Node that answers", node, setNode, [["", "any node"], ...nodes.map((each) => [each.node])])}>
       <div class="body">
         <label>An image, a WAV file, a table, an array or a text file<input type="file" onChange=${send} /></label>
-        <pre class="command">${commandLine(["infer", model, name, ...(node ? ["--node", node] : [])])}</pre>
+        <pre class="command">${commandLine(["infer", model, ...named(name, ...(node ? ["--node", node] : []))])}</pre>
       </div>
       ${busy && pending({})}${notice(error, "bad")}${found && answers(found, markedPhoto(sent, found))}
     <//>`;

@@ -1,6 +1,7 @@
 // What `fogctl watch` does with each source, and the buttons that start and stop it.
 import { Action } from "../action.js";
 import { get, post, postPatiently, usePoll } from "../api.js";
+import { named } from "../format.js";
 import { html } from "../preact.js";
 import { Card, Table, badge, modelLink, notice, pending, select, sentence } from "../widgets.js";
 
@@ -41,7 +42,7 @@ const stopWatch = ({ model }) => html`
 export const relearn = ({ machine }) => html`
   <${Action} name="Learn anew" text="Learn anew…" subject=${machine}
     about="Do this after a repair that has changed it. It gets a new learning period, and loses what verdicts have taught it."
-    command=${() => ["alarms", "relearn", machine]} run=${() => post("machines.relearn", { machine })} />`;
+    command=${() => ["alarms", "relearn", ...named(machine)]} run=${() => post("machines.relearn", { machine })} />`;
 
 const COLUMNS = [
   ["Model", ({ model, version }) => (version ? modelLink(model) : model)],
