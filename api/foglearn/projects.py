@@ -39,7 +39,10 @@ DEFAULT_IGNORE_PATTERNS: Final = (
     *("*.safetensors", "*.onnx", "*.pt", "*.pth", "*.ckpt", "/outputs/", "/runs/", "/mlruns/", "/wandb/"),
 )
 """The patterns that apply before those of the ignore file, which can override them with `!`."""
-SECRET_FILE_PATTERNS: Final = ("*.key", "*.p12", "*.pfx", "fogctl.yaml", ".env")
+SECRET_FILE_PATTERNS: Final = (
+    *("*.key", "*.p12", "*.pfx", "*.env", "*password", "*.token"),
+    *("fogctl*.yaml", "coordinator.yaml", "fleet*.tgz"),
+)
 """Files that are never shipped. Nor is any file that contains a private key in PEM format."""
 _DATA_FILE: Final = re.compile(
     r"(?i)\.(csv|tsv|jsonl|ndjson|parquet|xlsx?|np[yz]|h5|db|sqlite|gz|zip|jpe?g|png|bmp|tiff?|webp|wav|mp4)$"

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import apprise
 
+from fog_common.bus.tls import is_loopback
 from fog_common.errors import ConfigError
 from fog_coordinator.shell.message_text import timeout_reason, title_and_body
 from fog_coordinator.state.effects import Notice
@@ -148,4 +149,6 @@ def _address_problem(url: str, plugin: Any) -> str:
     # If one recipient failed for good, the others would get every retry.
     if len(plugin) > 1 or getattr(plugin, "cc", None) or getattr(plugin, "bcc", None):
         return "has several recipients; list one address for each"
+    if kind == "NotifyEmail" and plugin.password and not (plugin.secure or is_loopback(plugin.smtp_host)):
+        return "" if "mode=insecure" in url else "would send its password without TLS; write mailtos://"
     return ""

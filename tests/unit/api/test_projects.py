@@ -56,6 +56,12 @@ def test_the_ignore_file_excludes_files_and_can_override_default_exclusions(tmp_
     assert project_files(tmp_path).keys() - FILES.keys() == {"parts/data", "parts/notes.md", "small.pt", "config.yaml"}
 
 
+def test_a_fleets_passwords_are_never_shipped(tmp_path: Path):
+    secrets = ("fogctl-ben.yaml", "coordinator.yaml", "cam-password", "prod.env", "page.token", "fleet-2026-05-01.tgz")
+    write_project(tmp_path, dict.fromkeys(secrets, ""))
+    assert project_files(tmp_path, lambda note: None).keys().isdisjoint(secrets)
+
+
 def test_keys_and_links_out_of_the_folder_are_never_shipped_and_are_reported(tmp_path: Path):
     folder, notes = tmp_path / "project", []
     write_project(

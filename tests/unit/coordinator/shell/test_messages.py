@@ -342,6 +342,7 @@ def test_the_time_is_local_and_names_its_zone(monkeypatch):
         ("notify: [ntfy://TOKEN]", "a server and a topic"),
         ("notify: [ntfy://my..host/TOKEN]", "a server and a topic"),
         ("notify: [ntfy://TOKEN@host]", "a server and a topic"),
+        ("notify:\n  - mailto://a:TOKEN@example.com?to=a@example.com", "password without TLS"),
         ("notify:\n  - mailto://a:TOKEN@example.com?to=ada", "no valid recipient"),
         ("notify:\n  - mailto://a:TOKEN@example.com?to=a@example.com,b@example.com", "several recipients"),
     ],
