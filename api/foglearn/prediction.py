@@ -28,6 +28,7 @@ from fog_learning.data.requests.served_columns import (
     is_keyed_by_column,
     missing_columns_problem,
     shape_matches,
+    unnamed_values_problem,
 )
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array, values_problem
 from fog_learning.serving.inference.boxes import with_boxes_in_photos
@@ -82,8 +83,7 @@ class Prediction:
         nodes: The nodes that answered.
         id: The id of the first request.
         signature: That version's inputs and outputs.
-        warnings: Signs that the model has misread the samples, such as a word that it does not know, or values without
-            names that seem to be in the wrong order.
+        warnings: Signs that the model has misread the samples, such as a word that it does not know.
         boxes: For photos that were sent to a detector, the objects in each photo, the best first. Otherwise None.
     """
 
@@ -271,7 +271,7 @@ def predict(
     id: str,
     deadline_s: float,
     version: int = 0,
-    by_name: bool = False,
+    by_name: bool = True,
     on_rows: Callable[[int], None] = lambda answered_rows: None,
 ) -> Prediction:
     """Send the input arrays to the model in as many requests as necessary, and join the answers.
@@ -285,6 +285,8 @@ def predict(
     photos: list[list[Box]] = []
     sent_rows = 0
     expected_signature = model.signature_of(version) if version else model.signature
+    if expected_signature.needs_names and not by_name:
+        raise ConfigError(unnamed_values_problem(expected_signature.features))
     is_media = expected_signature.takes_media and arrays[0].dtype == object
     # Each request is an iterator over its possible encodings. Only media (texts, or image or sound files) can have a
     # second one, as a fallback.
@@ -324,7 +326,7 @@ def predict(
     outputs = box_outputs(photos) if photos else _join_outputs(replies, signature)
     classes = signature.detector.classes if photos and signature.detector else signature.classes
     _, first_answer = replies[0]
-    texts = tuple(warning_texts(warnings, signature, by_name))
+    texts = tuple(warning_texts(warnings))
     return Prediction(
         outputs, tuple(classes), model.route.model, version, nodes, first_answer.id, signature, texts, photos or None
     )

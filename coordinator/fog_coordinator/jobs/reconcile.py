@@ -21,6 +21,7 @@ from fog_coordinator.jobs.replan import measured_memory_problems, replan
 from fog_coordinator.jobs.tree_changes import change_tree_if_cheaper
 from fog_coordinator.moves.moves import place_root_elsewhere
 from fog_coordinator.moves.next_view import update_table
+from fog_coordinator.preflight.column_order import apply_file_order
 from fog_coordinator.preflight.consistency import fix_shared_facts, flattened_column_warnings, record_node_scales
 from fog_coordinator.preflight.flower import apply_flower_strategy, strategy_suffix
 from fog_coordinator.preflight.frozen_base import agree_on_base
@@ -168,9 +169,10 @@ class Reconciler:
                 return self._refuse_job(now, entry, problems)
             try:
                 # A job written for the Flower framework takes on the aggregation strategy of its app.
-                if strategy_line := apply_flower_strategy(entry, fleet_state.node_table):
-                    fleet_state.raise_view(now, job, strategy_line)
-                    return True
+                for amend in (apply_flower_strategy, apply_file_order):
+                    if log_line := amend(entry, fleet_state.node_table):
+                        fleet_state.raise_view(now, job, log_line)
+                        return True
                 job.inputs = job.inputs or encoded_inputs(job, fleet_state.node_table, fleet_state.credentials.keys)
             except ConfigError as error:
                 return self._refuse_job(now, entry, [str(error)])

@@ -25,7 +25,7 @@ from fog_learning.core.arrays import Array
 from fog_learning.data import LoadOptions
 from fog_learning.data.arrays import fits_float32, to_torch_compatible
 from fog_learning.data.requests.prediction_inputs import PredictionInputs, align_sources, load_prediction_inputs
-from fog_learning.data.requests.served_columns import format_names, mixed_up_warning
+from fog_learning.data.requests.served_columns import unnamed_values_problem
 from fog_learning.data.tables.files import table_suffix
 from fog_learning.job.model_traits import traits_of
 from fog_learning.job.table_format import TableFormat
@@ -85,8 +85,8 @@ def predict_from_result(
         notes.append(
             "only the short window of one baseline is used; for the answers of serving, pip install 'foglearn[export]'"
         )
-    if ALL_SOURCES in samples_by_source:
-        notes += _column_order_notes(model, samples_by_source[ALL_SOURCES])
+    if model.needs_names and samples.assumed_column_order:
+        raise ConfigError(f"{' '.join(samples_by_file)}: {unnamed_values_problem(model.features)}")
     if model.card.version1 and not model.features and any(map(table_suffix, paths.values())):
         notes.append(
             f"{result_file} stores no column names, so they are taken in the order of the file, "
@@ -100,7 +100,7 @@ def predict_from_result(
         )
         samples = replace(samples, labels=())
     rows_by_source = {name: source_samples.x for name, source_samples in samples_by_source.items()}
-    model.column_ranges = None  # the model gets tensors, so it would doubt the order of named columns too
+    model.needs_names = False  # named columns reach it as tensors too
     try:
         outputs = _run_model(model, rows_by_source, dict(zip(samples_by_source, row_indices, strict=True)))
     except MarkedValueError as error:
@@ -110,18 +110,6 @@ def predict_from_result(
     if model.threshold is not None:  # only an anomaly detector has a threshold
         return file_names | anomaly_answers(samples, outputs.numpy(), model.is_anomaly(outputs).numpy())
     return file_names | row_answers(samples, outputs.numpy(), model.classes)
-
-
-def _column_order_notes(model: LoadedModel, samples: PredictionInputs) -> list[str]:
-    """Return a warning if the values have no names, and seem to be in another order than the model's."""
-    if not samples.assumed_column_order or model.column_ranges is None:
-        return []
-    rows = samples.x
-    if samples.raw_columns:
-        rows = np.stack([column.values for column in samples.raw_columns if column.kind != "word"], axis=1)
-    if not model.column_ranges.looks_mixed_up(rows, model.missing_numbers):
-        return []
-    return [mixed_up_warning(format_names(samples.assumed_column_order))]
 
 
 def _load_samples(path: Path, model: LoadedModel, source: str, format: TableFormat) -> PredictionInputs:

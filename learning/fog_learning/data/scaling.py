@@ -66,7 +66,8 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary], must_sha
     # These say how a time series, an image file, a text or a WAV file is turned into examples.
     inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text, sound=first.sound)
     conventions = common_conventions(summary.conventions for summary in summaries if summary.conventions)
-    inputs = replace(inputs, conventions=conventions or UNSET)
+    needs_names = any(summary.file_order for summary in summaries)
+    inputs = replace(inputs, conventions=conventions or UNSET, needs_names=needs_names or UNSET)
     return _with_columns(inputs, data, summaries) if any(summary.columns for summary in summaries) else inputs
 
 

@@ -574,7 +574,7 @@ def _stacked_inputs(examples: Sequence[Example]) -> InferTensors:
 def _answers_of(
     request_id: str, examples: Sequence[Example], reply: InferAnswer, signature: Signature, plan: FeedPlan
 ) -> list[Answer]:
-    warnings = warning_texts(reply.warnings, signature, True) if reply.warnings else ()
+    warnings = warning_texts(reply.warnings) if reply.warnings else ()
     warning_field = {"warning": "\n".join(warnings)} if warnings else {}
     if signature.detector:  # each frame has a request of its own
         rows = [object_fields(signature, reply.outputs, examples[0], plan.count_classes, plan.min_score)]

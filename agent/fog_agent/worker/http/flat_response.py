@@ -69,7 +69,7 @@ def encode_flat_answer(
     response |= {"answers": answers} if request.is_list or len(answers) != 1 else answers[0]
     if signature.features and not request.has_named_columns:
         response[COLUMN_ORDER_PARAMETER] = describe_column_order(signature)
-    if answer.warnings and (texts := warning_texts(answer.warnings, signature, request.has_named_columns)):
+    if answer.warnings and (texts := warning_texts(answer.warnings)):
         response[WARNING_PARAMETER] = "\n".join(texts)
     return msgspec.json.encode(response)
 

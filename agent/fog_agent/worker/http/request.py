@@ -35,6 +35,7 @@ from fog_learning.data.requests.served_columns import (
     is_keyed_by_column,
     missing_columns_problem,
     shape_matches,
+    unnamed_values_problem,
 )
 from fog_learning.serving.inference.checks import (
     FILE_MAGIC_BYTES,
@@ -263,6 +264,8 @@ def parse_request(
             return _plain_request(readings, signature, limit_bytes)
         raise
     column_names = _named_columns(request, signature)
+    if signature is not None and signature.needs_names and not column_names:
+        raise _bad_input_error(unnamed_values_problem(signature.features))
     inputs: list[InferTensor] = []
     columns: dict[str, RequestColumn] = {}
     total_bytes = total_cells = 0

@@ -134,7 +134,7 @@ def encode_answer(
     parameters = dict(request.parameters)
     if signature.features and not request.has_named_columns:
         parameters[COLUMN_ORDER_PARAMETER] = describe_column_order(signature)
-    if answer.warnings and (texts := warning_texts(answer.warnings, signature, request.has_named_columns)):
+    if answer.warnings and (texts := warning_texts(answer.warnings)):
         parameters[WARNING_PARAMETER] = "\n".join(texts)
     if parameters:
         response["parameters"] = parameters

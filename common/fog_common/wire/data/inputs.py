@@ -192,6 +192,8 @@ class ExampleSummary(Struct, frozen=True):
     """How the node's tables write times and missing values."""
     sound: SoundInput | UnsetType = UNSET
     """How a WAV file becomes an example."""
+    file_order: Names | UnsetType = UNSET
+    """`features` in the order of the node's table, if that is another one and the job does not list them."""
 
 
 class Scale(Struct, frozen=True):
@@ -276,6 +278,8 @@ class Inputs(Struct, frozen=True):
     """How the training tables wrote times and missing values, as far as the nodes agreed."""
     sound: SoundInput | UnsetType = UNSET
     """How a WAV file becomes an example, for a job that trains on such files."""
+    needs_names: bool | UnsetType = UNSET
+    """A training table had its columns in another order than `features`, so values without names are refused."""
 
     @property
     def raw_shape(self) -> tuple[int, ...]:

@@ -192,6 +192,8 @@ class Signature(Struct, frozen=True):
     """The quantities that a sensor must give for each input of a model of `fpl` or `split`, in the order of its columns.
     The coordinator sets it only in a job with sources, and leaves out an input that was not trained on a table.
     """
+    needs_names: bool | UnsetType = UNSET
+    """The training tables disagreed on the order of `features`, so a user's values without names are refused."""
 
     @property
     def sensor_features(self) -> tuple[str, ...]:

@@ -102,11 +102,11 @@ def describe_column_order(signature: Signature) -> str:
     )
 
 
-def mixed_up_warning(order: str) -> str:
-    """Return the warning for the user. `order` lists the model's columns."""
+def unnamed_values_problem(features: Sequence[str]) -> str:
+    """Return why a model with `needs_names` refuses values without names."""
     return (
-        "the values seem to be in the wrong order: they lie far outside the ranges of their columns, and would fit "
-        f"others; give the columns by name, or in the order {order}"
+        "the model takes its values only by name, because its training tables have the columns in another order than "
+        f"it has; name them ({format_names(features)}), or train it with their order in data.features"
     )
 
 

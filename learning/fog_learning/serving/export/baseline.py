@@ -98,6 +98,8 @@ def build_baseline_model(model: FleetBaselines, inputs: Inputs) -> BlockModel:
     }
     if inputs.conventions and inputs.conventions != TableConventions():
         descriptions["conventions"] = inputs.conventions
+    if inputs.needs_names:
+        descriptions["needs_names"] = True
     for key, description in descriptions.items():
         writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
     return BlockModel(writer.proto, {}, 2 * count * width**2)

@@ -134,6 +134,7 @@ def infer_signature(session: ProbeSession) -> Signature:
         trial_length=length,
         conventions=_read_metadata(session, "conventions", TableConventions) or UNSET,
         anomaly_threshold=_read_metadata(session, THRESHOLD_KEY, NonNegativeFloat) or UNSET,
+        needs_names=(bool(features) and _read_metadata(session, "needs_names", bool)) or UNSET,
     )
     signature = _with_media(session, _with_windows(session, signature))
     names_machines = signature.batches and TensorSpec(MACHINE_OUTPUT, "INT64", (-1,)) in outputs

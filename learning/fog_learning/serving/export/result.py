@@ -40,7 +40,6 @@ from fog_learning.core.model_card import (
     served_model,
     source_inputs,
 )
-from fog_learning.data.requests.column_order import numeric_column_scale
 from fog_learning.job.detector import is_detector
 from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import frozen_base_of
@@ -217,9 +216,14 @@ def build_result_model(
     # `windows` says how a client cuts a time series into examples.
     descriptions = (("classes", classes), ("features", features), ("windows", inputs.windows), *media)
     # A model with side heads is served in blocks, which have no metadata.
-    training_table = None if sources or heads else _training_table(card, inputs)
+    training_table = None if sources or heads else _training_table(inputs)
     conventions = None if inputs.conventions == TableConventions() else inputs.conventions
-    for key, description in (*descriptions, ("conventions", conventions), (TRAINING_TABLE_KEY, training_table)):
+    of_tables = (
+        ("conventions", conventions),
+        (TRAINING_TABLE_KEY, training_table),
+        ("needs_names", inputs.needs_names),
+    )
+    for key, description in (*descriptions, *of_tables):
         if description:
             writer.proto.metadata_props.add(key=key, value=msgspec.json.encode(description).decode())
     return BlockModel(writer.proto, writer.cut_points, flops, writer.block_flops, heads)
@@ -260,11 +264,10 @@ def _write_model_input(writer: GraphWriter, card: ModelCard, inputs: Inputs, spe
     return scaled
 
 
-def _training_table(card: ModelCard, inputs: Inputs) -> TrainingTable | None:
+def _training_table(inputs: Inputs) -> TrainingTable | None:
     """Return what a serving node compares requests with, or None if there is nothing."""
     words = {column.name: column.words for column in inputs.columns or () if column.kind == "word"}
-    scale = numeric_column_scale(inputs) if card.scale == "shared" else None
-    return TrainingTable(words, scale) if words or scale else None
+    return TrainingTable(words) if words else None
 
 
 def _input_scales(card: ModelCard, inputs: Inputs) -> list[Inputs]:

@@ -1,7 +1,7 @@
 """Compares a request's values with the model's training table, to warn of what the model would silently misread.
 
-A word is a categorical value. The vocabulary and the statistics are secret from the broker and from clients. So they
-travel in the metadata of the ONNX file and not in the `Signature`, and a warning quotes neither them nor a value.
+A word is a categorical value. The vocabulary is secret from the broker and from clients. So it travels in the
+metadata of the ONNX file and not in the `Signature`, and a warning quotes neither it nor a value.
 """
 
 from __future__ import annotations
@@ -13,18 +13,10 @@ import msgspec
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from fog_common.wire.data.inputs import Scale
 from fog_common.wire.serving.deployment import Release
-from fog_learning.data.requests.column_order import ColumnRanges
 from fog_learning.data.requests.served_columns import column_inputs
 from fog_learning.data.tables.known_words import KnownWords
-from fog_learning.serving.inference.messages import (
-    AMBIGUOUS_NUMBER,
-    MAX_WARNINGS,
-    MIXED_UP_ORDER,
-    UNKNOWN_WORD,
-    InputWarning,
-)
+from fog_learning.serving.inference.messages import AMBIGUOUS_NUMBER, MAX_WARNINGS, UNKNOWN_WORD, InputWarning
 
 TRAINING_TABLE_KEY: Final = "training_table"
 """The key of a `TrainingTable` in the metadata of an ONNX file."""
@@ -35,8 +27,6 @@ class TrainingTable(Struct, frozen=True, omit_defaults=True):
 
     words: dict[str, tuple[str, ...]] = {}
     """The vocabulary of each column of words."""
-    scale: Scale | None = None
-    """The mean and standard deviation of each other column, if the job measured them for all nodes together."""
 
 
 class InputReview:
@@ -44,16 +34,12 @@ class InputReview:
 
     def __init__(self, metadata: str, release: Release) -> None:
         """`metadata` is the file's entry TRAINING_TABLE_KEY. It is ignored if it is empty or does not fit the model."""
-        self.metadata = metadata
         try:
             table = msgspec.json.decode(metadata, type=TrainingTable)
         except msgspec.MsgspecError:
             table = TrainingTable()
         signature = release.export.signature
-        scale = release.scale if signature.own_scale else table.scale
-        self._missing_numbers = signature.missing_numbers
         self._missing_words = {"", *(signature.conventions.missing if signature.conventions else ())}
-        self._ranges: dict[str, ColumnRanges] = {}
         self._word_columns: list[tuple[str, int, str, KnownWords]] = []
         """For each column of words, its input, its position there, its name and its vocabulary."""
         for spec, columns in column_inputs(signature):
@@ -63,8 +49,6 @@ class InputReview:
                     for position, column in enumerate(columns)
                     if column.name in table.words
                 ]
-            elif spec.datatype.startswith("FP") and scale and len(scale.shift) == len(scale.divide) == len(columns):
-                self._ranges[spec.name] = ColumnRanges(scale)
 
     def restore_words(self, feed: Mapping[str, NDArray[Any]]) -> None:
         """Replace, in place, each number by the one known word that has its value, such as `7` by `007`."""
@@ -77,9 +61,6 @@ class InputReview:
     def warnings(self, feed: Mapping[str, NDArray[Any]]) -> tuple[InputWarning, ...]:
         """Return the warnings about a request's input arrays, whose words have been restored."""
         found = []
-        for input_name, ranges in self._ranges.items():
-            if ranges.looks_mixed_up(feed[input_name], self._missing_numbers):
-                found.append(InputWarning(MIXED_UP_ORDER))
         for input_name, position, column, known in self._word_columns:
             words = feed[input_name][:, position].tolist()
             distinct = set(words) - self._missing_words

@@ -1,21 +1,16 @@
-"""Puts the warnings that come with an inference answer into words for the client. Does no I/O.
-
-A node cannot tell whether a client gave its columns by name, so it is decided here whether their order matters.
-"""
+"""Puts the warnings that come with an inference answer into words for the client. Does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT
-from fog_common.wire.serving.deployment import Signature
 from fog_common.wire.text import printable
-from fog_learning.data.requests.served_columns import describe_column_order, mixed_up_warning
-from fog_learning.serving.inference.messages import AMBIGUOUS_NUMBER, MIXED_UP_ORDER, UNKNOWN_WORD, InputWarning
+from fog_learning.serving.inference.messages import AMBIGUOUS_NUMBER, UNKNOWN_WORD, InputWarning
 
 
-def warning_texts(warnings: Iterable[InputWarning], signature: Signature, by_name: bool) -> list[str]:
-    """Return one text for each kind of warning and column. `by_name` says whether the client named its columns.
+def warning_texts(warnings: Iterable[InputWarning]) -> list[str]:
+    """Return one text for each kind of warning and column.
 
     The warnings may come from several requests, in the order of their rows.
     """
@@ -31,6 +26,4 @@ def warning_texts(warnings: Iterable[InputWarning], signature: Signature, by_nam
             texts.append(f"{place}: the model does not know this word, and {UNKNOWN_WORD_EFFECT}")
         elif kind == AMBIGUOUS_NUMBER:
             texts.append(f"{place}: several of the model's words have this number's value, so send the word as written")
-        elif kind == MIXED_UP_ORDER and not by_name:
-            texts.append(mixed_up_warning(describe_column_order(signature)))
     return texts

@@ -118,7 +118,7 @@ class SourceRequest(InferRequest, frozen=True, gc=False):
     """A request for a camera or a sensor of the node itself. No client can send one."""
 
 
-UNKNOWN_WORD, AMBIGUOUS_NUMBER, MIXED_UP_ORDER = "unknown_word", "ambiguous_number", "mixed_up_order"
+UNKNOWN_WORD, AMBIGUOUS_NUMBER = "unknown_word", "ambiguous_number"
 MAX_WARNINGS: Final = 32
 
 

@@ -157,7 +157,6 @@ class ModelSession:
         if scale != self._release.scale:
             self._release = replace(self._release, scale=scale)
             self._scale_inputs = scale_feed(self._release)
-            self.review = self.review and InputReview(self.review.metadata, self._release)
 
     def begin_batch(self, batch: int) -> Terminable:
         """Return the run options for the batch with this number, through which it can be interrupted."""

@@ -8,9 +8,7 @@ caller allows it. This module imports torch.
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
@@ -53,9 +51,8 @@ from fog_learning.core.model_card import (
 )
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights, decode
 from fog_learning.data.images.pixels import BadImage, Region, decode_image_and_region
-from fog_learning.data.requests.column_order import ColumnRanges, numeric_column_scale
 from fog_learning.data.requests.dataframes import encode_dataframe
-from fog_learning.data.requests.served_columns import format_names, mixed_up_warning
+from fog_learning.data.requests.served_columns import unnamed_values_problem
 from fog_learning.data.sound import BadSound, decode_sound
 from fog_learning.data.tokens import TextTokenizer
 from fog_learning.job.base_weights import local_name
@@ -222,9 +219,8 @@ class LoadedModel(nn.Module):
         """How the training tables wrote times and missing values."""
         self.missing_numbers = self.conventions.missing_numbers
         """The numbers that stand for a missing value."""
-        scale = numeric_column_scale(inputs) if card.scale in ("shared", "per_node") and not sources else None
-        self.column_ranges = ColumnRanges(scale) if scale else None
-        """What a tensor's values are compared with, to warn of a wrong order of columns. None turns that off."""
+        self.needs_names = bool(inputs.needs_names) and not sources
+        """Whether a tensor is refused, because the order of its columns is in doubt. Clear it to vouch for that."""
         self.sources = dict(sources)
         """The inputs of each source by name. Empty if the model has no sources."""
         self.classes = class_names(card, inputs)
@@ -261,7 +257,8 @@ class LoadedModel(nn.Module):
                 f"the model takes its columns by name, in a dict or a DataFrame: {', '.join(self.features)}"
             )
         elif self.features and isinstance(rows, Tensor) and tuple(rows.shape[1:]) == self.shape:
-            self._warn_of_column_order(rows)
+            if self.needs_names and not _is_being_traced():
+                raise ValueError(unnamed_values_problem(self.features))
             rows = self._fill_marked_values(rows)
         if isinstance(self.model, BaselineModule) and isinstance(rows, Tensor):
             return self.model.forward(rows)
@@ -278,15 +275,6 @@ class LoadedModel(nn.Module):
     def _distance_scores(self, distances: Tensor) -> Tensor:
         worst = SCORED_PATCHES if isinstance(self.model, PhotoBaselineModule) else WORST_PATCHES
         return distances.topk(min(worst, distances.shape[1])).values.mean(1)
-
-    def _warn_of_column_order(self, rows: Tensor) -> None:
-        # With words or times, a tensor holds encoded rows, whose columns are not those of a file.
-        is_encoded = any(column.kind in ("word", "time") for column in self.columns)
-        if self.column_ranges is None or is_encoded or _is_being_traced():
-            return
-        with suppress(RuntimeError, TypeError):  # numpy can read neither bfloat16 nor a tensor inside torch.vmap
-            if self.column_ranges.looks_mixed_up(rows.numpy(force=True), self.missing_numbers):
-                warnings.warn(mixed_up_warning(format_names(self.features)), stacklevel=_CALLER_OF_FORWARD + 1)
 
     def _fill_marked_values(self, rows: Tensor) -> Tensor:
         """Replace the job's marks of a missing value, such as -9999. Raises ValueError if a column has no fill."""
@@ -387,10 +375,6 @@ class LoadedModel(nn.Module):
         """
         check_replaceable(Path(path))
         Path(path).write_bytes(as_arrays(self.model.state_dict()).encode(result_metadata(self.card)))
-
-
-_CALLER_OF_FORWARD: Final = 4
-"""The `stacklevel` in `forward` of the code that called the module, past torch's two frames."""
 
 
 def _is_being_traced() -> bool:

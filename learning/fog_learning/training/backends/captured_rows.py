@@ -121,6 +121,8 @@ def read_matching_version(inputs: Inputs, read: Callable[[Data], Dataset], data:
         # The version knows 16-bit images at the brightness of its own training.
         image_settings = replace(data.image or ImageSection(), bits=inputs.image.bits or 16)
         dataset = read(replace(data, image=image_settings))
+    if dataset.features != inputs.features and {*dataset.features} == {*inputs.features}:
+        dataset = read(replace(data, features=list(inputs.features)))
     for aspect, actual, expected in (
         ("columns", dataset.features, inputs.features),
         ("shape", dataset.input_shape, inputs.raw_shape),

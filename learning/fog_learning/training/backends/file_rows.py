@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import numpy as np
@@ -19,6 +20,7 @@ from fog_common.disclosure import public
 from fog_common.errors import OpError
 from fog_common.wire.data.inputs import ExampleSummary, InputColumn, Inputs, Scale
 from fog_learning.data import DataError, Dataset, partition
+from fog_learning.data.job_options import load_options
 from fog_learning.data.lazy import LazyRows, concatenate_lazily, lazy_if_large
 from fog_learning.data.moments import describe_examples
 from fog_learning.data.random_streams import stream
@@ -27,6 +29,7 @@ from fog_learning.data.scaling import IDENTITY_SCALE, derive_model_inputs, local
 from fog_learning.data.series.holdout import split_slot_by_time
 from fog_learning.data.splits.views import apply_view
 from fog_learning.data.tables.encoding import dry_run_rows, encode_raw_rows
+from fog_learning.data.tables.file_order import file_order
 from fog_learning.data.train_test import split_for_evaluation
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import describe_shape_mismatch
@@ -163,7 +166,9 @@ class FileRows(ABC, Generic[Rows]):
     def examples(self) -> ExampleSummary:
         """Return a summary of the data set's shape and statistics, before any view is applied."""
         if self._example_summary is None:
-            self._example_summary = describe_examples(self.dataset(), self._job.data)
+            dataset, data = self.dataset(), self._job.data
+            order = file_order(Path(dataset.origin), load_options(self._job, data), dataset.features)
+            self._example_summary = replace(describe_examples(dataset, data), file_order=order or UNSET)
         return self._example_summary
 
     def refresh(self) -> None:
