@@ -154,12 +154,11 @@ def _export_key(
     return str(blake3(msgspec.json.encode((EXPORT_VERSION, provenance or None, files, settings))).hexdigest())
 
 
-def default_image_settings(model: dict[str, Any], description: BaseDescription, given: ImageSection) -> ImageSection:
-    """Return the job's `data.image` with the size of the base's graph, and no crop if anything is to be located."""
+def default_image_settings(description: BaseDescription, given: ImageSection) -> ImageSection:
+    """Return the job's `data.image` with the size of the base's graph."""
     assert description.graph is not UNSET
     _, height, width = description.graph.input_shape
-    fit = "stretch" if traits_of(model["name"]).reads_patches and not given.fit else given.fit
-    return replace(given, size=given.size or (height, width), fit=fit)
+    return replace(given, size=given.size or (height, width))
 
 
 def pin_frozen_base(

@@ -34,6 +34,8 @@ class Encoding(NamedTuple):
     inputs: list[InferTensor]
     framings: Sequence[Framing] = ()
     """For images that were decoded here, how each was fitted."""
+    pieces: Sequence[int] = ()
+    """For files that were decoded here, the number of rows of each."""
 
 
 def media_array(rows: Any, signature: Signature) -> Array | None:
@@ -64,7 +66,7 @@ def media_requests(examples: Array, signature: Signature) -> Iterator[Iterator[E
     else:
         values_per_example = prod(signature.file_row_shape)
         max_examples = min(MAX_MEDIA_ITEMS, MAX_REQUEST_VALUES // values_per_example)
-    batch_size = max(1, max_examples) if signature.batches else 1
+    batch_size = max(1, max_examples) if signature.batches and not signature.sound else 1  # a recording may be long
     return (
         _request_encodings(examples[start : start + batch_size], start, signature)
         for start in range(0, len(examples), batch_size)
@@ -102,5 +104,5 @@ def _request_encodings(examples: Array, offset: int, signature: Signature) -> It
         content = pack_bytes(fitted_png(pixels, detector_image) for pixels, _ in photos)
         yield Encoding([InferTensor(spec.name, "BYTES", (len(photos),), content)], [framing for _, framing in photos])
     else:
-        rows, framings = decode_files(sources, signature, offset)
-        yield Encoding([array_tensor(spec, rows)], framings)
+        rows, framings, pieces = decode_files(sources, signature, offset)
+        yield Encoding([array_tensor(spec, rows)], framings, pieces)

@@ -37,6 +37,7 @@ from fog_learning.serving.inference.fitted_photos import boxes_in_original
 from fog_learning.serving.inference.input_warnings import warning_texts
 from fog_learning.serving.inference.messages import InferAnswer, InferTensor, InputWarning
 from fog_learning.serving.inference.photo_answers import Box, photo_answer_problem, unpack_boxes
+from fog_learning.serving.inference.pieces import join_pieces
 from fog_learning.serving.inference.scores import class_probabilities
 from foglearn.media import Encoding, media_array, media_requests
 
@@ -295,14 +296,14 @@ def predict(
     else:
         requests = (iter([Encoding(inputs)]) for inputs in _split_into_requests(arrays, expected_signature))
     for index, encodings in enumerate(requests):
-        inputs, framings = next(encodings)
+        inputs, framings, pieces = next(encodings)
         request_id = f"{id}-{index}" if id and index else id
         try:
             node, answer = model.infer(inputs, request_id, deadline_s, version)
         except ConfigError:
             if (fallback := next(encodings, None)) is None:
                 raise
-            inputs, framings = fallback
+            inputs, framings, pieces = fallback
             node, answer = model.infer(inputs, request_id, deadline_s, version)
         if is_media:
             actual_signature = model.signature_of(answer.version)
@@ -315,9 +316,12 @@ def predict(
             elif framings:
                 placed = with_boxes_in_photos(actual_signature, answer.outputs, [framing.seen for framing in framings])
                 answer = replace(answer, outputs=placed)
+            elif sum(pieces) > len(pieces):
+                _join_outputs([(node, answer)], actual_signature)  # checks the answer
+                answer = replace(answer, outputs=join_pieces(actual_signature, answer.outputs, pieces))
         replies.append((node, answer))
         warnings += [replace(warning, first_row=sent_rows + warning.first_row) for warning in answer.warnings or ()]
-        sent_rows += inputs[0].shape[0] if inputs[0].shape else 1
+        sent_rows += len(pieces) or (inputs[0].shape[0] if inputs[0].shape else 1)
         on_rows(sent_rows)
         _, first_answer = replies[0]
         version = first_answer.version  # during a rollout, too, one version answers for all rows

@@ -89,7 +89,7 @@ def with_pretrained_base(
         if "max_tokens" in model:
             raise ConfigError(f"model.max_tokens: {source} takes images; remove the key")
         if is_frozen:
-            image_settings = default_image_settings(model, description, image_settings)
+            image_settings = default_image_settings(description, image_settings)
         image = _apply_image_overrides(description.preprocessing.image, image_settings)
     elif overrides:
         raise ConfigError(f"data.image: {source} takes text; remove the section")
@@ -163,17 +163,7 @@ def _pull_from_registry(source: str, client: Client | None) -> tuple[str, Stored
 def _apply_image_overrides(model_image: ImageInput, overrides: ImageSection) -> ImageInput:
     """Apply the job's `data.image` to the model's preprocessing.
 
-    A model may first scale an image to `resize`, and then crop it to `size`. If the job sets another size, `resize`
-    changes in proportion. If it sets `fit`, which says how an image is brought to its size, `resize` is dropped.
+    Most models were trained on the centre of a photo, where a defect need not be. So they too get all of it by default.
     """
     size = overrides.height_and_width or model_image.size
-    if overrides.fit or model_image.resize is None:
-        return replace(model_image, size=size, fit=overrides.fit or model_image.fit, resize=None)
-    return replace(
-        model_image,
-        size=size,
-        resize=(
-            size[0] * model_image.resize[0] // model_image.size[0],
-            size[1] * model_image.resize[1] // model_image.size[1],
-        ),
-    )
+    return replace(model_image, size=size, fit=overrides.fit or "stretch", resize=None)

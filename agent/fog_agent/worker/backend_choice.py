@@ -39,6 +39,7 @@ from fog_learning.features.retraining import captured_rows_conflict
 from fog_learning.job.base_weights import local_name, pinned_base_files
 from fog_learning.job.pretrained import front_of, is_pretrained
 from fog_learning.job.sections import JobFile
+from fog_learning.job.trained_inputs import with_fit_of
 from fog_learning.models import is_factory_allowed
 from fog_learning.models.user_code import trust_module
 
@@ -66,7 +67,7 @@ def open_initial_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) 
             raise Refused(reason)
     gc.disable()  # imports create many objects and no garbage, so collecting would only waste time
     try:
-        return _with_strategy(_choose_backend(setup, job, desired), setup, job, desired)
+        return _with_strategy(_choose_backend(setup, with_fit_of(job, desired.inputs), desired), setup, job, desired)
     finally:
         gc.freeze()  # later collections skip those objects too
         gc.enable()

@@ -118,7 +118,7 @@ def draft_for_private_photos(survey: Survey, task: Task | None) -> Draft | None:
         {"name": "cnn", "input_shape": [3, 64, 64], "classes": len(classes)},
         f"{survey.place} has photos of {names_text(classes)}, so the model learns to tell these apart.",
         "It is a small `cnn`, because the camera has a privacy budget, and `ridge` gives no differential privacy.",
-        data={"scale": {"shift": [0], "divide": [255]}, "image": {"fit": "stretch"}},
+        data={"scale": {"shift": [0], "divide": [255]}},
         other_sections={
             "method": {"name": "fedavg", "local_steps": 30},
             "train": {"rounds": 20, "optimizer": "adam", "lr": 0.003},
@@ -202,10 +202,7 @@ def _draft_with_model(survey: Survey, kind: str, task: Task) -> Draft:
         return Draft(task, {"name": name, **keys}, "", f"It is `{name}` on {features}, {NO_TUNING}.")
 
     if kind == "photos":
-        photos = draft({"source": PHOTO_BASE}, "what the pretrained DINOv2 sees in a photo")
-        if task != "anomalies":
-            photos.data["image"] = {"fit": "stretch"}
-        return photos
+        return draft({"source": PHOTO_BASE}, "what the pretrained DINOv2 sees in a photo")
     if kind == "sounds":
         return draft({}, "the spectrum of each clip")
     shapes = {holding.contents.shape for holding in survey.holdings}

@@ -55,7 +55,7 @@ class DetectorFromScore:
     ) -> tuple[str, InferAnswer]:
         signature = with_min_score(self.signature_of(version), self._min_score)
         assert signature.detector
-        rows, framings = decode_files([*unpack_bytes(files.data, files.shape[0])], signature)
+        rows, framings, _ = decode_files([*unpack_bytes(files.data, files.shape[0])], signature)
         feed = photo_feed(signature, rows)
         tensors = [array_tensor(spec, feed[spec.name]) for spec in signature.inputs]
         node, answer = self._model.infer(tensors, id, deadline_s, version)

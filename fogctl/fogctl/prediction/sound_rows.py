@@ -1,6 +1,6 @@
 """Finds and checks the recordings that `fogctl predict` and `fogctl infer` pass to a model that takes WAV files.
 
-The model takes a fixed number of audio samples (`SoundInput.length`), so the user gets a note about other lengths.
+The model takes a fixed number of audio samples (`SoundInput.length`), so the user gets a note about shorter recordings.
 """
 
 from __future__ import annotations
@@ -48,11 +48,8 @@ def _sound_samples(files: dict[str, Path], labels: tuple[str, ...], sound: Sound
     seconds = sound.length / sound.rate
     durations_s = {name: _wav_duration_s(file) for name, file in files.items()}
     # A recording may be off by one audio sample, which lasts 1 / rate seconds.
-    longer = [name for name, duration_s in durations_s.items() if duration_s > (sound.length + 1) / sound.rate]
     shorter = [name for name, duration_s in durations_s.items() if duration_s < (sound.length - 1) / sound.rate]
     notes = []
-    if longer:
-        notes.append(f"the model takes {seconds:.3g} s, so it got only the start of {_first_and_others(longer)}")
     if shorter:
         notes.append(
             f"the model takes {seconds:.3g} s, so silence was added at the end of {_first_and_others(shorter)}, "

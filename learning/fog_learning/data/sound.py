@@ -1,7 +1,7 @@
 """Decode one WAV file and fit it to a model's input, with numpy alone.
 
-The audio is mixed to mono, resampled to the model's rate, and cut or padded to the model's length. A frame is one
-sample of every channel.
+The audio is mixed to mono, resampled to the model's rate, and divided into clips of the model's length. A frame is
+one sample of every channel.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
 from fog_common.system.headroom import memory_shortage
-from fog_common.wire.data.media import MAX_SAMPLE_RATE, SoundInput
+from fog_common.wire.data.media import MAX_SAMPLE_COUNT, MAX_SAMPLE_RATE, SoundInput
 from fog_learning.data.errors import DataError
 
 Array = np.ndarray[Any, Any]
@@ -90,20 +90,34 @@ class Recording(NamedTuple):
 
 
 def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
-    """Decode the start of a WAV file to mono at the model's sample rate.
+    """Decode a whole WAV file to mono at the model's sample rate.
 
     Returns:
-        `sound_input.length` float32 samples in -1..1, padded with silence.
+        Float32 samples in -1..1, of shape (clips, `sound_input.length`). A short recording is padded with silence.
 
     Raises:
-        BadSound: The file is not a usable WAV file.
+        BadSound: The file is not a usable WAV file, or is too long.
     """
     file = BytesIO(content)
-    return decode_clip(file, read_wav(file), sound_input, 0)
+    recording = read_wav(file)
+    starts = clip_starts(recording, sound_input)
+    if len(starts) * sound_input.length > MAX_SAMPLE_COUNT:
+        raise BadSound(
+            f"is too long for one answer; divide it into parts of {MAX_SAMPLE_COUNT // 2 // sound_input.rate} s"
+        )
+    return np.stack([decode_clip(file, recording, sound_input, start) for start in starts.tolist()])
+
+
+def clip_starts(recording: Recording, sound_input: SoundInput) -> Array:
+    """Return the first frame of each clip. The last may overlap the one before, so that it needs no added silence."""
+    clip_frames = max(1, sound_input.length * recording.rate // sound_input.rate)
+    # A recorder that stops a moment late makes no further clip.
+    starts = np.arange(0, max(1, recording.frames - 1 - clip_frames // 20), clip_frames)
+    return starts.clip(0, max(0, recording.frames - clip_frames))
 
 
 def decode_clip(file: BinaryIO, recording: Recording, sound_input: SoundInput, first_frame: int) -> Array:
-    """Do what `decode_sound` would do with a file that began at this frame. Only the clip's own bytes are read."""
+    """Return the clip that begins at this frame. Only the clip's own bytes are read."""
     if recording.rate > MAX_RATE_RATIO * sound_input.rate:
         raise BadSound(
             f"has {recording.rate} samples a second, over {MAX_RATE_RATIO} times the model's {sound_input.rate}; "

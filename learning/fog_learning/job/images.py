@@ -17,8 +17,8 @@ class ImageSection(Struct, frozen=True, forbid_unknown_fields=True, omit_default
     size if all have the same, and 224.
     """
     fit: FitMode | None = None
-    """What happens to an image of another aspect ratio. `crop` keeps its centre, `pad` adds black bars, and `stretch`
-    distorts it. If it is left out, a pretrained model does what it was trained with, and other models crop.
+    """What happens to an image of another aspect ratio. `stretch` distorts it, `pad` adds black bars, and `crop` keeps
+    only its centre. If it is left out, the image is stretched, so that the model sees all of it.
     """
     augment: tuple[Literal["flip", "crop", "color"], ...] = ()
     """Random changes to each training image, which follow from the job's seed. `flip` mirrors half of them from left to

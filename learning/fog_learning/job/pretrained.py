@@ -85,7 +85,7 @@ class Pretrained(Struct, frozen=True, forbid_unknown_fields=True):
     lora_rank: Annotated[int, Meta(ge=1, le=256)] = 8
     """With `train: lora`, the rank of the adapters."""
     max_tokens: TokenCount = 128
-    """For a text model, the number of tokens after which a text is cut."""
+    """For a text model, the number of tokens that it reads at a time. A longer text is divided."""
     base: PinnedBase | None = None
     """Do not set this yourself. When the job is submitted, it records what `source` refers to."""
 

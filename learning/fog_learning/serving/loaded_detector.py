@@ -64,7 +64,7 @@ class LoadedDetector:
                 raise ValueError(f"expected the paths or contents of image files, got {type(photo).__name__}")
             source = photo if isinstance(photo, bytes) else Path(photo).expanduser()
             try:
-                rows, framings = decode_files([source], self.signature, index)
+                rows, framings, _ = decode_files([source], self.signature, index)
             except ConfigError as error:
                 raise ValueError(str(error)) from None  # as from any other loaded model
             found += self._session.find_boxes(photo_feed(self.signature, rows), framings)

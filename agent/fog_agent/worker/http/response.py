@@ -42,6 +42,7 @@ def model_metadata(served_versions: ServedVersions, signature: Signature) -> dic
     parameters = {
         "classes": signature.detector.classes if signature.detector else signature.classes,
         "features": signature.features,  # the names of the input's columns
+        "needs_names": signature.needs_names,
         "columns": signature.columns,  # their types, unless all are plain numbers
         "windows": signature.windows,  # how a client cuts a time series into samples
         "conventions": signature.conventions,  # how the training tables wrote times and missing values

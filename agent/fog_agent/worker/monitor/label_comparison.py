@@ -18,7 +18,8 @@ from fog_common.wire.serving.monitoring import LabelCounts
 from fog_learning.serving.inference.arrays import array_tensor
 from fog_learning.serving.inference.flat_answers import flat_answers
 from fog_learning.serving.inference.messages import InferTensors
-from fog_learning.serving.inference.session import ModelSession
+from fog_learning.serving.inference.pieces import join_pieces
+from fog_learning.serving.inference.session import MediaFeed, ModelSession
 
 if TYPE_CHECKING:
     from fog_agent.shared.capture_store import CaptureStore
@@ -80,8 +81,9 @@ class LabelComparison:
 def _predict_class(session: ModelSession, stored: InferTensors) -> str | None:
     """Return the predicted class of a stored row, or None if the model fails, which counts as a wrong answer."""
     with contextlib.suppress(Exception):
-        outputs = session.run(session.make_feed(to_model_inputs(stored, session.signature)))
-        tensors = tuple(map(array_tensor, session.signature.outputs, outputs))
+        feed = session.make_feed(to_model_inputs(stored, session.signature))
+        tensors = tuple(map(array_tensor, session.signature.outputs, session.run(feed)))
+        tensors = join_pieces(session.signature, tensors, feed.pieces if isinstance(feed, MediaFeed) else ())
         predicted_class: str | None = flat_answers(session.signature, tensors, max_values=0)[0]["class"]
         return predicted_class
     return None

@@ -24,7 +24,7 @@ from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_learning.serving.inference.arrays import array_tensor, tensor_array
 from fog_learning.serving.inference.checks import DTYPES, is_media
 from fog_learning.serving.inference.flat_answers import flat_answers
-from fog_learning.serving.inference.media import media_rows
+from fog_learning.serving.inference.media import decode_media
 from fog_learning.serving.inference.messages import InferTensor, InferTensors, pack_bytes, unpack_bytes
 from fog_learning.serving.inference.request_sample import AnsweredRequest
 from fog_learning.serving.inference.scores import class_probabilities
@@ -90,7 +90,10 @@ class AnsweredRows:
         return np.asarray(np.nan_to_num(probabilities.max(1)))
 
     def inputs(self, request: AnsweredRequest, row_indices: list[int]) -> dict[str, Array]:
-        """Return some rows of a request, by input name. Image and sound files are decoded, and texts are not."""
+        """Return some rows of a request, by input name. Image and sound files are decoded, and texts are not.
+
+        The middle clip stands for a long recording.
+        """
         signature = self.signature
         first = request.inputs[0]
         if not is_media(request.inputs, signature):
@@ -100,7 +103,8 @@ class AnsweredRows:
             first, shape=(len(row_indices),), data=pack_bytes(files[index] for index in row_indices)
         )
         if signature.takes_files:
-            return {signature.inputs[0].name: media_rows(chosen_tensor, signature, None)}
+            rows, _, pieces = decode_media(chosen_tensor, signature, None)
+            return {signature.inputs[0].name: rows[np.cumsum(pieces) - (np.array(pieces) + 1) // 2]}
         return {signature.inputs[0].name: tensor_array(chosen_tensor)}
 
 

@@ -188,6 +188,8 @@ def open_image(source: Path | bytes, formats: Sequence[str] | None = None) -> It
                 image = pillow.open(file, formats=formats)
             except pillow.UnidentifiedImageError:
                 raise BadImage(_describe_unknown_format(file, formats)) from None
+            if _has_further_frames(image):
+                raise BadImage("has several frames, and a model takes one; save each as a file of its own")
             yield image
     except (DataError, MemoryError):
         raise
@@ -199,6 +201,16 @@ def open_image(source: Path | bytes, formats: Sequence[str] | None = None) -> It
         raise BadImage(
             "is truncated; copy or send all of it" if "truncated" in str(error).lower() else "is damaged; save it again"
         ) from None
+
+
+def _has_further_frames(image: Image) -> bool:
+    """Whether a second picture of the same size follows. Previews are smaller, and those in a JPEG are no frames."""
+    if image.format == "MPO" or not getattr(image, "is_animated", False):
+        return False
+    image.seek(1)
+    second_size = image.size
+    image.seek(0)
+    return second_size == image.size
 
 
 @cache

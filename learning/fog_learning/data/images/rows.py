@@ -193,7 +193,7 @@ class ImageRowReader:
             ):
                 raise AmbiguousDataError(advice, "the images are large; set data.image.size to what the model needs")
             self._notes.append(advice)
-        return ImageInput(size or min(sizes), 1 if channels == 1 else 3, settings.fit or "crop", bits=MEASURE_BITS)
+        return ImageInput(size or min(sizes), 1 if channels == 1 else 3, settings.fit or "stretch", bits=MEASURE_BITS)
 
     def _decode_all(self) -> None:
         count = len(self._files)

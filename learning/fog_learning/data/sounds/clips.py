@@ -18,7 +18,7 @@ from fog_common.disclosure import as_problem
 from fog_common.wire.data.media import SoundInput
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.class_folders import broken_file_notes, format_file_count
-from fog_learning.data.sound import BadSound, Recording, decode_clip, read_wav
+from fog_learning.data.sound import BadSound, Recording, clip_starts, decode_clip, read_wav
 
 log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
@@ -53,7 +53,7 @@ class ClipReader:
                 "none of its recordings can be read; they must be uncompressed WAV files",
             )
         self._files = [*self._headers]
-        self.clip_counts = {file: self._count_clips(header) for file, header in self._headers.items()}
+        self.clip_counts = {file: len(self._starts(header)) for file, header in self._headers.items()}
         """The number of rows that each readable file gives."""
         self._first_rows = np.cumsum([0, *self.clip_counts.values()])
 
@@ -63,7 +63,7 @@ class ClipReader:
         rate = self._sound.rate
         seconds = self._sound.length / rate
         headers = self._headers.items()
-        longer = [file for file, header in headers if header.seconds >= 1.5 * seconds]
+        longer = [file for file, header in headers if len(clip_starts(header, self._sound)) > 1]
         shorter = [file for file, header in headers if header.seconds < 0.5 * seconds]
         rates = sorted({header.rate for header in self._headers.values()})
         how_to_change = f"model.input_shape: [1, {rate} x SECONDS] sets another length"
@@ -104,22 +104,12 @@ class ClipReader:
         with _open_sound(file) as content:
             header = read_wav(content)
             if header.is_float and not headers_only:
-                for clip in range(self._count_clips(header)):
-                    decode_clip(content, header, self._sound, self._first_frame(header, clip))
+                for start in self._starts(header).tolist():
+                    decode_clip(content, header, self._sound, start)
         return header
 
-    def _clip_frames(self, header: Recording) -> int:
-        return max(1, self._sound.length * header.rate // self._sound.rate)
-
-    def _count_clips(self, header: Recording) -> int:
-        """Return the number of clips. What is left at the end gives one more if it fills at least half of one."""
-        clip_frames = self._clip_frames(header)
-        return 1 if self._first_clip_only else max(1, (2 * header.frames + clip_frames) // (2 * clip_frames))
-
-    def _first_frame(self, header: Recording, clip: int) -> int:
-        """Return where a clip begins. The last may overlap the one before, so that it needs no added silence."""
-        clip_frames = self._clip_frames(header)
-        return max(0, min(clip * clip_frames, header.frames - clip_frames))
+    def _starts(self, header: Recording) -> Array:
+        return clip_starts(header, self._sound)[: 1 if self._first_clip_only else None]
 
     def _read_clip(self, file: Path, clip: int) -> Array | None:
         """Return a clip's samples, or None if its file has vanished or broken since the job began."""
@@ -131,7 +121,7 @@ class ClipReader:
                 # A recorder may append to a file, or replace it with one of another format.
                 if read_wav(content)._replace(frames=header.frames) != header:
                     raise BadSound("has changed its format since it was first read")
-                return decode_clip(content, header, self._sound, self._first_frame(header, clip))
+                return decode_clip(content, header, self._sound, int(self._starts(header)[clip]))
         except BadSound as error:
             self._broken[file] = str(error)
             log.warning("another recording of its folder stands in for %s, which %s", file, error)

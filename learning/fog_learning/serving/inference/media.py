@@ -1,14 +1,16 @@
 """Decodes the image files, recordings or texts in an inference request into the model's input array.
 
-Each becomes one row, that is, one example along the first axis. The model's `Signature` describes its input and the
+Each becomes one row, or several pieces if it is longer than the model takes. The `Signature` describes the input and the
 preprocessing. A `DeclaredImage` is preprocessing that the model's author has specified, including the `scale` (the
 range of the pixel values), the mean and the std. Nodes use this module, and so do clients that decode files themselves.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import starmap
+from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -21,8 +23,9 @@ from fog_learning.data.errors import DataError
 from fog_learning.data.images.pixels import BadImage, Framing, decode_photo
 from fog_learning.data.sound import BadSound, decode_sound
 from fog_learning.data.tokens import TextTokenizer
-from fog_learning.serving.inference.checks import DTYPES, IMAGE_MAGIC_BYTES
-from fog_learning.serving.inference.messages import InferTensor, unpack_bytes, unpack_texts
+from fog_learning.serving.inference.checks import DTYPES, IMAGE_MAGIC_BYTES, MAX_MEDIA_ITEMS
+from fog_learning.serving.inference.messages import MAX_TENSOR_BYTES, InferTensor, unpack_bytes, unpack_texts
+from fog_learning.serving.inference.pieces import joins_pieces
 
 IMAGE_FORMATS: Final = ("JPEG", "PNG")
 MAX_PIXELS: Final = 25_000_000
@@ -35,45 +38,70 @@ class DecodedRows(NamedTuple):
     rows: NDArray[Any]
     framings: Sequence[Framing] = ()
     """For images, how each was fitted into its row."""
+    pieces: Sequence[int] = ()
+    """The number of rows that each file or text has become."""
+
+    def whole_rows(self, signature: Signature) -> NDArray[Any]:
+        """Return the rows to a caller that cannot join answers. Raise DataError if an example has several."""
+        if len(self.rows) > len(self.pieces):
+            length = f"{signature.sound.length / signature.sound.rate:.3g} s" if signature.sound else "its max_tokens"
+            raise DataError(f"the model takes {length} at a time, and a {signature.media_noun} is longer; divide it")
+        return self.rows
+
+
+def _joined(parts: Iterable[DecodedRows], signature: Signature, max_bytes: float = inf) -> DecodedRows:
+    """Put the rows of several files or texts together. Raise DataError if the model could not answer them."""
+    decoded, added_bytes = [], 0
+    for part in parts:
+        decoded.append(part)
+        added_bytes += part.rows[1:].nbytes
+        if added_bytes > max_bytes:
+            raise DataError(f"the {signature.media_noun}s are too long for one request; divide them")
+    rows = np.concatenate([part.rows for part in decoded], dtype=DTYPES[signature.inputs[0].datatype], casting="unsafe")
+    joined = DecodedRows(
+        rows, [each for part in decoded for each in part.framings], [len(part.rows) for part in decoded]
+    )
+    if not joins_pieces(signature):
+        joined.whole_rows(signature)
+    return joined
 
 
 def media_rows(tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None) -> NDArray[Any]:
     """Return only the rows of `decode_media`."""
-    return decode_media(tensor, signature, tokenizer).rows
+    return decode_media(tensor, signature, tokenizer).whole_rows(signature)
 
 
 def decode_media(
     tensor: InferTensor, signature: Signature, tokenizer: TextTokenizer | None, is_cancelled: Callable[[], bool] = bool
 ) -> DecodedRows:
-    """Decode the files or texts of a validated tensor into one row each.
+    """Decode the files or texts of a validated tensor into rows.
 
     `is_cancelled` is called before each file, and never cancels by default, since `bool()` is False.
     Raises DataError, whose message quotes nothing of the input.
     """
     count = tensor.shape[0]
-    spec = signature.inputs[0]
     noun = signature.media_noun
     if tokenizer is not None:
         texts = unpack_texts(tensor.data, count)
         for number, text in enumerate(texts, 1):
             if not text.strip():
                 raise DataError(f"text {number} is empty")
-        return DecodedRows(tokenizer(texts).astype(DTYPES[spec.datatype]))
+        max_bytes = MAX_MEDIA_ITEMS * 4 * tokenizer.max_tokens  # of int32
+        return _joined((DecodedRows(tokenizer(text, MAX_MEDIA_ITEMS + 2)) for text in texts), signature, max_bytes)
     if not signature.takes_files:
         raise DataError("this node has no tokenizer for the model")
-    rows = np.empty((count, *signature.file_row_shape), DTYPES[spec.datatype])
-    framings: list[Framing] = []
-    for index, content in enumerate(unpack_bytes(tensor.data, count)):
+
+    def decode(index: int, content: bytes) -> DecodedRows:
         if is_cancelled():
             raise DataError(f"the {noun}s were not decoded within the deadline")
         try:
-            rows[index], file_framings = _decode_file(content, signature, IMAGE_FORMATS, MAX_PIXELS)
+            return _decode_file(content, signature, IMAGE_FORMATS, MAX_PIXELS)
         except (BadImage, BadSound) as error:
             subject = f"{noun} {index + 1}" if count > 1 else f"the {noun}"
             problem = "is damaged; with curl, use --data-binary in place of -d" if _lost_line_breaks(content) else error
             raise DataError(f"{subject} {problem}") from None
-        framings += file_framings
-    return DecodedRows(rows, framings)
+
+    return _joined(starmap(decode, enumerate(unpack_bytes(tensor.data, count))), signature, MAX_TENSOR_BYTES)
 
 
 def _lost_line_breaks(content: bytes) -> bool:
@@ -83,23 +111,20 @@ def _lost_line_breaks(content: bytes) -> bool:
 
 def file_rows(sources: list[Path | bytes], signature: Signature) -> NDArray[Any]:
     """Return only the rows of `decode_files`."""
-    return decode_files(sources, signature).rows
+    return decode_files(sources, signature).whole_rows(signature)
 
 
 def decode_files(sources: list[Path | bytes], signature: Signature, index_offset: int = 0) -> DecodedRows:
-    """Decode the caller's own files into one row each. Raises DataError.
+    """Decode the caller's own files into rows. Raises DataError.
 
     Unlike in a request, images may be larger and in any format that Pillow reads. `index_offset` is the number of
     earlier files, for numbering them in errors.
     """
-    spec = signature.inputs[0]
-    rows = np.empty((len(sources), *signature.file_row_shape), DTYPES[spec.datatype])
-    framings: list[Framing] = []
-    for index, source in enumerate(sources):
-        with naming_the_file(source, index_offset + index, signature):
-            rows[index], file_framings = _decode_file(source, signature)
-        framings += file_framings
-    return DecodedRows(rows, framings)
+    parts = []
+    for index, source in enumerate(sources, index_offset):
+        with naming_the_file(source, index, signature):
+            parts.append(_decode_file(source, signature))
+    return _joined(parts, signature)
 
 
 @contextmanager
@@ -123,7 +148,7 @@ def read_sound_file(file: Path) -> bytes:
 
 
 def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any) -> DecodedRows:
-    """Decode one file into a row. `image_limits` are the allowed formats and the most pixels, or empty for defaults."""
+    """Decode one file into rows. `image_limits` are the allowed formats and the most pixels, or empty for defaults."""
     spec = signature.inputs[0]
     framings = []
     if sound := signature.sound:
@@ -139,7 +164,7 @@ def _decode_file(source: Path | bytes, signature: Signature, *image_limits: Any)
         framings.append(framing)
         if isinstance(image, DeclaredImage):
             values = scaled_pixels(values, image)
-    return DecodedRows(values.reshape(signature.file_row_shape), framings)
+    return DecodedRows(values.reshape(-1, *signature.file_row_shape), framings)
 
 
 def scaled_pixels(pixels: NDArray[Any], image: DeclaredImage) -> NDArray[Any]:

@@ -39,6 +39,7 @@ from fog_learning.serving.inference.messages import (
     WarnedOutputs,
 )
 from fog_learning.serving.inference.photo_answers import Box
+from fog_learning.serving.inference.pieces import join_pieces
 
 Feed = dict[str, NDArray[Any]]
 """The input arrays of a run, by name."""
@@ -51,8 +52,9 @@ SELF_TEST_STRING: Final = "1"
 class MediaFeed(dict[str, NDArray[Any]]):
     """A feed that was decoded from files or texts."""
 
-    def __init__(self, arrays: Feed, framings: Sequence[Framing]) -> None:
+    def __init__(self, arrays: Feed, framings: Sequence[Framing], pieces: Sequence[int]) -> None:
         super().__init__(arrays)
+        self.pieces = pieces
         self.framings = framings
         """For images, how each was fitted into its row."""
 
@@ -131,19 +133,20 @@ class ModelSession:
             if self.review:
                 self.review.restore_words(feed)
             return feed
-        rows, framings = decode_media(
+        rows, framings, pieces = decode_media(
             inputs[0], self.signature, self.tokenizer, is_cancelled=lambda: bool(options and options.terminate)
         )
         feed = photo_feed(self.signature, rows)
         if self.signature.baselines:
             feed = baseline_feed(self.signature, {**feed, **feed_of(inputs[1:])})
-        return MediaFeed(feed, framings)
+        return MediaFeed(feed, framings, pieces)
 
     def finish(self, feed: Feed, result: InferTensors | InferRefusal) -> RunResult:
-        """Complete the outputs for a feed from `make_feed`: place boxes in its photos, and add any warnings."""
+        """Complete the outputs for a feed from `make_feed`: join pieces, place boxes in photos, and add any warnings."""
         if isinstance(result, InferRefusal):
             return result
         if isinstance(feed, MediaFeed):
+            result = join_pieces(self.signature, result, feed.pieces)
             result = with_boxes_in_photos(self.signature, result, [framing.seen for framing in feed.framings])
         warnings = self.review.warnings(feed) if self.review else ()
         return WarnedOutputs(result, warnings) if warnings else result

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Mapping
 from itertools import accumulate
+from math import log
 from pathlib import Path
 from typing import Any, Final
 
@@ -173,12 +174,12 @@ class SourceScaling(nn.Module):
         return {slot: self.each[slot](rows[name]) for slot, name in enumerate(self.names) if name in rows}
 
 
-def _decode_recordings(files: list[str | bytes | Path], sound: SoundInput) -> Tensor:
-    rows = torch.empty(len(files), 1, sound.length)
+def _decode_recordings(files: list[str | bytes | Path], sound: SoundInput) -> list[Tensor]:
+    rows = []
     for index, file in enumerate(files):
         try:
             content = file if isinstance(file, bytes) else read_sound_file(Path(file))
-            rows[index, 0] = torch.from_numpy(decode_sound(content, sound))
+            rows.append(torch.from_numpy(decode_sound(content, sound))[:, None])
         except BadSound as error:
             raise ValueError(f"recording {index + 1 if isinstance(file, bytes) else file} {error}") from None
     return rows
@@ -246,7 +247,9 @@ class LoadedModel(nn.Module):
         if (self.image or self.text or self.sound) and not self.sources and not isinstance(rows, Tensor):
             if self.text and hasattr(rows, "keys") and self.text.column in rows.keys():  # noqa: SIM118
                 rows = rows[self.text.column]  # type: ignore[call-overload]
-            rows, _ = self._encode_examples(rows)
+            examples, _ = self._encode_examples(rows)
+            answers = self.forward(torch.cat(examples)).split([*map(len, examples)])
+            return torch.stack([*map(self._join_pieces, answers)])
         if not (self.sources or isinstance(rows, Tensor)):
             if not (self.features and len(self.shape) == 1 and hasattr(rows, "keys")):
                 raise ValueError("the model has no sources; give it a tensor of rows")
@@ -271,6 +274,12 @@ class LoadedModel(nn.Module):
             return outputs
         # Undo the scaling of a regression's targets. The reshape is for a module that returns (B,).
         return outputs.reshape(len(outputs), len(self.target_shift)) * self.target_divide + self.target_shift
+
+    def _join_pieces(self, outputs: Tensor) -> Tensor:
+        """Give one answer for the pieces of a long recording or text, as `fog_learning.serving.inference.pieces` does."""
+        if len(outputs) == 1 or self.threshold is not None:
+            return outputs.amax(0)
+        return outputs.log_softmax(1).logsumexp(0) - log(len(outputs)) if self.classes else outputs.mean(0)
 
     def _distance_scores(self, distances: Tensor) -> Tensor:
         worst = SCORED_PATCHES if isinstance(self.model, PhotoBaselineModule) else WORST_PATCHES
@@ -297,15 +306,15 @@ class LoadedModel(nn.Module):
             position += column.width
         return wide_rows
 
-    def _encode_examples(self, given: Any) -> tuple[Tensor, list[Region]]:
-        """Return the rows for one or several files or texts, and the part of each image that its row shows."""
+    def _encode_examples(self, given: Any) -> tuple[list[Tensor], list[Region]]:
+        """Return the rows of each of one or several files or texts, and the part of each image that its row shows."""
         examples: list[Any] = [given] if isinstance(given, str | bytes | Path) else list(given)
         device = self.target_shift.device
         if self.tokenizer is not None and all(isinstance(example, str) for example in examples):
-            return torch.from_numpy(self.tokenizer(examples)).to(device), []
+            return [torch.from_numpy(self.tokenizer(text)).to(device) for text in examples], []
         are_files = all(isinstance(example, str | bytes | Path) for example in examples)
         if self.sound is not None and are_files:
-            return _decode_recordings(examples, self.sound).to(device), []
+            return [clips.to(device) for clips in _decode_recordings(examples, self.sound)], []
         if self.image is None or not are_files:
             files = f"paths or contents of {'WAV' if self.sound else 'image'} files"
             raise ValueError(f"the model takes a tensor of rows, or a list of {'texts' if self.text else files}")
@@ -319,7 +328,7 @@ class LoadedModel(nn.Module):
                 raise ValueError(f"image {index + 1 if isinstance(example, bytes) else example} {error}") from None
             rows[index] = torch.tensor(pixels)
             seen.append(region)
-        return rows.to(device), seen
+        return [*rows.to(device).split(1)], seen
 
     def locate(self, photos: Tensor | list[Any]) -> dict[str, Tensor]:
         """Return the outputs that the served model gives, which also say where in each photo the anomaly is.
@@ -336,11 +345,11 @@ class LoadedModel(nn.Module):
                 f"the model cannot say where an anomaly is; that takes {models} with a model.source for photos"
             )
         rows, seen = (
-            (photos, [(0.0, 0.0, 1.0, 1.0)] * len(photos))
+            ([photos], [(0.0, 0.0, 1.0, 1.0)] * len(photos))
             if isinstance(photos, Tensor)
             else self._encode_examples(photos)
         )
-        distances = self.model(self.scaling(rows)).detach()
+        distances = self.model(self.scaling(torch.cat(rows))).detach()
         scores = self._distance_scores(distances)
         patch_scores = distances.reshape(-1, *self.scaling.grid)
         boxes = boxes_in_photos(worst_region_boxes(patch_scores.numpy(force=True)), seen).clip(0, 1)

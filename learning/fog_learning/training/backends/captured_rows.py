@@ -62,7 +62,10 @@ def captured_dataset(job: JobFile, path: str, inputs: Inputs, weight_files: Mapp
     if pretrained is not None and inputs.text:
         # The "base" is the file of the pretrained model.
         description = read_description(find_base(pretrained, weight_files), pretrained.source)
-        x = TextTokenizer(description.tokenizer, pretrained.max_tokens)(x.tolist())
+        x, pieces = TextTokenizer(description.tokenizer, pretrained.max_tokens).rows(
+            x.tolist(), 1 if job.privacy.dp else None
+        )
+        y = y.repeat(pieces, 0)
     elif inputs.columns:
         x = _to_raw_rows(inputs.columns, arrays)
         columns = inputs.columns

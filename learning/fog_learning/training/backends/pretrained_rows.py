@@ -54,7 +54,7 @@ def wrap_reader_for_pretrained(
             )
             # The kind "word" makes the reader keep the named column as text.
             text_options = replace(columns, kinds=((columns.features[0], "word"),)) if columns.features else columns
-            dataset = _as_tokens(read(name, paths, env, text_options), tokenizer, section.source)
+            dataset = _as_tokens(read(name, paths, env, text_options), tokenizer, section.source, columns.private)
         return replace(dataset, scale=IDENTITY_SCALE)  # no normalisation by the data set's statistics
 
     return wrapped
@@ -97,11 +97,11 @@ class _ResizedImageReader:
         return result
 
 
-def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Dataset:
+def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str, is_private: bool) -> Dataset:
     """Tokenise the table's text column.
 
     The table reader gives such a column the kind "word", and stores it as indices into `column.words`, the list of its
-    distinct texts.
+    distinct texts. A long text gives several rows with its label, unless differential privacy protects single rows.
     """
     texts = [column for column in dataset.columns if column.kind == "word"]
     texts = [column for column in texts if column.name.lower() == "text"] or texts
@@ -120,21 +120,21 @@ def _as_tokens(dataset: Dataset, tokenizer: TextTokenizer, source: str) -> Datas
             )
         )
     name = texts[0].name
-    tokens = tokenizer(texts[0].words)
-    train, test = (
-        tokens[x[:, dataset.features.index(name)].astype(np.int64)] for x in (dataset.train_x, dataset.test_x)
+    (train, train_pieces), (test, test_pieces) = (
+        tokenizer.rows(
+            (texts[0].words[int(code)] for code in x[:, dataset.features.index(name)]), 1 if is_private else None
+        )
+        for x in (dataset.train_x, dataset.test_x)
     )
+    if len(train) + len(test) > len(train_pieces) + len(test_pieces):
+        dataset = dataset.select_training_rows(np.arange(len(train_pieces)).repeat(train_pieces))
+        test_x, test_y = (rows.repeat(test_pieces, 0) for rows in (dataset.test_x, dataset.test_y))
+        dataset = replace(dataset, test_x=test_x, test_y=test_y, ids=None, test_ids=None)
     # Notes are remarks for the user. The one that lists the non-numeric columns no longer applies.
     notes = [note for note in dataset.notes if note not in kinds_note(dataset.columns)]
     if unused_columns := [feature for feature in dataset.features if feature != name]:
         notes.append(
             f"{dataset.origin}: the model reads the column {name}, and not {format_column_names(unused_columns)}"
-        )
-    # Padding is negative, so a text that has a token in the last position has reached the limit.
-    if truncated_count := int((train[:, -1] >= 0).sum()):
-        notes.append(
-            f"{dataset.origin}: {truncated_count} of {len(train)} texts reach the {tokenizer.max_tokens} tokens at "
-            "which they are cut (model.max_tokens)"
         )
     return replace(
         dataset,
