@@ -22,7 +22,6 @@ from fog_common.wire.data.contents import DatasetContents
 from fog_learning.data import LoadOptions
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset
 from fog_learning.data.box_targets import are_boxes, label_classes
-from fog_learning.data.boxes.folder import PHOTO_FOLDERS, part_named
 from fog_learning.data.boxes.foreign_labels import foreign_labels_in
 from fog_learning.data.boxes.formats import holds_box_labels
 from fog_learning.data.errors import NoClassFolders
@@ -105,7 +104,7 @@ def _describe_in_spite_of_error(name: str, path: str) -> DatasetContents:
         folder = innermost_folder(Path(path).expanduser())
         files = list_visible(folder) if folder.is_dir() else [folder]
         if not any(file.suffix.lower() == ".npz" for file in files):
-            has_labels = holds_box_labels(folder) or ((foreign := foreign_labels_in(folder)) and foreign.tool)
+            has_labels = holds_box_labels(folder) or foreign_labels_in(folder)
             is_table = not has_labels and find_table_files(folder) is not None
             return DatasetContents(name, kind="table" if is_table else msgspec.UNSET)
         for labels, options in (("numbers", LoadOptions(regression=True)), ("none", LoadOptions(labelled=False))):
@@ -117,18 +116,10 @@ def _describe_in_spite_of_error(name: str, path: str) -> DatasetContents:
 
 
 def load_if_boxes(name: str, path: str, options: LoadOptions) -> Dataset | None:
-    """Load photos with boxes to describe them. Return None for other data, and for folders of classes with bad boxes."""
+    """Load photos with boxes to describe them. Return None for other data."""
     if not holds_box_labels(Path(path).expanduser()):
         return None
-    try:
-        return load_dataset(name, {name: path}, {}, replace(options, boxes=True))
-    except DataError:
-        with suppress(DataError):
-            dataset = load_dataset(name, {name: path}, {}, LoadOptions(read_mode="headers"))
-            is_layout = any(part_named(folder) or folder.lower() in PHOTO_FOLDERS for folder in dataset.class_names)
-            if dataset.image and dataset.classes > 1 and not is_layout:
-                return None
-        raise
+    return load_dataset(name, {name: path}, {}, replace(options, boxes=True))
 
 
 def load_without_job(name: str, path: str, options: LoadOptions) -> Dataset:

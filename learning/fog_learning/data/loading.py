@@ -32,7 +32,7 @@ from fog_learning.data.array_files.sklearn_sets import load_diabetes, load_digit
 from fog_learning.data.base import DataError, Dataset, LoadOptions, NoData
 from fog_learning.data.box_targets import label_classes
 from fog_learning.data.boxes.dataset import load_box_photos
-from fog_learning.data.boxes.foreign_labels import foreign_labels_in
+from fog_learning.data.boxes.foreign_labels import BOX_FORMATS, foreign_labels_in
 from fog_learning.data.boxes.formats import DETECTOR_HINT, holds_box_labels
 from fog_learning.data.class_folders import FileKind, no_class_folders_error
 from fog_learning.data.images.folders import IMAGES, load_image_folders
@@ -149,27 +149,23 @@ def _with_dataset_name(name: str, error: DataError) -> DataError:
 
 
 def _read_with_box_hint(name: str, path: Path, options: LoadOptions) -> Dataset:
-    """Read the files as the job asks. A job that ignores their boxes is told of the model that learns from them."""
+    """Read the files as the job asks. Refuse a job that would pass over labels, and name the model that reads boxes."""
     if options.boxes:
         return load_box_photos(name, path, options)
+    means_table = options.label or options.features or options.windows
+    if not means_table and (labels := foreign_labels_in(path)):
+        if labels.format in BOX_FORMATS and holds_box_labels(path):
+            hint = f"{DETECTOR_HINT}. To train another model, move the {labels.format} files elsewhere"
+            raise DataError(disclosure.public(f"data set {name}: {hint}"))
+        raise labels.error
     try:
-        dataset = _read_dataset(name, path, options)
+        return _read_dataset(name, path, options)
     except DataError as error:
         if not holds_box_labels(path):
-            if (foreign := foreign_labels_in(path)) and foreign.tool:
-                raise foreign.error from None
             raise
         raise type(error)(
             wrap_problem(f"data set {name}: {DETECTOR_HINT}. Without boxes: ", problem_of(error))
         ) from None
-    has_one_class = not options.labelled or dataset.classes == 1
-    if dataset.image and has_one_class and (foreign := foreign_labels_in(path)):
-        raise foreign.error
-    # The text files beside photos can pass for a table.
-    has_photos = dataset.image or (dataset.features and path.is_dir() and IMAGES.files_in(innermost_folder(path)))
-    if options.labelled and has_photos and holds_box_labels(path):
-        return replace(dataset, notes=(f"{path}: {DETECTOR_HINT}", *dataset.notes))
-    return dataset
 
 
 def _read_dataset(name: str, path: Path, options: LoadOptions) -> Dataset:
