@@ -57,8 +57,8 @@ def draft_for_examples(survey: Survey, kind: str, task: Task | None) -> Draft:
     elif task == "numbers":
         draft.finding = f"{subject} with a number each, so the model learns to predict that."
     else:
-        which = "The training photos are" if draft.model["name"] == BASELINE else "They are all"
-        draft.finding = f"{subject}. {which} taken as normal, and the model learns to report what looks different."
+        which = "The training photos are" if draft.model["name"] == BASELINE else "They are"
+        draft.finding = f"{subject}. {which} taken as normal, except for folders of faults, and the model learns to report what looks different."
         if _class_number(survey) < 2:
             where = "an array `y`" if kind == "arrays" else "a folder for each class"
             draft.details.append(f"To tell classes apart instead, give it {where}.")

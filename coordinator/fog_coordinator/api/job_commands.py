@@ -61,6 +61,8 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
             # Compare what the user wrote, without the model versions and the Flower strategy that were filled in.
             earlier_spec = without_added_strategy(unpinned_spec(job.spec))
             new_spec = without_added_strategy(unpinned_spec(job_spec(job_file)))
+            if not job_file.data.features:  # the order of the files may have been filled in
+                earlier_spec["data"] = earlier_spec["data"] | {"features": []}
             if earlier_spec != new_spec:
                 raise ConfigError(f"token: it was used for another job ({job.id}); choose a new one")
             return JobSubmitted(job=job.id, state=job_status.displayed_state(core, job), repeated=True)

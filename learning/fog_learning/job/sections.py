@@ -206,8 +206,8 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     marks the faults to leave out, if its name and its words do not say so.
     """
     features: list[str] = []
-    """The columns that the model takes as input, in this order. An empty list means all other columns, sorted naturally
-    by name.
+    """The columns that the model takes as input, in this order. An empty list means all other columns, in the order of
+    the files. If the nodes differ in that, the columns are sorted by name, and the model refuses values without names.
     """
     ignore: list[str] = []
     """Columns to leave out of the features."""

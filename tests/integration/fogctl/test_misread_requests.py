@@ -17,12 +17,13 @@ from msgspec.structs import replace
 import foglearn
 from fog_agent.worker.devices.formats import detect_format
 from fog_agent.worker.http.flat_response import AnswerOrigin
+from fog_agent.worker.http.request import HttpError
 from fog_common.errors import ConfigError
 from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import UNKNOWN_WORD_EFFECT, InputColumn, Inputs
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import array_tensor
-from fog_learning.serving.inference.messages import MIXED_UP_ORDER, InferRequest, InputWarning
+from fog_learning.serving.inference.messages import UNKNOWN_WORD, InferRequest, InputWarning
 from fogctl.prediction.answers import predict_from_result
 from fogctl.prediction.local_model import LocalModel
 from fogctl.prediction.served_answers import served_answers
@@ -42,7 +43,6 @@ CODES = Inputs(
     conventions=ERROR_CODES,
 )
 PUMP = Inputs((3,), (1013, 1450, 61), (4, 30, 1.5), features=("pressure", "speed", "temperature"))
-ORDER = "or in the order pressure, speed, temperature"
 
 
 def model_of(folder: Path, inputs: Inputs, **card: Any) -> SimpleNamespace:
@@ -104,16 +104,19 @@ def test_an_unknown_word_is_reported_with_its_column_and_row(tmp_path: Path) -> 
 
 
 def test_a_node_warns_only_the_request_that_deserves_it_and_also_its_retry() -> None:
-    files = export_source(small_result(shape=PUMP.shape, inputs=PUMP))
+    files = export_source(small_result(shape=CODES.shape, inputs=CODES))
     signature = files.export.signature
     worker = ManualWorker("onnx")
     worker.deploy(worker.release(1, files.full_model_bytes, signature))
     right, wrong = (
-        InferRequest((array_tensor(signature.inputs[0], np.array([row])),), id=str(row))
-        for row in ([1011.0, 1460.0, 61.5], [61.5, 1011.0, 1460.0])
+        InferRequest(
+            tuple(map(array_tensor, signature.inputs, input_arrays({"code": [code], "level": [20]}, signature))),
+            id=code,
+        )
+        for code in ("007", "pump")
     )
     replies = [*worker.replies_to([right, right, wrong]), worker.reply_to(wrong)]
-    assert [reply.warnings or () for reply in replies] == [(), (), *[(InputWarning(MIXED_UP_ORDER),)] * 2]
+    assert [reply.warnings or () for reply in replies] == [(), (), *[(InputWarning(UNKNOWN_WORD, "code", 0, 1),)] * 2]
 
 
 def test_a_number_that_several_words_share_is_reported(tmp_path: Path) -> None:
@@ -128,32 +131,31 @@ def test_the_signature_has_neither_vocabulary_nor_statistics(tmp_path: Path) -> 
     assert b"1013" not in msgspec.json.encode(model_of(tmp_path, PUMP).served.signature)
 
 
-def test_values_in_the_order_of_the_users_file_are_warned_of(tmp_path: Path) -> None:
-    model = model_of(tmp_path, PUMP)
-    row = [61.5, 1011.0, 1460.0]
-    (text,) = by_python(model, [row]).warnings
-    assert text.endswith(ORDER)
-    assert not any(map(str.isdigit, text))
-    assert by_json(model, input=[row])["parameters"]["warning"] == text
-    for name, content in (("a.json", json.dumps([row])), ("a.csv", "61.5,1011,1460\n")):
-        for found in by_file(model, name, content):
-            assert text in found["notes"]
-    with pytest.warns(UserWarning, match=ORDER) as caught:
+def test_a_model_whose_tables_disagreed_on_their_order_takes_values_only_by_name(tmp_path: Path) -> None:
+    model = model_of(tmp_path, replace(PUMP, needs_names=True))
+    row, refusal = [1011.0, 1460.0, 61.5], r"only by name.*pressure, speed, temperature.*data\.features"
+    np.save(tmp_path / "a.npy", [row])
+    (tmp_path / "a.json").write_text(json.dumps([row]))
+    (tmp_path / "a.csv").write_text("1011,1460,61.5\n")
+    for file in map(str, tmp_path.glob("a.*")):
+        with pytest.raises(ConfigError, match=refusal):
+            predict_from_result(model.result, [file])
+        with pytest.raises(ConfigError, match=refusal):
+            served_answers(model.served, [file], "", 1.0)
+    with pytest.raises(ConfigError, match=refusal):
+        by_python(model, np.array([row]))
+    with pytest.raises(HttpError, match=refusal):
+        by_json(model, input=[row])
+    with pytest.raises(ValueError, match=refusal):
         model.loaded(torch.tensor([row]))
-    assert caught[0].filename == __file__
 
-
-def test_the_order_of_named_columns_is_not_doubted(tmp_path: Path) -> None:
-    model = model_of(tmp_path, PUMP)
-    columns = {"pressure": [61.5], "speed": [1011.0], "temperature": [1460.0]}
-    model.loaded(columns)
-    assert by_python(model, columns).warnings == ()
-    assert "parameters" not in by_json(model, **columns)
-    assert [found["notes"] for found in by_file(model, "a.json", json.dumps(columns))] == [[], []]
-
-
-def test_a_scale_that_was_not_measured_shows_no_mix_up(tmp_path: Path) -> None:
-    assert by_python(model_of(tmp_path, PUMP, scale="given"), [[61.5, 1011.0, 1460.0]]).warnings == ()
+    columns = {"temperature": [61.5], "pressure": [1011.0], "speed": [1460.0]}
+    expected = model_of(tmp_path, PUMP).loaded(torch.tensor([row])).detach().numpy()
+    assert model.loaded(columns).detach().numpy() == pytest.approx(expected)
+    assert by_python(model, columns).output == pytest.approx(expected, abs=1e-5)
+    assert by_json(model, **columns)["outputs"][0]["data"] == pytest.approx(expected.ravel(), abs=1e-5)
+    model = model_of(tmp_path, replace(PUMP, needs_names=True))
+    assert [found["notes"] for found in by_file(model, "b.json", json.dumps(columns))] == [[], []]
 
 
 @pytest.mark.parametrize("mark", [-9999, -99.9, float(np.float32(-99.9))])

@@ -21,6 +21,7 @@ from fog_learning.data.series.findings import series_warnings, summarise_windows
 from fog_learning.data.series.machines import MachineReader
 from fog_learning.data.series.timeline import format_time
 from fog_learning.data.series.windows import find_series_files
+from fog_learning.data.tables.file_order import file_order
 from fog_learning.job.sections import JobFile
 from fog_learning.models.baseline import Coverage
 from fog_learning.sums.baseline.machine import MIN_WINDOWS, Finding, MachineFit
@@ -48,6 +49,7 @@ class NodeMachines:
         self._features, self._windowing, self._time = reader.features, first.windowing, first.time
         self._has_timestamps = first.time is not None and first.time.kind == "time"
         self._conventions = reader.conventions
+        self._file_order = file_order(path, options, self._features)
         if len(self._features) > MAX_QUANTITIES:
             raise DataError(
                 public(
@@ -118,6 +120,7 @@ class NodeMachines:
             rows=rows_by_slot,
             windows=self._windowing,
             conventions=self._conventions or UNSET,
+            file_order=self._file_order or UNSET,
         )
 
     def warnings(self) -> Iterator[str]:

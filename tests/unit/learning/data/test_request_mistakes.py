@@ -1,4 +1,4 @@
-"""Codes that a client has made numbers of, and values that come in the wrong order."""
+"""Codes that a client has made numbers of."""
 
 from __future__ import annotations
 
@@ -8,15 +8,9 @@ import numpy as np
 import pytest
 
 from fog_common.wire.data.conventions import TableConventions
-from fog_common.wire.data.inputs import InputColumn, Scale
-from fog_learning.data.requests.column_order import ColumnRanges
+from fog_common.wire.data.inputs import InputColumn
 from fog_learning.data.requests.dataframes import encode_dataframe
 from fog_learning.data.tables.known_words import KnownWords
-
-MEANS = np.array([40.0, 1013.0, 1450.0, 61.0, 0.4])
-DEVIATIONS = np.array([3.0, 4.0, 30.0, 1.5, 0.05])
-RANGES = ColumnRanges(Scale(tuple(MEANS), tuple(DEVIATIONS)))
-ROWS = np.random.default_rng(0).normal(MEANS, DEVIATIONS, (40, 5))
 
 
 @pytest.mark.parametrize(
@@ -61,28 +55,3 @@ def test_a_frames_times_are_read_as_in_training(conventions: TableConventions, v
     columns = [InputColumn("at", "time")]
     expected = encode_dataframe(columns, {"at": ["2026-03-04T00:30"]})
     assert encode_dataframe(columns, {"at": np.array([value])}, conventions).tolist() == expected.tolist()
-
-
-@pytest.mark.parametrize("order", [(0, 3, 2, 1, 4), (4, 3, 2, 1, 0), (1, 2, 3, 4, 0)])
-def test_another_order_is_noticed_in_one_row_in_many_and_in_windows(order: tuple[int, ...]) -> None:
-    rows = ROWS[:, order]
-    assert RANGES.looks_mixed_up(rows[:1])
-    assert RANGES.looks_mixed_up(rows)
-    assert RANGES.looks_mixed_up(rows.T[None])
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [{}, {3: 300}, {3: 1013}, {3: 300, 4: 9}, {1: 0, 2: 0}, {0: 61, 3: 95}, dict.fromkeys(range(5), 0)],
-    ids=["normal", "hot", "like another", "hot and shaking", "stopped", "one like another", "all dead"],
-)
-def test_a_real_anomaly_is_no_mix_up(changes: dict[int, float]) -> None:
-    rows = ROWS.copy()
-    rows[:, list(changes)] = list(changes.values())
-    assert not RANGES.looks_mixed_up(rows)
-    assert not any(RANGES.looks_mixed_up(row[None]) for row in rows)
-
-
-def test_a_missing_value_fits_any_column() -> None:
-    assert RANGES.looks_mixed_up(np.array([[0.4, np.nan, 1450, 1013, 40]]))
-    assert RANGES.looks_mixed_up(np.array([[0.4, -9999, 1450, 1013, 40]]), (-9999,))

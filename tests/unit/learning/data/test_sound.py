@@ -41,20 +41,23 @@ def test_channels_are_averaged():
 
 @pytest.mark.parametrize("rate", [8000, 11_025, 22_050, 44_100, 44_101, 48_000, 192_000])
 def test_resampling_preserves_a_tone(rate):
-    assert np.abs(decode_sound(wav(tone(3000, rate), rate), WANTED) - tone(3000, 16_000))[INNER].max() < 1e-3
+    assert np.abs(decode_sound(wav(tone(3000, rate), rate), WANTED) - tone(3000, 16_000))[0, INNER].max() < 1e-3
 
 
 @pytest.mark.parametrize(("rate", "hertz"), [(48_000, 8300), (44_100, 15_000)])
 def test_a_tone_that_the_new_rate_cannot_hold_is_removed(rate, hertz):
-    assert np.abs(decode_sound(wav(tone(hertz, rate), rate), WANTED))[INNER].max() < 1e-4
+    assert np.abs(decode_sound(wav(tone(hertz, rate), rate), WANTED))[0, INNER].max() < 1e-4
 
 
 @pytest.mark.parametrize("rate", [16_000, 44_100])
-def test_a_short_file_is_padded_and_a_long_one_is_cut_at_the_end(rate):
-    short, long = (decode_sound(wav(tone(440, rate, seconds), rate), WANTED) for seconds in (0.05, 1))
+def test_a_short_file_is_padded_and_a_long_one_is_heard_to_its_end(rate):
+    (short,), long = (decode_sound(wav(tone(440, rate, seconds), rate), WANTED) for seconds in (0.05, 0.925))
     assert np.abs(short - TONE)[100:700].max() < 1e-3
     assert not short[800:].any()
-    assert np.abs(long - TONE)[100:].max() < 1e-3
+    assert len(long) == 10
+    assert np.abs(long - TONE)[:-1, 100:-100].max() < 1e-3
+    late_click = np.r_[np.zeros(rate // 8 - 50), np.ones(50) / 2]
+    assert decode_sound(wav(late_click, rate), WANTED).max(1).round(1).tolist() >= [0, 0.5]
 
 
 @pytest.mark.parametrize(
@@ -111,4 +114,4 @@ def test_a_mutated_header_gives_samples_or_an_error():
             samples = decode_sound(bytes(content), wanted)
         except BadSound:
             continue
-        assert samples.shape == (50,) and np.isfinite(samples).all()
+        assert samples.shape[1:] == (50,) and np.isfinite(samples).all()

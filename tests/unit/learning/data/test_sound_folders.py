@@ -55,7 +55,7 @@ def test_a_clip_is_what_the_served_model_makes_of_its_file(tmp_path, read_mode):
     dataset = load(tmp_path, input_shape=(), read_mode=read_mode)
     assert (dataset.sound, dataset.class_names) == (SoundInput(16_000, 16_000), ("hum", "tick"))
     assert isinstance(dataset.train_x, np.ndarray) == (read_mode == "whole")
-    expected = [decode_sound(content, dataset.sound) for content in (stereo, short)]
+    expected = [decode_sound(content, dataset.sound)[0] for content in (stereo, short)]
     assert np.array_equal(np.asarray(dataset.train_x)[:, 0], expected)
     assert noted(dataset, "2 sample rates, from 8000 to 44100")
     assert noted(dataset, "without sound above 8000 Hz")

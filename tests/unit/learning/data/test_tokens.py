@@ -44,9 +44,15 @@ BERT = {
 }
 
 
-def test_max_tokens_overrides_stored_padding_and_truncation_keeps_special_tokens():
-    rows = TextTokenizer(json.dumps(BERT), 6)(["Pümp", "pump leaks, pump leaks", "valve"])
-    assert rows.tolist() == [[2, 4, 3, -1, -1, -1], [2, 4, 5, 6, 7, 3], [2, 1, 3, -1, -1, -1]]
+def test_max_tokens_overrides_stored_padding_and_a_long_text_is_divided_with_special_tokens():
+    rows, pieces = TextTokenizer(json.dumps(BERT), 6).rows(["Pümp", "pump leaks, pump leaks", "valve"])
+    assert pieces == [1, 2, 1]
+    assert rows.tolist() == [[2, 4, 3, -1, -1, -1], [2, 4, 5, 6, 7, 3], [2, 4, 5, 6, 3, -1], [2, 1, 3, -1, -1, -1]]
+
+
+def test_no_word_of_a_very_long_text_is_lost():
+    rows = TextTokenizer(json.dumps(BERT), 6)("pump " * 999 + "leaks")
+    assert rows[rows > 3].tolist() == [4] * 999 + [5, 6]
 
 
 @pytest.mark.parametrize("definition", ["{", json.dumps(BERT | {"normalizer": {"type": "Unknown"}})])
@@ -57,4 +63,4 @@ def test_a_malformed_tokenizer_is_refused_when_it_is_loaded(definition):
 
 def test_a_text_that_is_not_unicode_is_refused():
     with pytest.raises(DataError, match="valid Unicode"):
-        TextTokenizer(json.dumps(BERT), 6)(["pump \ud800"])
+        TextTokenizer(json.dumps(BERT), 6)("pump \ud800")
