@@ -71,15 +71,18 @@ def test_the_result_holds_only_what_was_trained_and_answers_raw_inputs(home, tmp
 
 
 @pytest.mark.parametrize("kind", ["vit", "resnet"])
-def test_the_features_are_those_of_transformers_with_its_own_preprocessing(home, kind):
+def test_the_features_are_those_that_transformers_gives_for_the_whole_photo(home, kind):
     from transformers import AutoImageProcessor, AutoModel
 
     section, image = (
         pretrained_of(with_pretrained_base(job(home / kind))["model"]),
         Image.open(home / "photos/red/red-1.jpg"),
     )
+    whole = image.resize(section.base.image.size[::-1], Image.Resampling[section.base.image.resample.upper()])
     output = AutoModel.from_pretrained(home / kind)(
-        **AutoImageProcessor.from_pretrained(home / kind, backend="pil")(image, return_tensors="pt")
+        **AutoImageProcessor.from_pretrained(home / kind, backend="pil")(
+            whole, do_resize=False, do_center_crop=False, return_tensors="pt"
+        )
     )
     expected = output.last_hidden_state[:, 0] if kind == "vit" else output.pooler_output.flatten(1)
     ours = network.load_backbone(section, {})(torch.tensor(fit_image(image, section.base.image)[None]))

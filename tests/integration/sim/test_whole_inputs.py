@@ -9,13 +9,16 @@ from PIL import Image
 
 import foglearn
 from fog_common.errors import ConfigError
+from fog_common.wire.api.requests import SubmitJob
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.data.media import SoundInput
 from fog_learning.serving.export.source import export_source
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.inference.messages import InferTensor, pack_bytes
+from fog_sim.costs import torch_backend
 from fogctl.prediction.local_model import LocalModel
 from support.exported import small_result
+from support.operated import OperatedFleet
 from support.predicting import predict, predict_error
 from support.wav import tone, wav
 
@@ -124,3 +127,13 @@ def test_a_fixed_scale_keeps_the_order_of_the_names_and_so_needs_them(tmp_path, 
     result = train(tmp_path, {"name": "mlp"}, scale={"shift": [20, 20], "divide": [3, 3]})
     (file := tmp_path / "a.json").write_text("[[25, 18]]")
     assert "only by name" in predict_error(capsys, result, file)
+
+
+def test_a_repeated_submission_finds_the_job_whose_columns_were_filled_in(tmp_path):
+    write_table(tmp_path / "set" / "all.csv", "top", "bottom", "label")
+    world = OperatedFleet(2, torch_backend)
+    spec = {"name": "a", "method": {"name": "fedavg"}, "model": {"name": "ridge"}, "data": {"name": "set"}}
+    spec |= {"nodes": {"count": 2}}
+    world.coordinator.ask(SubmitJob(spec, "once"))
+    world.wait_until(lambda: world.coordinator.core.job_table["a"].file.data.features == ["top", "bottom"])
+    assert world.coordinator.ask(SubmitJob(spec, "once")).repeated

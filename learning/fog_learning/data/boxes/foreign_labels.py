@@ -5,17 +5,17 @@ from __future__ import annotations
 import csv
 import os
 import re
-from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice, repeat
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from fog_learning.data.base import DataError
 from fog_learning.data.boxes.coco import find_coco_files
-from fog_learning.data.boxes.folder import BoxFolder, part_named, path_names, read_start
+from fog_learning.data.boxes.folder import MAX_LABEL_BYTES, PHOTO_FOLDERS, BoxFolder, part_named, path_names, read_start
 from fog_learning.data.boxes.voc import is_voc
 from fog_learning.data.class_folders import walk_files
 from fog_learning.data.images.folders import IMAGES
@@ -49,7 +49,10 @@ _MARKS: Final = re.compile(
     r'|:\s*"(bad|ng|nok|fail(ed)?|defective)"'
 )
 """What a camera writes beside its photos, such as their exposure, has none of these words."""
-_LABEL_FOLDER: Final = re.compile(r"(?i)label|annot|mask|segmentation|ground.?truth|^(gt|anns?|meta(data)?|xmls?)$")
+_LABEL_FOLDER: Final = re.compile(
+    r"(?i)^([a-z]+[_ -]?)?(labels?(me)?|annotations?|masks?|ground.?truth)([_ -][a-z\d]+)?$"
+    r"|^(gt|anns?|meta(data)?|xmls?|jsons?|coco|voc|yolo|segmentation[a-z]*)$"
+)
 _MASK_ENDING: Final = re.compile(r"(?i)[_.-](mask|gt|label|seg)$")
 _MAX_MASK_COLOURS: Final = 32
 _NORMAL_FOLDERS: Final = frozenset(["good", "ok", "normal"])
@@ -109,8 +112,9 @@ def _trained_on(folder: BoxFolder, examples: Iterable[Path]) -> list[Path]:
 
 
 def _files_around(root: Path) -> Iterator[Path]:
-    """Yield the files of the two folders above, and those in their folders of labels, as `labels/train` for `images/train`."""
-    for parent in root.parents[:2]:
+    """Yield the files beside a folder, and in folders of labels there. For `images/train`, go up one more level."""
+    is_nested = any(part_named(name) or name.lower() in PHOTO_FOLDERS for name in root.parts[-2:])
+    for parent in root.parents[: 1 + is_nested]:
         for entry in list_visible(parent) if os.access(parent, os.R_OK) else ():
             with suppress(OSError):
                 if entry.is_file():
@@ -120,12 +124,12 @@ def _files_around(root: Path) -> Iterator[Path]:
 
 
 def _find_labels(folder: BoxFolder, examples: Sequence[Path], files: Iterable[Path]) -> ForeignLabels | None:
-    folders = defaultdict[str, set[Path]](set)
+    by_name, by_stem = defaultdict[str, list[Path]](list), defaultdict[str, list[Path]](list)
     for example in examples:
-        folders[example.name].add(example.parent)
-        folders[example.stem].add(example.parent)
-    names = {example.name for example in examples}
-    other_stems = {example.stem for example in _examples(folder)} - folders.keys()
+        by_name[example.name].append(example)
+        by_stem[example.stem].append(example)
+    by_either = by_stem | by_name
+    other_stems = {example.stem for example in _examples(folder)} - by_either.keys()
     files = (file for file in files if file.stem not in other_stems and os.access(file, os.R_OK))
     for file in islice(files, _FILES_TRIED) if examples else ():
         is_inside, suffix = file.is_relative_to(folder.root), file.suffix.lower()
@@ -135,42 +139,44 @@ def _find_labels(folder: BoxFolder, examples: Sequence[Path], files: Iterable[Pa
         tool = next((tool for tool, pattern in _TOOLS.items() if pattern.search(start)), "")
         if suffix in _PACKED_TABLES:
             is_found = is_inside and bool(_MARKS.search(file.stem))
-        elif file.stem in folders:
+        elif file.stem in by_either:
             is_found = bool(tool or _MARKS.search(start))
         elif suffix in _TABLES and not tool:
-            # Rows of any table may be numbered as the files are.
-            is_found = _has_label_column(
-                file, start, folders, names if not is_inside and not _MARKS.search(file.stem) else ()
-            )
+            # The rows of an unrelated table may be numbered as the files are.
+            is_found = _has_label_column(file, start, by_either if is_inside or _MARKS.search(file.stem) else by_name)
+        elif tool and is_inside and not other_stems:
+            is_found = suffix != ".txt"
         else:
-            words = re.split(r'[\r\n\t"<>,;/\\]', unquote(read_start(file, 1 << 22) if tool else start))
-            is_named = not names.isdisjoint(words) or not names.isdisjoint(word.partition("-")[2] for word in words)
-            is_found = bool(tool or _MARKS.search(start)) and is_named
-            is_found |= is_inside and not other_stems and tool not in ("", "YOLO", "Audacity")
+            words = re.split(r'[\r\n\t"<>,;/\\]', unquote(read_start(file, MAX_LABEL_BYTES) if tool else start))
+            # Label Studio puts a number and a dash before each name.
+            is_named = any(word in by_name or word.partition("-")[2] in by_name for word in words)
+            is_found = is_named and bool(tool or _MARKS.search(start))
         if is_found:
-            return ForeignLabels(file, tool or f"a {suffix[1:].upper()} file in an unknown format")
+            return ForeignLabels(file, tool or f"{suffix[1:].upper()} in an unknown format")
     return None
 
 
-def _has_label_column(file: Path, start: str, folders: dict[str, set[Path]], full_names: Container[str]) -> bool:
-    """Whether a table lists examples, with a column like a label that says more than their folders do."""
-    lines = start.splitlines()
-    delimiter = next((each for each in ",;\t" if each in "".join(lines[:3])), " ")
-    header, *rows = [*csv.reader((line.replace("\0", "") for line in lines), delimiter=delimiter)] or [[]]
-    values = defaultdict[int, defaultdict[Path, list[str]]](lambda: defaultdict(list))
-    listed = 0
+def _has_label_column(file: Path, start: str, examples: Mapping[str, Sequence[Path]]) -> bool:
+    """Whether a table lists examples, which are given by name, and says more of them than their folders do."""
+    lines = start.replace("\0", "").splitlines()
+    rows = [*csv.reader(lines, delimiter=next((each for each in ",;\t" if each in "".join(lines[:3])), " "))]
+    rows_by_folder = defaultdict[Path, list[list[str]]](list)
     for row in rows:
-        cells = [(path_names(cell) or ("",))[-1] for cell in row]
-        if name := next((cell for cell in cells if cell in (full_names or folders) and cell in folders), ""):
-            listed += 1
-            written = [each for each in folders[name] if any(each.name in path_names(cell) for cell in row)]
-            for column, cell in enumerate(cells):
-                values[column][min(written or folders[name])] += [cell] * (cell != name)
-    for column, by_folder in values.items() if listed >= min(len(rows), len(folders) / 2) / 2 else ():
-        cells = [cell for each in by_folder.values() for cell in each]
-        has_words = len({*cells}) <= len(cells) / 4 and not any(cell[:1].isdigit() for cell in {*cells} - {"0", "1"})
-        is_label = has_words or _MARKS.search(" ".join([file.stem, *header[column : column + 1]]))
-        if is_label and any(len({*each}) > 1 for each in by_folder.values()):
+        paths = [path_names(cell) or ("",) for cell in row]
+        if path := next((path for path in paths if path[-1] in examples), None):
+            example = max(examples[path[-1]], key=lambda example: example.parent.name in (*path, *row))
+            rows_by_folder[example.parent].append(["" if each == path else "/".join(each) for each in paths])
+    listed = [row for each in rows_by_folder.values() for row in each]
+    if not listed or len(listed) < min(len(rows), len(examples) / 2) / 2:
+        return False
+    sizes = Counter(example.parent for example in set().union(*examples.values()))
+    lists_some = len(start) < _START_BYTES // 2 and any(len(each) < sizes[key] for key, each in rows_by_folder.items())
+    for column, title in islice(enumerate(chain(rows[0], repeat(""))), min(map(len, listed))):
+        values = {row[column] for row in listed}
+        are_classes = len(values) <= len(listed) / 4 and not any(each[:1].isdigit() for each in values - {"0", "1"})
+        is_marked = bool(_MARKS.search(f"{file.stem} {title}"))
+        varies = any(len({row[column] for row in each}) > 1 for each in rows_by_folder.values())
+        if (varies and (is_marked or are_classes)) or (is_marked and lists_some):
             return True
     return False
 

@@ -44,7 +44,8 @@ class DecodedRows(NamedTuple):
     def whole_rows(self, signature: Signature) -> NDArray[Any]:
         """Return the rows to a caller that cannot join answers. Raise DataError if an example has several."""
         if len(self.rows) > len(self.pieces):
-            length = f"{signature.sound.length / signature.sound.rate:.3g} s" if signature.sound else "its max_tokens"
+            sound, text = signature.sound, signature.text
+            length = f"{sound.length / sound.rate:.3g} s" if sound else f"{text.max_tokens if text else 0} tokens"
             raise DataError(f"the model takes {length} at a time, and a {signature.media_noun} is longer; divide it")
         return self.rows
 

@@ -591,7 +591,7 @@ def test_a_classifier_is_told_of_the_detector(tmp_path: Path, write: Any):
     assert "model: {name: detector}" in text
 
 
-def test_folders_of_classes_serve_a_classifier_as_before_and_no_detector(tmp_path: Path):
+def test_folders_of_classes_serve_a_classifier_unless_they_hold_boxes(tmp_path: Path):
     save(tmp_path / "images/good", TRAIN)
     save(tmp_path / "images/bad", VAL)
     write_text(tmp_path / "images/classes.txt", "good\nbad\n")
@@ -599,5 +599,5 @@ def test_folders_of_classes_serve_a_classifier_as_before_and_no_detector(tmp_pat
     with pytest.raises(DataError, match=r"a detector needs boxes.*choose a classifier"):
         load(tmp_path)
     save(tmp_path / "images/bad", VAL, ".xml")
-    dataset = load(tmp_path, boxes=False)
-    assert dataset.class_names == ("bad", "good") and noted(dataset, "detector")
+    with pytest.raises(DataError, match=r"detector.*move the Pascal VOC files"):
+        load(tmp_path, boxes=False)

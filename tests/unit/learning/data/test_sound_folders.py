@@ -62,7 +62,9 @@ def test_a_clip_is_what_the_served_model_makes_of_its_file(tmp_path, read_mode):
     assert noted(dataset, "mostly with silence: 1 file (tick/deep/b.wav)")
 
 
-@pytest.mark.parametrize(("clips", "starts"), [(1.4, [0]), (2.25, [0, 1600]), (2.75, [0, 1600, 2800])])
+@pytest.mark.parametrize(
+    ("clips", "starts"), [(1.04, [0]), (1.4, [0, 640]), (2.25, [0, 1600, 2000]), (2.75, [0, 1600, 2800])]
+)
 def test_a_long_recording_is_cut_into_clips(tmp_path, clips, starts):
     samples = np.arange(round(clips * CLIP)) / 2**15
     write(tmp_path, {"only/a.wav": wav(samples)})

@@ -79,6 +79,7 @@ REFUSED = {
     "a table without header": (IMAGES | {"list.txt": listed("", "images/p{n}.png {bit}")}, "", "TXT"),
     "a table of stems": (IMAGES | {"train.csv": listed("id;Befund", "p{n};{word}")}, "", "CSV"),
     "Roboflow's classes": (PARTS | {"train/_classes.csv": listed("filename, a", "p{n}.png, {bit}")}, "", "CSV"),
+    "a list of the defects": (FLAT | {"defects.txt": "p3.png\np7.png\n"}, "", "TXT"),
     "a workbook": (FLAT | {"labels.xlsx": "PK"}, "", "XLSX"),
     "metadata": (FLAT | {"metadata.jsonl": listed("", '{{"file_name": "p{n}.png", "label": {bit}}}')}, "", "JSONL"),
     "sounds with a table": ({"p#.wav": "", "labels.csv": TABLE.replace("png", "wav")}, "", "CSV"),
@@ -116,6 +117,7 @@ READ = {
     "a table that repeats the folders": (CLASSES | {"a.csv": listed("file,label,ms", "p{n}.png,left,{n}")}, "classes"),
     "labels of other photos": (FLAT | {"../labels/z#.txt": YOLO, "../a.json": COCO.replace('"p', '"z')}, "anomalies"),
     "numbered rows nearby": ({"#.png": "", "../pump.csv": listed("id,label", "{n},{word}")}, "anomalies"),
+    "another data set nearby": (FLAT | {"../labelled_pumps/p#.json": LABELME}, "anomalies"),
     "a class called mask": ({"mask/#.png": "", "no_mask/#.png": ""}, "classes"),
     "masks only to test on": (
         {"train/good/#.png": "", "test/dent/#.png": "", "test/good/#.png": "", "ground_truth/dent/#_mask.png": "mask"},

@@ -88,14 +88,14 @@ def test_max_batch_splits_a_request_and_too_many_images_are_refused():
     )
 
 
-def test_a_text_is_tokenised_and_cut():
+def test_a_text_is_tokenised_and_a_long_one_is_refused_by_a_model_without_classes():
     worker, request = serving(echo((4,), text={"max_tokens": 4}, tokenizer=TOKENIZER))
     short, long, empty, latin = worker.replies_to(
-        [*map(request, ["pump la\u0308uft laut".encode(), b"pump " * 999, b" ", "läuft".encode("latin-1")])]
+        [*map(request, ["pump la\u0308uft laut".encode(), b"pump " * 9, b" ", "läuft".encode("latin-1")])]
     )
-    assert (values(short), values(long), empty.detail) == (
+    assert (values(short), long.detail, empty.detail) == (
         [1, 2, 0, -1],
-        [1] * 4,
+        "the model takes 4 tokens at a time, and a text is longer; divide it",
         "text 1 is empty",
     ) and "not UTF-8" in latin.detail
 
