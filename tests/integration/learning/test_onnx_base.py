@@ -116,10 +116,10 @@ def test_kmeans_gets_the_unit_length_token_of_each_patch_at_its_place(home):
     assert patches[:, :, 1, 3] == pytest.approx(expected, abs=1e-4)
 
 
-def test_both_models_share_one_file_and_kmeans_sees_the_whole_photo(home):
+def test_both_models_share_one_file_and_see_the_whole_photo(home):
     ridge, kmeans = (pinned(home / "resnet", name).base for name in ("ridge", "kmeans"))
     assert ridge.file == kmeans.file
-    assert (ridge.image.fit, ridge.feature_shape) == ("crop", (16,))
+    assert (ridge.image.fit, ridge.feature_shape) == ("stretch", (16,))
     assert (kmeans.image.fit, kmeans.image.resize, kmeans.feature_shape) == ("stretch", None, (16, 7, 7))
     assert pinned(home / "resnet", "kmeans", {"image": {"fit": "pad"}}).base.image.fit == "pad"
 
