@@ -31,6 +31,6 @@ def pump_readings(rows: int, seed: int, broken: bool = False) -> Any:
 
 
 def write_pumps(file: Path, rows: Any) -> None:
-    """Write readings as a CSV file, with the columns in reverse order."""
+    """Write readings as a CSV file."""
     file.parent.mkdir(exist_ok=True)
-    np.savetxt(file, rows[:, ::-1], "%.3f", ",", header="y,x,flow,current", comments="")
+    np.savetxt(file, rows, "%.3f", ",", header="current,flow,x,y", comments="")

@@ -113,7 +113,7 @@ def unread_keys(job: JobFile) -> Iterator[IneffectiveKeys]:
         yield IneffectiveKeys(
             "data", ("features", "ignore", "id"), "data.columns: as_written makes every column but the label a feature"
         )
-    if job.data.features:
+    if {*job.data.features} & {*job.data.ignore}:
         yield IneffectiveKeys("data", ("ignore",), "data.features names all columns that are used")
     for kind, key in (("dirichlet", "alpha"), ("shards", "shards_per_node"), ("labels", "labels_per_node")):
         if partition.kind != kind:

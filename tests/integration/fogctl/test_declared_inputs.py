@@ -312,7 +312,7 @@ def test_infer_takes_a_folder_of_recordings_by_class(tmp_path: Path):
     found = served_answers(pushed(proto), [str(tmp_path)], "", 1.0)
     assert [each["answer"] for each in found["answers"]] == ["first", "second", "first"]
     assert found["accuracy"] == pytest.approx(2 / 3)
-    assert found["notes"] == ["the model takes 0.02 s, so it got only the start of second/b.WAV"]
+    assert found["notes"] == []
 
 
 def test_a_captured_file_is_stored_as_model_input_and_rendered_as_the_original():

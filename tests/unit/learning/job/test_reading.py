@@ -169,7 +169,7 @@ BAD = [
     ("alpha of a partition without", {"data": "data: {partition: {kind: iid, alpha: 0.1}}"}, 4, (
 "data.partition.alpha: only kind: dirichlet reads it, this is iid; remove the key"
 )),
-    ("columns to ignore beside features", {"data": "data: {features: [a], ignore: [b]}"}, 4, (
+    ("columns to ignore beside features", {"data": "data: {features: [a], ignore: [a]}"}, 4, (
 "data.ignore: data.features names all columns that are used; remove the key"
 )),
     ("shards of a partition without", {"data": "data:\n  partition: {kind: dirichlet, shards_per_node: 3}"}, 5, "data.partition.shards_per_node: only kind: shards reads it"),
