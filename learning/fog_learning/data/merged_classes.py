@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Collection, Mapping, Sequence
 
 from fog_common.wire.text import format_list
@@ -17,7 +18,7 @@ def merged_class_names(names_by_node: Collection[tuple[str, ...]]) -> tuple[str,
 
 def spelling_key(name: str) -> str:
     """Return what the spellings of one class have in common. In a code such as `B`, `Co` or `AaBb`, the case counts."""
-    words = re.sub(r"(?<=[^\W\d_])[ _-](?=[^\W\d_])", " ", name.rstrip(".,;:"))
+    words = re.sub(r"(?<=[^\W\d_])[ _-](?=[^\W\d_])", " ", unicodedata.normalize("NFKC", name).rstrip(".,;:"))
     is_word = sum(map(str.isalpha, name)) > 2 and all(
         word[1:] in (word[1:].lower(), word.upper()[1:]) for word in words.split()
     )

@@ -161,7 +161,7 @@ def test_a_mark_for_a_missing_value_is_no_class(tmp_path: Path, mark: str):
 @pytest.mark.parametrize(
     ("written", "classes"),
     [
-        ({"Worn": "worn", "worn": "worn", "WORN": "worn", "good": "good"}, ("good", "worn")),
+        ({"Worn": "worn", "worn": "worn", "WORN": "worn", "\uff57orn": "worn", "good": "good"}, ("good", "worn")),
         ({"ok": "OK", "OK": "OK", "not_ok": "Not OK", "Not OK": "Not OK"}, ("Not OK", "OK")),
         *(({name: name for name in names}, names) for names in (("B", "b"), ("CO", "Co"), ("AaBb", "aabb"))),
         ({"año": "año", "ano": "ano"}, ("ano", "año")),
