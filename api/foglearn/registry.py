@@ -30,7 +30,7 @@ from fog_common.files.project_archive import unpack
 from fog_common.files.store import stored_file
 from fog_common.ids import is_id, validate_id
 from fog_common.wire import tensors
-from fog_common.wire.api.models import ModelPushed, ModelRow, ModelTagged, ModelVersion
+from fog_common.wire.api.models import LATEST, ModelPushed, ModelRow, ModelTagged, ModelVersion
 from fog_common.wire.api.requests import (
     ListModels,
     PushModel,
@@ -265,6 +265,10 @@ class Registry:
 
 
 def set_tag(client: Client, model: str, tag: str, remove: bool) -> ModelTagged:
+    if tag == LATEST and ":" not in model:
+        raise ConfigError(
+            f"{model} means its newest version that is not set aside; give the number of the one you want"
+        )
     # Resolve the version to its number first, so that a resent request refers to the same version.
     version = client.ask(ReadModel(model)).version
     return client.ask(TagModel(version.ref, tag, remove))

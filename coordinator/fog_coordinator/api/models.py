@@ -121,9 +121,8 @@ def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
     """Add or remove a tag. Adding it takes it away from any other version. `latest` is kept as `set_aside`."""
     version = core.models.resolve(request.model)
     tag = request.tag
-    if not request.remove:
-        check_name_owner(core, user, version.name)
     if tag == LATEST:
+        check_name_owner(core, user, version.name)
         if request.remove:
             raise ConfigError(f"the tag {LATEST} cannot be removed; give it to another version")
         for newer in core.models.versions(version.name):
@@ -138,6 +137,8 @@ def set_tag(core: Core, user: str, request: TagModel) -> ModelTagged:
         raise ConfigError(f"{tagged_version.ref} has the tag {tag}, not {version.ref}")
     for changed_version in filter(None, (version, tagged_version)):
         check_owner(core, user, changed_version.ref, changed_version.user)
+    if not request.remove:
+        check_name_owner(core, user, version.name)
     tags = tuple(sorted({*version.tags} - {tag} if request.remove else {*version.tags, tag}))
     if len(tags) > MAX_TAGS_PER_VERSION:
         raise Refused(f"{version.ref} has {MAX_TAGS_PER_VERSION} tags already; remove one first")

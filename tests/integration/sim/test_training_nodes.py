@@ -36,8 +36,8 @@ def test_a_version_names_the_nodes_of_its_job_even_if_an_earlier_release_stored_
     [
         ((b"\1", b"\5", b""), b"", False, {0, 2}),
         ((b"", b""), b"", False, {0, 1, 2}),
-        ((b"\7",) * 6 + (b"\3", b"\1"), b"", False, {0, 1}),  # slot 2 has died, and slot 1 was late once
-        ((b"\3", b"\1"), b"\6", False, {0, 1}),  # sampling has left slot 1 out once, and slot 2 always
+        ((b"\7",) * 6 + (b"\3", b"\1", b"\1"), b"", False, {0, 1}),  # slot 2 has died, and slot 1 was late
+        ((b"\3",) + (b"\1",) * 3, b"\6", False, {0, 1}),  # sampling has left slot 1 out lately, and slot 2 always
         ((b"\3", b"\7", b"\5"), b"", True, {0}),
     ],
 )

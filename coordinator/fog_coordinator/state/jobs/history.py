@@ -184,13 +184,14 @@ class RoundHistory:
         expected_rounds = self.expected_rounds(missed)
         return {slot: rounds for slot, rounds in missed.items() if 2 * rounds > expected_rounds[slot]}
 
-    def contributing_slots(self, slots: Collection[int], needs_all_rounds: bool) -> set[int]:
+    def contributing_slots(self, slots: Collection[int], needs_all_rounds: bool = False) -> set[int]:
         """Return those of the slots whose data is in the last model, or all if the method does not report that.
 
-        A network forgets a slot that has delivered nothing in the last quarter of the rounds, although it was asked.
+        A network forgets a slot that has delivered nothing in the last quarter of the rounds, and in the last three,
+        although it was asked.
         """
         records = [closed_round.record for closed_round in self.rounds_after(0) if closed_round.record.slots]
-        late = records if needs_all_rounds else records[len(records) * 3 // 4 :]
+        late = records if needs_all_rounds else records[-max(3, len(records) // 4) :]
         ever, lately = (count_slot_occurrences((each.slots for each in part), slots) for part in (records, late))
         unasked = count_slot_occurrences((each.unchosen for each in late), slots)
         needed = {slot: min(len(late) - unasked[slot], len(late) if needs_all_rounds else 1) for slot in slots}

@@ -13,6 +13,8 @@ from fog_common.wire.data.inputs import Inputs
 from fog_coordinator.registry import registrar
 from fog_coordinator.registry.set_aside import shortfall
 from fog_coordinator.security.operators import Operators
+from fog_learning.models.pretrained.base_file import base_cache
+from foglearn import pretrained
 from support.loops import LoopWorld
 from support.operated import OperatedFleet, spec
 from support.serving import SIGNATURE, ServingWorld, standin_version
@@ -144,6 +146,7 @@ def test_only_its_first_owner_and_admins_add_to_a_name():
         "model.tag": {"model": "m:2", "tag": "latest"},
     }.items():
         assert "the name m belongs to ada" in world.expect_refusal(command, **arguments)
+    assert "the name m belongs to ada" in world.expect_refusal("model.tag", model="m:2", tag="stable")
     world.request("weights.push", model="mine", file=file)
     core.operators = Operators({"operator": "admin"})
     world.request("weights.push", model="m", file=file)
@@ -160,3 +163,13 @@ def test_a_job_holds_its_name_and_a_result_that_comes_second_is_set_aside():
     assert "belongs to ada" in world.expect_refusal("model.push", model="m", file=file)
     world.coordinator.add_model("m", user="operator")
     assert world.run_to_finish("m")["set_aside"] == "its name belongs to operator" and meaning(world) == "m:1"
+
+
+def test_a_colleague_can_train_on_another_packing_of_the_same_pretrained_model(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    world = OperatedFleet(0)
+    world.coordinator.add_model("base-resnet", user="ada", is_base=True)
+    world.coordinator.core.operators = Operators({"operator": "submit"})
+    file = base_cache().put(b"another image size")
+    client = Terminal(monkeypatch, 200, world).client
+    assert pretrained._push(client, "base", "maker/resnet", file) == f"base-resnet-{file.digest[:8]}:1"

@@ -139,7 +139,7 @@ def test_an_operator_cannot_remove_untag_or_evict_another_users_version():
     world.coordinator.core.operators = Operators({"operator": "submit"})
     assert listed(world)[-3:] == ["m:4", "m:2", "m:1"]
     assert "m:1 belongs to ada" in world.expect_refusal("model.rm", model="m:1")
-    assert "the name m belongs to ada" in world.expect_refusal("model.tag", model="m:4", tag="stable")
+    assert "m:2 belongs to ada" in world.expect_refusal("model.tag", model="m:4", tag="stable")
     world.request("model.rm", model="m:4")
     world.coordinator.core.operators = Operators({"operator": "read"})
     assert all(
