@@ -8,6 +8,11 @@ than their sampling error. If one value makes up the variance, the standard devi
 from __future__ import annotations
 
 from math import ceil, log2, sqrt
+from typing import Any
+
+import numpy as np
+
+Array = np.ndarray[Any, Any]
 
 
 def rounded_moments(mean: float, variance: float, farthest: float, rows: float) -> tuple[float, float]:
@@ -20,6 +25,11 @@ def rounded_moments(mean: float, variance: float, farthest: float, rows: float) 
     # This step follows from what is reported anyway. One that followed `farthest` would show it.
     step = _power_of_two_above(sqrt(variance) * sqrt(octaves / rows))
     return round(mean / step) * step, variance
+
+
+def nearest_powers_of_two(values: Array) -> Array:
+    """Keep only the sign and the rough size of each value."""
+    return np.asarray(np.sign(values) * 2 ** np.log2(abs(values).clip(1e-100)).round())
 
 
 def _power_of_two_above(number: float) -> float:

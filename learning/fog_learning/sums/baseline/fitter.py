@@ -88,7 +88,8 @@ class ReadingsFitter:
     ) -> Sequence[TaughtState]:
         rows = [np.frombuffer(each.content) for each in sorted(sample.windows, key=lambda each: each.at)]
         short, long = self._in_order(rows, sample) if rows else self._of_inputs(sample)
-        return taught_states(base, taught, key, short, long, min(1.0, sample.threshold), self.is_safe, is_asked)
+        threshold, row_count = min(1.0, sample.threshold), max(len(short), sample.count) * self._windowing.step
+        return taught_states(base, taught, key, short, long, threshold, self.is_safe, is_asked, row_count)
 
     def keep(self, base: Baseline, taught: Sequence[TaughtState], key: str, earlier: Baseline) -> Sequence[TaughtState]:
         return kept_states(base, taught, key, earlier, self.is_safe)

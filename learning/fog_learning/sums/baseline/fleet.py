@@ -20,7 +20,14 @@ from fog_learning.models.baseline import Amount, Baseline, Coverage, FleetBaseli
 from fog_learning.models.baseline_outputs import arrays_of
 from fog_learning.strategies.base import Arrays
 from fog_learning.sums.base import Array, symmetric_matrix, upper_triangle
-from fog_learning.sums.baseline.gaussians import BLOCKS, BlockGaussian, block_sums, noise_threshold, threshold_of
+from fog_learning.sums.baseline.gaussians import (
+    BLOCKS,
+    BlockGaussian,
+    block_sums,
+    noise_threshold,
+    threshold_of,
+    weighted_quantile,
+)
 from fog_learning.sums.baseline.machine import FLOOR, LONG_FLOOR, MachineFit, blocks_of
 from fog_learning.sums.baseline.sampling import Points
 
@@ -42,6 +49,8 @@ MIN_RESTLESSNESS: Final = 2.0
 """A machine is restless if its threshold is this many times that of Gaussian noise with the same mean distance."""
 MIN_RESTLESS_WINDOWS: Final = 2000
 """Any short recording looks restless."""
+MIN_SPREAD_OUTLIERS: Final = 250
+"""One odd reading is in 10 windows, so with these each block has about 5."""
 
 
 class Offer(Struct, frozen=True):
@@ -73,7 +82,7 @@ class FleetSums:
 
     def add(self, sums: Arrays, fit: MachineFit, coverage: Coverage) -> None:
         for view, points in enumerate(_views(fit)):
-            products = block_sums((points.features - self._shift) / self._scale, points.weights, blocks_of(points))
+            products = block_sums((points.features - self._shift) / self._scale, points.weights, _shared_blocks(points))
             sums["products"][view] += [*map(upper_triangle, products)]
         sums["machines"] += 1
         sums["lacking"][[*fit.lacks]] += 1
@@ -140,9 +149,16 @@ def _total(machines: Sequence[MachineBaseline]) -> Coverage:
 def histograms_of(fit: MachineFit, models: Sequence[BlockGaussian]) -> Array:
     histograms = np.zeros((2, BIN_COUNT))
     for view, points in enumerate(_views(fit)):
-        distances = models[view].unseen_distances(points.features, blocks_of(points))
+        distances = models[view].unseen_distances(points.features, _shared_blocks(points))
         histograms[view] = np.bincount(np.searchsorted(BIN_EDGES[:-1], distances), points.weights, BIN_COUNT)
     return histograms
+
+
+def _shared_blocks(points: Points) -> Array:
+    """Return each window's block. Rare outliers all go into the first, because a block with one would show it."""
+    low, high = (weighted_quantile(points.features, points.weights, share) for share in (0.1, 0.9))
+    is_far = abs(points.features - points.features.clip(low, high)) > 2 * (high - low)
+    return np.where(is_far[:, points.weights @ is_far < MIN_SPREAD_OUTLIERS].any(1), 0, blocks_of(points))
 
 
 def _views(fit: MachineFit) -> list[Points]:

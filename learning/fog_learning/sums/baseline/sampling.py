@@ -9,7 +9,9 @@ import numpy as np
 from msgspec import Struct
 
 from fog_common.wire.data.windows import Windowing
+from fog_learning.data.rounding import nearest_powers_of_two
 from fog_learning.data.series.machines import GroupRows
+from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.baseline_outputs import MAX_GAP_SHARE, features_of_moments, window_features, without_spikes
 from fog_learning.sums.base import Array
 from fog_learning.sums.baseline.cycles import Cycle, find_cycle
@@ -23,6 +25,8 @@ SPIKE_STEPS: Final = 3.0
 MAX_LONE_SPIKES: Final = 8
 """If a part of the recording has more in one quantity, they belong to the machine."""
 MAX_NAMED_SPIKES: Final = 100
+MAX_RARE_SHARE: Final = 0.2
+"""A few readings that make up less of the variance are hidden by the others."""
 
 
 class Points(NamedTuple):
@@ -118,6 +122,7 @@ class MachineSample:
         self.long = PrioritySample(2 * quantities)
         self._windowing = windowing
         self._quantities = quantities
+        self._rare_counts = np.zeros(quantities, int)
         self._bucket_rows = 1
         self._buckets = np.zeros((0, 1 + 2 * quantities))
         """The means of the time, the values and their squares."""
@@ -135,6 +140,7 @@ class MachineSample:
         if not len(ends):
             return
         self._smooth_lone_spikes(found)
+        self._round_rare_readings(found)
         batches = np.array_split(ends, ceil(len(ends) * length * self._quantities / BATCH_VALUES))
         features = np.vstack([window_features(found.windows(batch, length)) for batch in batches])
         self.short.add(features, found.times[ends], stride, limit)
@@ -210,6 +216,17 @@ class MachineSample:
                 all_values[rows[spikes]] = smooth[1:][spikes]
                 self.spikes += [(time, column) for time in found.times[rows[spikes]].tolist()]
         del self.spikes[MAX_NAMED_SPIKES:]
+
+    def _round_rare_readings(self, found: GroupRows) -> None:
+        """Any sum would give away the few readings that lie far from all others. Leaving them out costs false alarms."""
+        for column, values in enumerate(found.values.T):
+            present = np.sort(values[~np.isnan(values)])
+            if len(present) >= 2 * MIN_EXAMPLES and self._rare_counts[column] < MIN_EXAMPLES:
+                low, usual, high = present[[MIN_EXAMPLES - 1, len(present) // 2, -MIN_EXAMPLES]]
+                is_rare = abs(values - values.clip(low, high)) > high - low
+                is_rare &= np.square(values[is_rare] - usual).sum() > MAX_RARE_SHARE * len(present) * present.var()
+                values[is_rare] = usual + nearest_powers_of_two(values[is_rare] - usual)
+                self._rare_counts[column] += is_rare.sum()  # what comes back in part after part is not rare
 
     def _add_to_buckets(self, rows: Array) -> None:
         rest, rest_rows = self._rest

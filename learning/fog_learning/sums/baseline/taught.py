@@ -15,6 +15,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from fog_common.wire.serving.verdicts import MAX_KEPT_VERDICTS
+from fog_learning.data.rounding import nearest_powers_of_two
+from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.baseline import (
     MAX_TAUGHT_LONG_STATES,
     MAX_TAUGHT_STATES,
@@ -52,9 +54,15 @@ def taught_states(
     threshold: float,
     is_safe: IsSafe,
     is_asked: bool,
+    rows: int,
 ) -> Sequence[TaughtState]:
-    """Take the features of an alarm's windows in their order, and return `taught` with the states that they need."""
+    """Take the features of an alarm's windows in their order, and return `taught` with the states that they need.
+
+    The alarm has lasted for so many `rows`.
+    """
     states, long_states = all_states(base, taught)
+    if rough := _rough_state(base, short[scores_of(states, short) > threshold], rows):
+        return _within_bounds([*taught, TaughtState((key,), rough)], is_safe) if is_asked else taught
     cover = _Cover(base, states, short, threshold, lambda guess: is_safe([*taught, TaughtState((), guess)]), is_asked)
     result = [*taught, *(TaughtState((key,), each) for each in cover.new)]
     ends = [*long[~np.isnan(long).all(1)], *cover.long_windows]
@@ -64,6 +72,23 @@ def taught_states(
         paths = np.vstack([_mixtures(arrays_of(base.long)[0], end, SHARES) for end in ends])
         result.append(TaughtState((key,), _widened(base.long, paths, threshold, 1.0), is_long=True))
     return _within_bounds(result, is_safe if is_safe(result) else lambda _: True)
+
+
+def _rough_state(base: Baseline, unusual: Array, rows: int) -> Gaussian | None:
+    """Return a state for an alarm of so few odd readings that an exact one would give them away, or else None."""
+    if not len(unusual):
+        return None
+    known = _resembled(base.states, typical := np.median(unusual, 0))
+    offsets = np.nan_to_num(typical - arrays_of(known)[0])
+    distances = abs(offsets) / reaches_of(known)
+    quantity = distances.argmax() % (len(offsets) // 2)
+    shift, spread = offsets[quantity], np.split(typical, 2)[1][quantity]
+    # This is the share of a window's readings that are odd.
+    if not rows * shift**2 < (MIN_EXAMPLES - 0.5) * (shift**2 + spread**4):
+        return None
+    offsets = nearest_powers_of_two(offsets)
+    slack = offsets**2 * max(2, np.count_nonzero(distances > 1)) / 3
+    return _widened(known, (arrays_of(known)[0] + offsets)[None], 1.0, 1.0, slack)
 
 
 def kept_states(

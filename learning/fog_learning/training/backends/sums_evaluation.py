@@ -14,6 +14,7 @@ from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, scores_parti
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, regression_partial_result
 from fog_learning.core.evaluation.report_counts import REPORT_UNKNOWN
 from fog_learning.job.sections import JobFile
+from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.sums_outputs import anomaly_scores, features_of, novelties, outputs_of
 from fog_learning.models.unknown import WHITENING
@@ -38,7 +39,8 @@ def evaluate_rows(
     The baselines of a forecast need `inputs`, on which the nodes have agreed. `with_answers` adds a classifier's
     counts for the model's report.
     """
-    if not len(rows):
+    sends_mean_target = job.regression and job.evaluation.where == "federated"
+    if len(rows) < (MIN_EXAMPLES if sends_mean_target else 1):
         return {EXAMPLES: 0.0}
     batches = (
         (outputs_of(weights, features_of(spec, rows.scaled_inputs(index))), rows.scaled_targets(index))
