@@ -154,6 +154,8 @@ def _breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
         elif before and after and before != after:
             index = next(index for index, name in enumerate(before) if name != after[index])
             yield f"its {kind} {index} is {after[index]!r}, not {before[index]!r}"
+    if new.needs_names and not old.needs_names:
+        yield "it refuses values without names"
     old_columns = {column.name: column for column in old.columns or map(ServedColumn, old.features)}
     for column in new.columns or map(ServedColumn, new.features):
         old_column = old_columns.get(column.name, column)

@@ -4,9 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from fog_common.wire.data.inputs import ExampleSummary, Inputs
+from fog_common.wire.serving.deployment import Signature, TensorSpec
 from fog_coordinator.preflight import column_order
+from fog_coordinator.serving.rollout_candidate import _breaking_changes
 from fog_learning.data.scaling import derive_model_inputs
 from fog_learning.job.sections import Data
 
@@ -35,3 +38,10 @@ def test_only_a_new_job_whose_nodes_agree_gets_their_order(monkeypatch, orders, 
     )
     assert specs == ([{"data": {"features": listed}}] if listed else [])
     assert bool(derive_model_inputs(data, summaries).needs_names) == any(orders)
+
+
+def test_a_version_that_needs_names_breaks_the_clients_of_one_that_does_not():
+    old = Signature((TensorSpec("input", "FP32", (-1, 3)),), (), features=SORTED)
+    new = replace(old, needs_names=True)
+    assert [*_breaking_changes(old, new)] == ["it refuses values without names"]
+    assert not [*_breaking_changes(new, old)]

@@ -71,8 +71,11 @@ class ForeignLabels(NamedTuple):
                 "sort the examples into a folder for each class, or export boxes as COCO JSON, YOLO or Pascal VOC. "
                 "To train without these labels, move them elsewhere"
             )
-        problem = f"seems to hold labels ({self.format}) that the job would not read; {advice}"
-        return DataError(f"{self.file} {problem}", f"a file {problem}")
+        format_name = self.format
+        return DataError(
+            f"{self.file} seems to hold labels ({format_name}) that the job would not read; {advice}",
+            f"a file seems to hold labels ({format_name}) that the job would not read; {advice}",
+        )
 
 
 def find_foreign_labels(folder: BoxFolder, photos: Iterable[Path]) -> ForeignLabels | None:
@@ -159,13 +162,15 @@ def _find_labels(folder: BoxFolder, examples: Sequence[Path], files: Iterable[Pa
 def _has_label_column(file: Path, start: str, examples: Mapping[str, Sequence[Path]]) -> bool:
     """Whether a table lists examples, which are given by name, and says more of them than their folders do."""
     lines = start.replace("\0", "").splitlines()
-    rows = [*csv.reader(lines, delimiter=next((each for each in ",;\t" if each in "".join(lines[:3])), " "))]
+    rows = [*csv.reader(lines, delimiter=next((each for each in "\t;," if each in "".join(lines[:3])), " "))]
     rows_by_folder = defaultdict[Path, list[list[str]]](list)
     for row in rows:
         paths = [path_names(cell) or ("",) for cell in row]
         if path := next((path for path in paths if path[-1] in examples), None):
             example = max(examples[path[-1]], key=lambda example: example.parent.name in (*path, *row))
-            rows_by_folder[example.parent].append(["" if each == path else "/".join(each) for each in paths])
+            rows_by_folder[example.parent].append(
+                [example.parent.name if each == path and row[1:] else "/".join(each) for each in paths]
+            )
     listed = [row for each in rows_by_folder.values() for row in each]
     if not listed or len(listed) < min(len(rows), len(examples) / 2) / 2:
         return False
@@ -176,7 +181,8 @@ def _has_label_column(file: Path, start: str, examples: Mapping[str, Sequence[Pa
         are_classes = len(values) <= len(listed) / 4 and not any(each[:1].isdigit() for each in values - {"0", "1"})
         is_marked = bool(_MARKS.search(f"{file.stem} {title}"))
         varies = any(len({row[column] for row in each}) > 1 for each in rows_by_folder.values())
-        if (varies and (is_marked or are_classes)) or (is_marked and lists_some):
+        is_news = any(row[column] != key.name for key, each in rows_by_folder.items() for row in each)
+        if (varies and (is_marked or are_classes)) or (is_marked and lists_some and is_news):
             return True
     return False
 
