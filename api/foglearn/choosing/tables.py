@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from fog_common import config
 from fog_common.errors import ConfigError
-from fog_common.wire.data.name_words import faulty_values, is_fault_mark, may_mark_faults, split_words
+from fog_common.wire.data.name_words import NO_MARKS, faulty_values, is_fault_mark, may_mark_faults, split_words
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
 from foglearn.choosing.baseline import suits_baseline, use_baseline
@@ -35,6 +35,8 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
         raise ConfigError(f"--task boxes: {survey.title} is a table, and boxes need labelled photos")
     if survey.is_recorded and not label and task is None and len(recorded_classes(survey)) < 2:
         task = "anomalies"
+    if task == "anomalies" and label == NO_MARKS:
+        label = ""
     facts = read_table_facts(survey, label, format)
     if not facts.summaries:
         return _draft_without_statistics(survey, label, task)
@@ -45,7 +47,9 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
         if not is_long:
             names = [printable(name, 64) for name in facts.names]
             raise ConfigError(f"--label {printable(label, 64)}: {config.unknown_name_message(label, names, 'column')}")
-        return draft_for_series(survey, facts, label, task or "forecast", [])  # the label is one of its quantities
+        draft = draft_for_series(survey, facts, label, task or "forecast", [])  # the label is one of its quantities
+        draft.data["label"] = label
+        return draft
     if not label and task is None and facts.label and facts.has_one_class:
         task = "anomalies"
     given_label, label = label, facts.label

@@ -40,7 +40,7 @@ def train(
     data: Annotated[
         str, typer.Argument(metavar="DATASET", help="A data set of the nodes, or a folder or file of this machine.")
     ],
-    label: Annotated[str, typer.Option(metavar="COLUMN", help="The column of a table to predict.")] = "",
+    label: Annotated[str, typer.Option(metavar="COLUMN", help="The column to predict, or that marks faults.")] = "",
     task: Annotated[
         str,
         typer.Option(

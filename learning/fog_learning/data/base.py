@@ -58,8 +58,6 @@ class LoadOptions:
     """
     labelled: bool = field(default=True, kw_only=True)
     """Whether the rows need labels. If not, every row gets class 0, and those that are marked as faults are left out."""
-    listed_features: tuple[str, ...] = field(default=(), kw_only=True)
-    """The job's own `data.features`. These columns never mark faults."""
     keeps_test_faults: bool = field(default=False, kw_only=True)
     """Whether the test part keeps its folders of faults, because the model sets no threshold by it."""
     boxes: bool = field(default=False, kw_only=True)

@@ -31,7 +31,6 @@ def load_options(job: JobFile, data: Data) -> LoadOptions:
         data.id,
         data.columns == "as_written",  # every column but the label is a feature, in the file's order
         labelled=not job.finds_anomalies,
-        listed_features=tuple(data.features),
         keeps_test_faults=job.learns_machines,
         boxes=job.finds_objects,
         format=data.format or TableFormat(),

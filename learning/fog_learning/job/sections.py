@@ -203,7 +203,7 @@ class Data(Struct, frozen=True, forbid_unknown_fields=True):
     label: str | None = None
     """The column or array that the model learns to predict. If it is left out, the column named `label`, `class`,
     `target` or `y` is used, provided that there is only one of these. For an anomaly model, it is the column that
-    marks the faults to leave out, if its name and its words do not say so.
+    marks the faults to leave out, if its name and its words do not say so. With `none`, no row counts as a fault.
     """
     features: list[str] = []
     """The columns that the model takes as input, in this order. An empty list means all other columns, in the order of

@@ -236,7 +236,6 @@ def test_the_values_of_the_label_decide_the_task(tmp_path, values, task):
         ({"label": "verdikt"}, "verdict"),
         ({"label": "serial"}, "different in most rows"),
         ({"label": "verdict", "task": "numbers"}, "holds words"),
-        ({"label": "verdict", "task": "anomalies"}, "needs no label"),
         ({"task": "anomaly"}, "anomalies"),
         ({"task": "boxes"}, "is a table"),
         ({"name": "My Model"}, "--name"),

@@ -6,6 +6,9 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+NO_MARKS: Final = "none"
+"""The `data.label` of an anomaly model whose table marks no faults, whatever it seems."""
+
 _MEASUREMENT: Final = re.compile(
     r"temp|speed|rpm|pressure|humid|level|volt|freq|setpoint|angle|weight|flow|current|power|torque|vibr|moist|druck"
     r"|\b(age|heat|wear|rms|peak|m?bar|psi|[hkm]?pa|dp|deg ?[cf]?|celsius|ph|co2)\b"

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.wire.data.name_words import faulty_values, is_fault_mark, may_mark_faults, split_words
+from fog_common.wire.data.name_words import NO_MARKS, faulty_values, is_fault_mark, may_mark_faults, split_words
 from fog_learning.data.base import DataError, LoadOptions
 from fog_learning.data.tables.column_roles import format_column_names
 from fog_learning.data.tables.reader import Column, TableFiles
@@ -45,7 +45,7 @@ def marked_rows(name: str, column: Column, options: LoadOptions) -> Array:
     is_certain = name == options.label or is_fault_mark(split_words(name))
     faults = set[str]()
     # Under differential privacy, one row must not turn a column into a mark.
-    if name not in options.listed_features and (is_certain or not options.private):
+    if options.label != NO_MARKS and (is_certain or not options.private):
         faults = faulty_values(name, {t: n for t, n in zip(texts, counts, strict=True) if n}, name == options.label)
     return np.array([text in faults for text in texts])[column.values]
 
@@ -54,12 +54,12 @@ def merge_marks(
     location: object, marks: Mapping[str, Array], rows: int, options: LoadOptions, may_be_all: bool = False
 ) -> tuple[Array, list[str]]:
     """Return the mask of all marked rows, and the note that names them. Raise `DataError` if no other row is left."""
-    if options.label and not options.labelled and options.label not in marks:
+    if not options.labelled and options.label not in (None, NO_MARKS, *marks):
         problem = f"has no column {options.label}, which data.label names as the mark of faults"
         raise DataError(f"{location} {problem}", f"the table {problem}")
     names = format_column_names(name for name, mask in marks.items() if mask.any())
     is_marked = np.logical_or.reduce([np.zeros(rows, bool), *marks.values()])
-    remedy = "list the column in data.features if it marks none"
+    remedy = "set data.label: none if they are normal"
     if names and is_marked.all() and not may_be_all:
         problem = f"every row is marked as a fault in {names}; give rows of normal operation, or {remedy}"
         raise DataError(f"{location}: {problem}", problem)

@@ -68,6 +68,13 @@ def test_the_scale_is_computed_over_all_rows_and_sent_to_every_node():
     assert inputs_of(nodes[1]) == inputs_of(nodes[2]) == inputs
 
 
+def test_a_node_with_a_stuck_column_has_the_job_refused_by_name():
+    stuck = Owner("pi-3", examples=examples(30, 850.0, deviation=0.0))
+    world = started_world(*(Owner(f"pi-{n}", examples=examples(30, 60.0)) for n in (1, 2)), stuck)
+    assert world.status()["state"] == "failed"
+    assert "on pi-3, a is stuck" in str(world.status())
+
+
 def test_every_task_learns_how_many_rows_each_slot_had_when_the_job_began():
     rows = {slot: 30 + slot for slot in range(2)}
     nodes = [Owner(f"pi-{slot + 1}", examples=replace(examples(30, 0.0), rows=rows)) for slot in range(2)]

@@ -101,10 +101,11 @@ def test_a_label_that_the_table_lacks_is_refused(tmp_path):
         load(marked_table(tmp_path, "k7", "0", "1"), label="k8")
 
 
-def test_a_mark_is_no_feature_unless_the_job_lists_it(tmp_path):
+def test_a_mark_is_no_feature_unless_listed_and_counts_unless_the_label_is_none(tmp_path):
     path = marked_table(tmp_path, "fault", "0", "1")
     assert load(path).features == ("flow",)
-    assert len(flows(load(path, features=("flow", "fault"), listed_features=("flow", "fault")))) == ROWS
+    assert len(flows(load(path, features=("flow", "fault")))) == ROWS - IS_FAULT.sum()
+    assert len(flows(load(path, label="none"))) == ROWS
 
 
 def test_a_classifier_keeps_its_faults(tmp_path):
