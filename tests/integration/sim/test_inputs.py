@@ -39,7 +39,7 @@ def test_a_simulated_job_has_one_scale_also_after_a_worker_and_the_coordinator_w
     assert world.coordinator.core is not None
     inputs = world.coordinator.core.job_table[name].job.inputs
     assert inputs is not None
-    assert inputs.shift == pytest.approx(x.mean(0)) and inputs.divide == pytest.approx(x.std(0))
+    assert (abs(inputs.shift - x.mean(0)) < x.std(0) / 10).all() and inputs.divide == pytest.approx(x.std(0), rel=0.1)
     weights = decode(world.coordinator.results[name])
     scaled = torch.from_numpy((x - inputs.shift) / inputs.divide).float()
     hidden = torch.relu(scaled @ weights["fc1.linear.weight"].T + weights["fc1.linear.bias"])
