@@ -86,6 +86,8 @@ class MachineReader:
         source = open_series(files, options, options.windows)
         self._parts = source.parts() if source.is_large() and _is_log(source, options) else iter([source])
         self.first = read_open_series(next(self._parts), options, options.windows, "training", keeps_missing=True)
+        self.later_warnings: list[str] = []
+        """Those of the further parts, once `groups` has read them."""
         self.features = options.features or tuple(self.first.features)
         self.conventions = table_conventions(filter(None, [self.first.time]), options)
         self._options = replace(options, features=self.features, conventions=self.conventions)
@@ -106,6 +108,7 @@ class MachineReader:
             if (part := next(self._parts, None)) is None:
                 return
             columns = read_open_series(part, self._options, windowing, "testing", keeps_missing=True)
+            self.later_warnings += columns.warnings
 
 
 def _is_log(source: TableFiles, options: LoadOptions) -> bool:

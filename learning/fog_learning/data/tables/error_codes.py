@@ -104,7 +104,7 @@ def _unexplained(mask: Array, categories: list[Array]) -> Array:
     for values in categories:
         _, index, sizes = np.unique(values, return_inverse=True, return_counts=True)
         hits = np.bincount(index, mask)
-        is_typical = (2 * hits >= sizes) & (sizes > 1) & (10 * (mask.sum() - hits) < len(mask) - sizes)
+        is_typical = (2 * hits >= sizes) & (hits > 1) & (10 * (mask.sum() - hits) < len(mask) - sizes)
         mask = mask & ~is_typical[index]
     return mask
 

@@ -56,12 +56,14 @@ def merge_marks(
     """Return the mask of all marked rows, and the note that names them. Raise `DataError` if no other row is left."""
     if not options.labelled and options.label not in (None, NO_MARKS, *marks):
         problem = f"has no column {options.label}, which data.label names as the mark of faults"
-        raise DataError(f"{location} {problem}", f"the table {problem}")
+        raise DataError(f"{location} {problem}", "the table lacks the column that data.label names")
     names = format_column_names(name for name, mask in marks.items() if mask.any())
     is_marked = np.logical_or.reduce([np.zeros(rows, bool), *marks.values()])
     remedy = "set data.label: none if they are normal"
     if names and is_marked.all() and not may_be_all:
-        problem = f"every row is marked as a fault in {names}; give rows of normal operation, or {remedy}"
-        raise DataError(f"{location}: {problem}", problem)
+        raise DataError(
+            f"{location}: every row is marked as a fault in {names}; give rows of normal operation, or {remedy}",
+            "every row is marked as a fault; give rows of normal operation",
+        )
     note = f"{location}: {is_marked.sum()} rows are left out, because {names} marks them as faults; {remedy}"
     return is_marked, [note] if names else []

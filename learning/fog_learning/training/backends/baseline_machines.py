@@ -12,6 +12,7 @@ from msgspec import UNSET
 from fog_common.disclosure import Problem, public
 from fog_common.wire.data.baselines import MAX_QUANTITIES, MachinePlace
 from fog_common.wire.data.inputs import ExampleSummary, Moments
+from fog_common.wire.data.notes import gist_of
 from fog_common.wire.serving.sources import MAX_MACHINES
 from fog_common.wire.text import format_list, printable
 from fog_learning.data import DataError, dataset_search_paths
@@ -60,6 +61,10 @@ class NodeMachines:
         if files.test:
             self.notes.append(f"the test part of {name} is not used; try the model on it with `fogctl predict`")
         samples = self._read(reader, place)
+        said = {*map(gist_of, self.notes)}
+        self.notes += [
+            note for gist, note in {gist_of(n): n for n in reader.later_warnings}.items() if gist not in said
+        ]
         self.fits: dict[str, MachineFit] = {}
         self._too_short = []
         while samples:

@@ -11,6 +11,7 @@ from fog_common.wire.data.windows import Windowing
 from fog_learning.data import DataError, LoadOptions
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.series.machines import MachineReader
+from support.machines import Trained, pump
 
 ROWS = 600
 IS_FAULT = (np.arange(ROWS) % 300 >= 203) & (np.arange(ROWS) % 300 < 248)
@@ -142,6 +143,15 @@ def test_no_window_touches_a_marked_row(tmp_path, log, period):
     (rows,) = MachineReader([path], replace(UNLABELLED, windows=windows)).groups()
     assert np.nanmin(rows.values) > 86
     assert np.isnan(rows.values).mean() == pytest.approx(IS_FAULT.mean(), abs=0.02)
+
+
+def test_a_baseline_names_the_faults_in_a_later_part_of_a_long_log(tmp_path, monkeypatch):
+    monkeypatch.setattr("fog_learning.data.tables.reader.parts.SAMPLE_VALUES", 100)
+    monkeypatch.setattr("fog_learning.data.tables.reader.parts.PART_VALUES", 100)
+    log = pump(60_000).assign(fault=(np.arange(60_000) > 59_000).astype(int))
+    (node,) = Trained(tmp_path, log).nodes
+    assert any("because fault marks them" in note for note in node.notes[0])
+    assert node.count_rows(0) == 59_001
 
 
 def folders(root, counts, suffix):
