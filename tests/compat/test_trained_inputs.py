@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -11,11 +12,15 @@ from fog_agent.shared.pipe_frames import WorkerSetup
 from fog_agent.worker.backend_choice import open_initial_backend
 from fog_common.bus.base import BrokerConfig
 from fog_common.runtime.machine import Peer
+from fog_common.wire.api.jobs import ModelCard
 from fog_common.wire.control.messages import DesiredJob, Placement
 from fog_common.wire.data.inputs import Inputs
+from fog_common.wire.serving.deployment import StoredFile
+from fog_coordinator.jobs.version_pinning import _pin_parent
 from fog_learning.data.base import LoadOptions
 from fog_learning.data.loading import load_dataset
-from fog_learning.job.sections import Data
+from fog_learning.job.pretrained import frozen_base_of
+from fog_learning.job.sections import Data, JobFile
 from fog_learning.training.backends.captured_rows import read_matching_version
 from fog_learning.validation.job_reader import job_from
 from support.predicting import predict
@@ -60,3 +65,16 @@ def test_a_stored_result_answers_as_it_did(capsys, file, answer):
     assert found["answer"] == answer
     recorded = json.loads((RECORDED / "answers.json").read_text())[question.stem]
     assert [*found["scores"].values()] == pytest.approx(recorded, abs=1e-4)
+
+
+def test_a_retrained_version_sees_photos_as_its_pretrained_parent_did():
+    def model(**image):
+        base = {"file": msgspec.to_builtins(StoredFile("0" * 64, 1)), "width": 8, "image": {"size": [8, 8], **image}}
+        return {"name": "ridge", "source": "base-tiny:1", "base": base}
+
+    card = ModelCard(job="j", model=model(fit="crop", resize=[10, 10]), outputs=2, inputs=Inputs((8,)))
+    version = SimpleNamespace(ref="j:1", format="safetensors", card=card, source=StoredFile("1" * 64, 1))
+    spec = {"name": "j", "method": {"name": "fedavg"}, "model": model(fit="stretch")}
+    job = msgspec.convert(spec | {"retrain": {"model": "j:1"}}, JobFile)
+    image = frozen_base_of(_pin_parent(job, SimpleNamespace(resolve=lambda _: version)).model).pinned.image
+    assert (image.fit, image.resize) == ("crop", (10, 10))

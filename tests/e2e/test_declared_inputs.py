@@ -20,8 +20,8 @@ from support.wav import tone, wav
 def test_learners_answer_wav_and_png_files(tmp_path, capsys):
     (project := tmp_path / "project").mkdir()
     shutil.copy(media_learners.__file__, project / "declaring.py")
-    (high := tmp_path / "high.wav").write_bytes(wav(np.stack([tone(1500, 44_100)] * 2, 1), 44_100, 24))
-    (low := tmp_path / "low.wav").write_bytes(wav(tone(400, 16_000), 16_000))
+    (high := tmp_path / "high.wav").write_bytes(wav(np.stack([tone(1500, 44_100, 0.05)] * 2, 1), 44_100, 24))
+    (low := tmp_path / "low.wav").write_bytes(wav(tone(400, 16_000, 0.05), 16_000))
     (photos := tmp_path / "photos").mkdir()
     for count in range(3):
         Image.fromarray(np.diag(np.uint8(255) * (np.arange(4) < count))).resize((40, 40), Image.NEAREST).save(

@@ -87,8 +87,11 @@ def _pin_parent(file: JobFile, models: ModelRegistry) -> JobFile:
     outputs = {"classes": card.outputs} if card.outputs and not file.finds_anomalies else {}
     first_weights = {} if file.fits_from_sums else {"weights": version.ref}  # a model from sums is fitted afresh
     model = file.model if file.learner else {**outputs, **file.model, **first_weights}
-    if is_pretrained(model) and (image := card.model.get("base", {}).get("image")) and "base" in model:
-        model = model | {"base": model["base"] | {"image": image}}  # it sees photos as its parent has learned them
+    image, learned = (
+        each.get("base", {}).get("image") if is_pretrained(each) else None for each in (model, card.model)
+    )
+    if image and learned and [*image["size"]] == [*learned["size"]]:
+        model = model | {"base": model["base"] | {"image": learned}}  # it sees photos as its parent has learned them
     return replace(file, model=model, retrain=replace(file.retrain, model=version.ref, source=version.source))
 
 
