@@ -82,6 +82,7 @@ def test_a_period_that_began_after_the_backup_keeps_its_rows_and_its_verdicts(wo
     world.run_pumps(100)
     assert teach(world, "a", FAST) == "learned"
     restore(world, backup)
+    world.run_until(lambda: world.watch_status.state == "learning")
     world.run_until(lambda: has_caught_up(world))
     machines = world.coordinator.core.job_table["s"].job.serving.active.export.signature.baselines.machines
     assert all(200 < each.learned_count < 350 for each in machines) and machines[0].taught_at
