@@ -37,6 +37,11 @@ _STAGES: Final[dict[Stage, tuple[VerdictEffect, str]]] = {
     "expired": ("none", "its evidence is gone or out of reach, so no new version can be tested on it"),
     "waived": ("none", "it is no test any more, because its evidence is gone"),
     "no_evidence": ("none", "{node} has no evidence of it to learn from; answer the next alarm like it"),
+    "too_few": (
+        "none",
+        "it is not learned, because the model would give away what fewer than 5 different photos show; answer the "
+        "next alarm like it once that has covered 5 parts or lasted 5 minutes",
+    ),
     "unteachable": (
         "none",
         "{model} has no baseline for each machine, and cannot learn from it; `fogctl watch` makes a model that can",

@@ -111,13 +111,13 @@ def test_the_test_part_sets_nothing_and_a_misfiled_defect_is_named(home, red, tm
 @pytest.mark.parametrize(
     "changes", [{}, {"privacy.secure_aggregation": True}, {"method.name": "fog"}], ids=["star", "masked", "tree"]
 )
-def test_six_nodes_give_the_model_of_one(home, red, changes):
+def test_six_nodes_give_the_model_of_one_but_for_their_blurring(home, red, changes):
     result, files = (
         foglearn.simulate(job_for(home, "red"), 6, changes=changes).result(),
         sorted(home.glob("red/test/*/*")),
     )
     assert result.report.summary == red.report.summary
-    assert result.load()(files).tolist() == pytest.approx(red.load()(files).tolist(), rel=0.01)
+    assert result.load()(files).tolist() == pytest.approx(red.load()(files).tolist(), rel=0.25)
 
 
 def two_cameras(home, withhold=()):

@@ -21,7 +21,7 @@ AFTER_RESTORE: Final = "after-restore"
 
 Time = Annotated[float, Meta(ge=0, le=1e11)]
 VerdictKeys = Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_KEPT_VERDICTS)]
-Effect = Literal["learned", "test", "ignored", "conflict", "untested", "expired", "waived", "no_evidence"]
+Effect = Literal["learned", "test", "ignored", "conflict", "untested", "expired", "waived", "no_evidence", "too_few"]
 
 
 class GivenVerdict(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
@@ -11,7 +11,8 @@ import numpy as np
 from fog_learning.models.photo_baseline import MAX_NAMED_PHOTOS, Scene, Tally, UnusualPhoto
 from fog_learning.models.photo_baseline_outputs import SceneScorer
 from fog_learning.sums.base import Array
-from fog_learning.sums.photos.places import PlaceModel, PlaceSums, histogram_of, sums_of, threshold_of
+from fog_learning.sums.photos.blurring import blurring_reader
+from fog_learning.sums.photos.places import BIN_EDGES, PlaceModel, PlaceSums, histogram_of, sums_of, threshold_of
 from fog_learning.sums.photos.scenes import scene_rows
 
 OUTLIER_SCORE: Final = 1.5
@@ -44,15 +45,20 @@ class Photos:
     def file(self, index: int) -> str:
         return self.all_files[int(self.rows[index])]
 
+    def blurred(self) -> Photos:
+        return replace(self, read=blurring_reader(self.read, self.rows.tolist()))
+
 
 class CameraFit:
-    """`scores` has one for each photo, from a baseline without it."""
+    """`scores` has one for each photo, from a baseline without it. `blurred` has the learned ones as they were summed."""
 
     def __init__(self, photos: Photos) -> None:
         self._photos = photos
         self.is_learned = np.zeros(len(photos), bool)
         self.scores = np.zeros(len(photos))
+        self._readers: dict[int, Callable[[int], Array]] = {}
         self.scenes = tuple(map(self._fit, scene_rows(np.array([patches.mean(0) for patches in photos]))))
+        self.blurred = replace(photos[self.is_learned], read=lambda row: self._readers[row](row))
         self.scorer = SceneScorer(self.scenes)
         self.scores[~self.is_learned] = [*map(self.scorer.score, photos[~self.is_learned])]
 
@@ -60,7 +66,7 @@ class CameraFit:
         photos = self._photos[rows]
         sums = sums_of(photos)
         model = PlaceModel(sums)
-        distances = np.array([*map(model.held_out_distance, photos)])
+        distances = np.array([*map(model.held_out_distance, photos, photos)])
         threshold = threshold_of(histogram_of(distances))
         if (from_runs := _threshold_from_runs(photos, sums)) > RUN_ALLOWANCE * threshold:
             threshold = from_runs
@@ -68,6 +74,12 @@ class CameraFit:
         if may_leave_out and len(rows) >= MIN_PHOTOS_FOR_OUTLIERS and not is_usual.all():
             return self._fit(rows[is_usual], may_leave_out=False)
         self.is_learned[rows], self.scores[rows] = True, distances / threshold
+        # The threshold is carried over to the blurred photos' model, so that their noise does not move its quartiles.
+        blurred = photos.blurred()
+        model = PlaceModel(sums_of(blurred))
+        new, old = np.maximum([[*map(model.held_out_distance, photos, blurred)], distances], BIN_EDGES[0])
+        threshold *= float(np.median(new / old))
+        self._readers |= dict.fromkeys(photos.rows.tolist(), blurred.read)
         return model.scene(threshold, photos.file(int(distances.argmin())))
 
     def is_better_than(self, pooled: PlaceModel) -> bool:

@@ -15,7 +15,7 @@ from fog_learning.sums.photos.camera import CameraFit, Photos
 from fog_learning.sums.photos.period import MAX_PHOTOS, PhotoSampler, photos_in
 from fog_learning.sums.photos.taught import moved_scene
 from fog_learning.sums.teaching.lasting import Visits
-from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording
+from fog_learning.sums.teaching.samples import AlarmSample, Lesson, PeriodRecording, is_caught
 
 Scenes = tuple[Scene, ...]
 COMPARED_PHOTOS: Final = 24
@@ -66,13 +66,16 @@ class PhotoFitter:
         threshold = min(1.0, sample.threshold)
         if not sample.inputs or self.scores(base, taught, sample).max() <= threshold:
             return taught
-        photos = self._photos(sample)
+        photos, times = self._photos(sample), [each.at for each in sample.inputs]
         if len(taught) < MAX_TAUGHT_SCENES:
             known = base[SceneScorer(base).nearest(photos.mean(0))]
-            return [*taught, TaughtScene((key,), moved_scene(known, photos, threshold))]
-        old = taught[SceneScorer([each.scene for each in taught]).nearest(photos.mean(0))]
-        scene = moved_scene(old.scene, photos, threshold, old.scene.photos + 1)
-        return [TaughtScene((*old.keys, key)[-MAX_KEPT_VERDICTS:], scene) if each is old else each for each in taught]
+            more = [*taught, TaughtScene((key,), moved_scene(known, photos, threshold, times=times))]
+        else:
+            old = taught[SceneScorer([each.scene for each in taught]).nearest(photos.mean(0))]
+            scene = moved_scene(old.scene, photos, threshold, old.scene.photos + 1, times)
+            merged = TaughtScene((*old.keys, key)[-MAX_KEPT_VERDICTS:], scene)
+            more = [merged if each is old else each for each in taught]
+        return taught if is_caught((self.scores(base, more, sample) > sample.threshold).tolist()) else more
 
     def keep(self, base: Scenes, taught: Sequence[TaughtScene], key: str, earlier: Scenes) -> Sequence[TaughtScene]:
         scorer = SceneScorer([*base, *(each.scene for each in taught)])

@@ -1,7 +1,7 @@
 """Makes the baseline of all photos together, and joins it with those of the cameras.
 
 The first round's sums give its means and covariance. In the second, the nodes send histograms of their photos' distances
-from it, for the threshold and the report. Neither depends on which node has which photo.
+from it, for the threshold and the report. Only the blurring depends on which node has which photo.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from fog_common.disclosure import public
 from fog_common.errors import OpError
-from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
+from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.layers import Shape
 from fog_learning.models.photo_baseline import (
     MAX_NAMED_PHOTOS,
@@ -55,10 +55,12 @@ def as_sent(sums: PlaceSums) -> dict[str, Array]:
 def pooled_model(sums: Mapping[str, Array]) -> PlaceModel:
     count, totals = round(sums["photos"][0]), sums["totals"]
     if count < MIN_EXAMPLES:
-        raise OpError(public(f"a baseline needs at least {MIN_EXAMPLES} photos on one node; {MORE_EXAMPLES_REMEDY}"))
+        raise OpError(
+            public(f"a baseline needs at least {MIN_EXAMPLES} photos on one node; add more, or use fewer nodes")
+        )
     products = symmetric_matrix(sums["products"], totals.shape[1])
-    # No patch is longer than 1.
-    if count < 1e9 and abs(totals).max() < 1.01 * count and products.trace() < 1.01 * count * len(totals):
+    # No patch is longer than 1, nor than 2 once it is blurred.
+    if count < 1e9 and abs(totals).max() < 2 * count and products.trace() < 4 * count * len(totals):
         with suppress(np.linalg.LinAlgError):
             return PlaceModel(PlaceSums(count, totals, products))
     raise OpError(public(IMPOSSIBLE_SUMS))

@@ -65,13 +65,14 @@ class PlaceModel:
     def distance(self, patches: Array) -> float:
         return photo_score(np.square((patches - self.means) @ self._whitening).mean(1))
 
-    def held_out_distance(self, patches: Array) -> float:
-        """Return the distance of a photo that is in the sums, as if it were not."""
-        whitened = (patches - self.means) @ self._whitening
+    def held_out_distance(self, patches: Array, blurred: Array) -> float:
+        """Return the distance of a photo that is in the sums as `blurred`, as if it were not."""
+        summed = (blurred - self.means) @ self._whitening
+        whitened = (patches - self.means) @ self._whitening + summed / (self.photos - 1)
         places, width = whitened.shape
-        others = np.eye(width) - whitened.T @ whitened / (places * (self.photos - 1))
+        others = np.eye(width) - summed.T @ summed / (places * (self.photos - 1))
         distances = np.abs((whitened.T * np.linalg.solve(others, whitened.T)).mean(0))
-        return photo_score(distances) * self.photos / (self.photos - 1)
+        return photo_score(distances) * (self.photos - 1) / self.photos
 
     def scene(self, threshold: float, example: str = "") -> Scene:
         whitening = self._whitening / np.sqrt(threshold * len(self._whitening))

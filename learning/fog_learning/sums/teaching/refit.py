@@ -106,11 +106,10 @@ class MachineRefit(Generic[BaseT, TaughtT]):
         return [each for each in self._outcomes.values() if each.effect in effects]
 
     def _missed(self, base: BaseT, taught: Sequence[TaughtT]) -> set[str]:
-        return {
-            key
-            for key, sample in self.tests.items()
-            if not is_caught((self._fitter.scores(base, taught, sample) > sample.threshold).tolist())
-        }
+        return {key for key, sample in self.tests.items() if not self._is_caught(base, taught, sample)}
+
+    def _is_caught(self, base: BaseT, taught: Sequence[TaughtT], sample: AlarmSample) -> bool:
+        return is_caught((self._fitter.scores(base, taught, sample) > sample.threshold).tolist())
 
     def _score(self, base: BaseT, sample: AlarmSample) -> float:
         return float(np.median(self._fitter.scores(base, (), sample)))
@@ -217,7 +216,7 @@ class MachineRefit(Generic[BaseT, TaughtT]):
         """Whether the machine would not alarm for it any more."""
         if not ((sample := lesson.read()) and sample.inputs):
             return False
-        return not is_caught((self._fitter.scores(self.base, self.taught, sample) > sample.threshold).tolist())
+        return not self._is_caught(self.base, self.taught, sample)
 
     def _uncover_faults(self) -> None:
         """A fault may be confirmed after something like it was learned."""
@@ -234,7 +233,8 @@ class MachineRefit(Generic[BaseT, TaughtT]):
     def _teach(self, key: str, sample: AlarmSample, is_asked: bool = True) -> tuple[Effect, list[str]]:
         taught = self._fitter.teach(self.base, self.taught, key, sample, is_asked)
         if list(taught) == list(self.taught):
-            return "learned", []
+            is_photos = bool(sample.inputs) and not sample.features
+            return "too_few" if is_photos and self._is_caught(self.base, taught, sample) else "learned", []
         if lost := self._missed(self.base, taught) - self._missed(self.base, self.taught):
             return "conflict", sorted(lost)
         if expired := self._with_effect("expired"):

@@ -24,7 +24,7 @@ from fog_learning.data.moments import describe_examples
 from fog_learning.job.pretrained import frozen_base_of
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.photo_baseline import PHOTO_BASELINES_TENSOR, Camera, PhotoBaselines, Tallies
-from fog_learning.sums.photos.camera import CameraFit, most_unusual, tally_of
+from fog_learning.sums.photos.camera import CameraFit, Photos, most_unusual, tally_of
 from fog_learning.sums.photos.fleet import as_sent, empty_sums, join_baselines, pooled_model
 from fog_learning.sums.photos.places import PlaceModel, histogram_of, sums_of
 from fog_learning.training.backends.base_features import BaseFeatures, BaseHost
@@ -72,7 +72,7 @@ class PhotoBaselineBackend(BaselineRounds[Camera]):
         return PhotoParts(*(photos[slots.index(slot) :: len(slots)] for photos in self._all_parts))
 
     def _has_too_few(self, slot: int) -> bool:
-        return len(self._parts(slot).train) < (1 if self.job.privacy.secure else MIN_EXAMPLES)
+        return len(self._parts(slot).train) < MIN_EXAMPLES
 
     def preflight(self) -> list[str]:
         if not (slots := sorted(self._slots.values())):
@@ -103,26 +103,30 @@ class PhotoBaselineBackend(BaselineRounds[Camera]):
             return sums, []
         parts = self._parts(slot)
         is_learned = self._fit.is_learned if self._fit else np.ones(len(parts.train), bool)
+        blurred = self._fit.blurred if self._fit else parts.train.blurred()
         if pooled is None:
-            return sums | as_sent(sums_of(parts.train[is_learned])), []
-        histograms, camera = self._judge(parts, is_learned, pooled)
+            return sums | as_sent(sums_of(blurred)), []
+        histograms, camera = self._judge(parts, is_learned, blurred, pooled)
         if "rating" in self._withhold:
             scenes = tuple(replace(scene, example="") for scene in camera.scenes)
             return sums, [Camera(camera.name, camera.photos, scenes=scenes)]
         return sums | histograms, [camera]
 
-    def _judge(self, parts: PhotoParts, is_learned: Array, pooled: PlaceModel) -> tuple[dict[str, Array], Camera]:
+    def _judge(
+        self, parts: PhotoParts, is_learned: Array, blurred: Photos, pooled: PlaceModel
+    ) -> tuple[dict[str, Array], Camera]:
         """Score the photos with the baseline that the camera will have."""
         learned, tests = parts.train[is_learned], (parts.good, parts.defects)
         camera = Camera(self._place.name_of(""), len(learned), len(parts.train) - len(learned))
+        held_out = map(pooled.held_out_distance, learned, blurred)
         may_have_own = not self.job.privacy.secure and "own_model" not in self._withhold
         if may_have_own and (fit := self._fit) and fit.is_better_than(pooled):
             tallies = Tallies(tally_of(fit.scores), *(tally_of(map(fit.scorer.score, photos)) for photos in tests))
             camera = replace(camera, scenes=fit.scenes, tallies=tallies, unusual=most_unusual(parts.train, fit.scores))
             is_alone = pooled.photos == len(learned)
-            return {} if is_alone else {"distances": histogram_of(map(pooled.held_out_distance, learned))}, camera
+            return {} if is_alone else {"distances": histogram_of(held_out)}, camera
         distances = np.empty(len(is_learned))
-        distances[is_learned] = [*map(pooled.held_out_distance, learned)]
+        distances[is_learned] = [*held_out]
         distances[~is_learned] = [*map(pooled.distance, parts.train[~is_learned])]
         histograms = [histogram_of(distances), *(histogram_of(map(pooled.distance, photos)) for photos in tests)]
         sums = {"distances": histogram_of(distances[is_learned]), "tallies": np.array(histograms)}

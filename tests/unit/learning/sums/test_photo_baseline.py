@@ -49,7 +49,7 @@ def alarms(fit, x):
 def test_a_held_out_distance_is_that_of_a_model_without_the_photo():
     x = parts(12)
     model, expected = PlaceModel(sums_of(x)), PlaceModel(sums_of(x[1:])).distance(x[0])
-    assert model.held_out_distance(x[0]) == pytest.approx(expected, rel=0.07)
+    assert model.held_out_distance(x[0], x[0]) == pytest.approx(expected, rel=0.07)
     assert model.distance(x[0]) < 0.85 * expected
 
 

@@ -30,6 +30,11 @@ def parts(count, light=0, cracked=False, seed=0, noise=0.4, since=0):
     )
 
 
+def slowly(sample):
+    """These parts are as alike as the frames of a still scene, which count as different photos only over minutes."""
+    return replace(sample, inputs=[replace(each, at=60 * each.at) for each in sample.inputs])
+
+
 def recording(*samples):
     stored = [msgspec.msgpack.encode(each) for sample in samples for each in sample.inputs]
     return PeriodRecording(LearningPeriod("p", 0, 1), True, len(stored), stored.copy)
@@ -77,7 +82,7 @@ def test_a_period_that_goes_on_with_another_disk_keeps_only_the_scenes_that_it_l
 
 
 def test_a_confirmed_crack_cannot_be_called_normal():
-    lessons = [lesson(1, "fault", parts(5, cracked=True)), lesson(2, "normal", parts(9, cracked=True, seed=1))]
+    lessons = [lesson(1, "fault", parts(5, cracked=True)), lesson(2, "normal", slowly(parts(9, 0, True, 1)))]
     refit = MachineRefit(FITTER, BASE, (), Teaching(), MachineData(MachinePlace(), "", lessons))
     assert refit.run(False) and not refit.taught
     assert {each.effect for each in refit.teaching.outcomes} == {"test", "conflict"}
@@ -93,7 +98,7 @@ def test_a_fault_is_left_out_of_a_period_also_where_it_has_outlasted_its_alarm()
 @pytest.mark.parametrize("seen_elsewhere", [0, 500])
 @pytest.mark.parametrize(("sampled", "comes_back"), [(40, False), (0, False), (40, True)])
 def test_a_camera_does_not_learn_cracks_that_have_not_stopped(sampled, comes_back, seen_elsewhere):
-    alarm = parts(24, cracked=True, since=76)
+    alarm = slowly(parts(24, cracked=True, since=76))
     period = recording(parts(60), parts(sampled, cracked=True, seed=1, since=60), parts(60 * comes_back, since=100))
     unasked = Lesson("e", None, 60, 99, lambda: alarm, is_provisional=True, is_over=comes_back)
     refit = MachineRefit(
