@@ -115,6 +115,13 @@ def test_a_person_in_a_still_scene_is_neither_in_the_sums_nor_in_the_model(seed,
         assert view.person_in(*statistics) < 0.1
 
 
+@pytest.mark.parametrize("count", [5, 12])
+def test_a_person_among_different_parts_hardly_shows(seed, count):
+    view = View(seed)
+    for statistics in job_on(view.take(count, MOVING, 1)):
+        assert view.person_in(*statistics) < 0.35
+
+
 @pytest.mark.parametrize("spread", [STILL, MOVING])
 @pytest.mark.parametrize("count", [6, 12, 40])
 def test_two_jobs_that_differ_by_one_photo_do_not_give_it_away(seed, count, spread):
@@ -160,7 +167,7 @@ def test_a_node_with_four_photos_sends_nothing(seed, is_masked):
         (24, STILL, 24, 1),
         (1, MOVING, 1, 1),
         (4, MOVING, 4, 1),
-        (24, MOVING, 4, 1),
+        (24, MOVING, 1, 1),
     ],
 )
 def test_a_verdict_does_not_put_a_person_into_the_model(seed, count, spread, with_person, light, is_full):
