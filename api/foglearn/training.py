@@ -48,10 +48,6 @@ __all__ = [
 MIN_MASKING_NODES: Final = 3
 MAX_LISTED_ANSWERS: Final = 6
 EXPORT_PACKAGES: Final = ("huggingface_hub", "torch", "transformers", "onnx", "onnxscript", "onnxruntime")
-_SUMS_DISCLOSURE: Final = (
-    "Sums over the examples go to the node that combines the results, usually the cloud node. "
-    "Single examples can be computed from them; see `fogctl docs sums`."
-)
 
 
 def choose_job(
@@ -148,8 +144,6 @@ def _choose(
     given_data = given["data"] if isinstance(given.get("data"), dict) else {}
     format = config.convert(given_data.get("format") or {}, TableFormat, key="data.format")
     label = " ".join((label or str(given_data.get("label") or "")).split())
-    if label and task == "anomalies":
-        raise ConfigError("finding anomalies needs no label; leave out --label or --task")
     survey.features, survey.ignore = (
         config.convert(given_data.get(key) or [], list[str], key=f"data.{key}") for key in ("features", "ignore")
     )
@@ -163,6 +157,9 @@ def _choose(
         _use_model(draft, str(given_model))
     if draft.withholds_classes and traits_of(draft.model["name"]).sums_by_class:
         _hide_class_counts(survey, draft)
+    elif draft.has_scattered_class and _can_mask(survey, draft, given):
+        draft.other_sections["privacy"] = {"secure_aggregation": True}
+        draft.details.append("A class has too few examples on each node, so the nodes use secure aggregation.")
     is_plain = not (given.keys() & {"privacy", "loss", "retrain"} or draft.other_sections)
     if draft.has_machines and is_plain and traits_of(draft.model["name"]).sums_by_class:
         draft.model[UNSEEN_MACHINES_KEY] = True
@@ -175,8 +172,6 @@ def _choose(
         del job["data"]["ignore"]
     reasons = [draft.finding, *_reasons_that_hold(survey, draft, given)]
     traits = traits_of(draft.model["name"])
-    if survey.nodes and traits.is_from_sums:
-        reasons.append(_SUMS_DISCLOSURE)
     if survey.nodes and traits.learns_machines:
         contents = (
             "a rough average picture of each camera" if "source" in draft.model else "the usual values of each machine"
@@ -251,6 +246,11 @@ def _add_unknown(draft: Draft, given: Mapping[str, Any]) -> None:
         return
     draft.model[UNKNOWN_KEY] = True
     draft.details.append("It answers `unknown` to a photo that resembles none of the classes.")
+
+
+def _can_mask(survey: Survey, draft: Draft, given: Mapping[str, Any]) -> bool:
+    is_ridge = traits_of(draft.model["name"]).sums_by_class
+    return is_ridge and len(survey.holdings) >= MIN_MASKING_NODES and "privacy" not in given
 
 
 def _hide_class_counts(survey: Survey, draft: Draft) -> None:

@@ -1,4 +1,4 @@
-"""Measures what `fogctl train` makes of real inspection photos, beside `kmeans` and a rule on the pixels.
+"""Measures what `fogctl train` makes of real inspection photos, beside a rule on the pixels.
 
     python -m bench.sums.defects [sets] [turned] [cases] [light] [unknown] [cost]
 
@@ -45,7 +45,7 @@ from foglearn.training import choose_local_job
 
 Array = np.ndarray[Any, Any]
 SETS: Final = ("commutators", "tiles", "juice", "cookies")
-KMEANS: Final = {"model.name": "kmeans"}
+
 MISFILED: Final = ("005", "012", "018", "028")
 MAX_SHIFT: Final = 0.08
 LIGHTS: Final = {
@@ -99,7 +99,6 @@ def _pixel_rule(good: list[Path], asked: list[Path]) -> dict[str, Array]:
 def sets(data: Path, scratch: Path) -> None:
     for folder in (data / name for name in SETS):
         judge("baseline", train(folder), folder)
-        judge("kmeans", train(folder, KMEANS), folder)
         judge("pixels", None, folder)
 
 
@@ -117,7 +116,6 @@ def turned(data: Path, scratch: Path) -> None:
                 angle = rng.uniform(-degrees, degrees)
                 photo.rotate(angle, Image.Resampling.BICUBIC, translate=shift, fillcolor=rim).save(file, quality=95)
             judge(f"baseline, up to {degrees} degrees", train(folder), folder)
-            judge(f"kmeans, up to {degrees} degrees", train(folder, KMEANS), folder)
 
 
 def cases(data: Path, scratch: Path) -> None:
@@ -192,16 +190,15 @@ def unknown(data: Path, scratch: Path) -> None:
 
 def cost(data: Path, scratch: Path) -> None:
     """The CPU time from a JPEG file to its answer, on one thread. The models take turns."""
-    for name, plain in (("cookies", KMEANS), ("steel-classes", {"model.answers_unknown": False})):
-        models = (train(data / name), train(data / name, plain))
-        seconds = []
-        for file in sorted(data.glob("commutators/test/*/*")):
-            for model in models:
-                start = time.process_time()
-                ask(model, [file])
-                seconds.append(time.process_time() - start)
-        new, old = np.median(np.reshape(seconds, (-1, 2)), 0)
-        _show(f"{name}: {1000 * new:.0f} ms, and {1000 * old:.0f} ms with {plain}: {new / old:.2f} times")
+    models = [train(data / "steel-classes", {"model.answers_unknown": answers}) for answers in (True, False)]
+    seconds = []
+    for file in sorted(data.glob("commutators/test/*/*")):
+        for model in models:
+            start = time.process_time()
+            ask(model, [file])
+            seconds.append(time.process_time() - start)
+    with_unknown, without = np.median(np.reshape(seconds, (-1, 2)), 0)
+    _show(f"{1000 * with_unknown:.0f} ms, and {1000 * without:.0f} ms without the class `unknown`")
 
 
 def _copy(files: Iterable[Path], folder: Path) -> Path:

@@ -206,24 +206,12 @@ def test_a_head_takes_photos_and_the_loop_teaches_it_unknown_ones(fleet, base, t
 
 
 @pytest.mark.slow
-def test_centres_and_then_baselines_find_a_defect_and_say_where(fleet, base, tmp_path):
+def test_baselines_find_a_defect_and_say_where(fleet, base, tmp_path):
     pixels = plate(np.random.default_rng(1))
     pixels[2:14, 50:62] = (250, 20, 20)
     Image.fromarray(pixels).save(tmp_path / "stained.png")
-    job = {
-        "model": {"name": "kmeans", "source": base},
-        "data": {"name": "plates"},
-        "evaluation": {"where": "federated"},
-    }
-
-    def checked_answer(url):
-        answer = flat_answer(url, tmp_path / "stained.png")
-        left, top, right, bottom = answer["box"]
-        assert answer["anomaly"] and (left + right) / 2 > 0.5 > (top + bottom) / 2
-        return answer
-
+    job = {"model": {"name": "baseline", "source": base}, "data": {"name": "plates"}}
     with served(fleet, "plates", FEDAVG | job) as urls:
-        assert "baseline" not in checked_answer(urls[0])
-        fleet.api.train("plates", changes={"model.source": base}).wait(timeout=TIMEOUT_S)
-        roll_out(fleet.api._client, StartRollout("serve-plates", "plates:2", {"canary": 0}), timeout_s=TIMEOUT_S)
-        wait_until(lambda: "baseline" in checked_answer(urls[0]), "the rollout", 60.0)
+        answer = flat_answer(urls[0], tmp_path / "stained.png")
+    left, top, right, bottom = answer["box"]
+    assert answer["anomaly"] and answer["baseline"] and (left + right) / 2 > 0.5 > (top + bottom) / 2

@@ -14,6 +14,7 @@ from fog_common.wire.data.data_stats import DatasetSummary
 from fog_common.wire.data.recordings import RecordedDataset
 from fog_common.wire.text import format_list, printable
 from fog_learning.job.model_traits import KMEANS, RIDGE
+from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.job.table_format import TableFormat
 
 Task = Literal["classes", "numbers", "anomalies", "forecast", "boxes"]
@@ -139,11 +140,18 @@ class Draft:
     """Whether a classifier learns from several machines, and is small enough to be tested on each."""
     withholds_classes: bool = False
     """Whether a node's policy keeps the number of examples in each class secret."""
+    has_scattered_class: bool = False
+    """Whether a class has enough examples for a sum only on all nodes together."""
 
 
 def names_text(names: Sequence[str], max_names: int = 6) -> str:
     """List names that come from a user's files."""
     return format_list([printable(name, 80) for name in names], max_names)
+
+
+def is_scattered(counts: Sequence[int]) -> bool:
+    """Whether a class with so many examples on each node has enough for a sum only on all of them together."""
+    return max(counts, default=0) < MIN_EXAMPLES <= sum(counts)
 
 
 def power_of_two_below(number: float) -> int:

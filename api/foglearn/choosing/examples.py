@@ -4,23 +4,30 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from math import ceil, prod
+from math import prod
 from typing import Any, Final
 
 from fog_common.errors import ConfigError
 from fog_common.wire.text import format_list
-from fog_learning.job.model_traits import BASELINE, traits_of
+from fog_learning.job.model_traits import BASELINE
 from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.models.spectral_layout import MIN_LENGTH, spectral_width
 from fog_learning.models.sums import MAX_FEATURES
-from foglearn.choosing.choice import Draft, Holding, Survey, Task, default_model, names_text, power_of_two_below
+from foglearn.choosing.choice import (
+    Draft,
+    Holding,
+    Survey,
+    Task,
+    default_model,
+    is_scattered,
+    names_text,
+    power_of_two_below,
+)
 
 PHOTO_BASE: Final = "facebook/dinov2-small"
 MIN_PHOTOS: Final = 100
 MIN_GOOD_EXAMPLES: Final = 500
 """The examples over all nodes from which the threshold for anomalies holds."""
-MIN_CLASS_SIZE: Final = ceil(MIN_EXAMPLES / 0.8)
-"""A class of this size keeps enough examples for `ridge` after a fifth is held out."""
 MAX_SMALL_IMAGE_VALUES: Final = 1024
 MAX_RANDOM_FEATURES: Final = 1024
 MAX_TABLE_RANDOM_FEATURES: Final = 256
@@ -50,8 +57,8 @@ def draft_for_examples(survey: Survey, kind: str, task: Task | None) -> Draft:
     if task == "classes":
         draft.finding = f"{subject} in {_classes_text(survey)}, so the model learns to tell these apart."
         draft.withholds_classes = not survey.is_built_in and not all(each.contents.counts for each in survey.holdings)
-        counts = {holding.node: holding.contents.counts for holding in survey.holdings}
-        draft.warnings += class_warnings(survey, counts, is_from_sums=traits_of(draft.model["name"]).sums_by_class)
+        counts = ([each.contents.counts.get(name, 0) for each in survey.holdings] for name in _class_counts(survey))
+        draft.has_scattered_class = any(map(is_scattered, counts))
         if kind == "photos" and count < MIN_PHOTOS:
             draft.warnings.append(f"{count} photos are few, and the test on a fifth of them says little; add more")
     elif task == "numbers":
@@ -77,22 +84,6 @@ def few_normal_examples(count: int, noun: str) -> list[str]:
         f"{ROUGH_THRESHOLD} {count} {noun} is rough, so expect false alarms; "
         f"collect about {MIN_GOOD_EXAMPLES} in all, under every condition that is normal"
     ]
-
-
-def class_warnings(survey: Survey, counts: Mapping[str, Mapping[str, int]], is_from_sums: bool) -> list[str]:
-    """Return a sentence on the classes that `ridge` will never answer, because no node has enough of them."""
-    names = dict.fromkeys(name for by_class in counts.values() for name, count in by_class.items() if count)
-    small = [name for name in names if all(by_class.get(name, 0) < MIN_CLASS_SIZE for by_class in counts.values())]
-    if not small or not is_from_sums or not all(counts.values()):
-        return []
-    where = "" if survey.is_local else " on one node"
-    remedy = f"a class needs {MIN_CLASS_SIZE} examples{where}, so add more of {names_text(small)}"
-    if len(names) - len(small) < 2 and len(names) == max(each.contents.classes for each in survey.holdings):
-        raise ConfigError(
-            f"{survey.title} has too few examples to tell classes apart: {remedy}. "
-            "Or keep only the normal ones, and the model will report what looks different"
-        )
-    return [f"the model may never answer some classes: {remedy}"]
 
 
 def table_random_features(rows_by_node: Mapping[str, int], width: int) -> dict[str, int]:
@@ -195,7 +186,7 @@ def _lacks_onnx(survey: Survey) -> str:
 
 def _draft_with_model(survey: Survey, kind: str, task: Task) -> Draft:
     """Return a draft with the model and the reason for it, but without the finding."""
-    is_inspection = (kind, task) == ("photos", "anomalies") and survey.wants_baseline is not False
+    is_inspection = (kind, task) == ("photos", "anomalies")
     name = BASELINE if is_inspection else default_model(task)
 
     def draft(keys: dict[str, Any], features: str) -> Draft:

@@ -71,6 +71,12 @@ class TableFacts:
         return any(column.withheld for summary in self.summaries.values() for column in summary.columns.values())
 
     @property
+    def rare_label_rows(self) -> list[int]:
+        """For each node, the number of rows whose label is too rare there to be named."""
+        columns = ((each.rows or 0, each.columns.get(self.label)) for each in self.summaries.values())
+        return [rows - sum(label.category_counts.values()) - (label.missing or 0) for rows, label in columns if label]
+
+    @property
     def has_one_class(self) -> bool:
         """Whether all rows of all nodes have the same label."""
         return len(self.words(self.label)) == 1 and all(patterns.leaks is None for patterns in self.patterns)

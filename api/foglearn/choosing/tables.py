@@ -10,7 +10,7 @@ from fog_common.wire.data.name_words import NO_MARKS, faulty_values, is_fault_ma
 from fog_common.wire.text import printable
 from fog_learning.job.table_format import TableFormat
 from foglearn.choosing.baseline import suits_baseline, use_baseline
-from foglearn.choosing.choice import Answer, Draft, Question, Survey, Task, default_model, names_text
+from foglearn.choosing.choice import Answer, Draft, Question, Survey, Task, default_model, is_scattered, names_text
 from foglearn.choosing.examples import NO_TUNING, few_normal_examples, recorded_classes, table_random_features
 from foglearn.choosing.recorded import recorded_quantities
 from foglearn.choosing.series import MAX_WINDOW_VALUES, MIN_STEADY_ROWS, MIN_STEP, WINDOW_ROWS, draft_for_series
@@ -89,6 +89,7 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
         draft = _draft_for_rows(survey, facts, label, task, features)
     if task == "classes":
         draft.withholds_classes = facts.withholds_classes
+        draft.has_scattered_class = is_scattered(facts.rare_label_rows)
     if task == "anomalies" and given_label:
         draft.data["label"] = given_label
     if left_out and not survey.is_recorded:

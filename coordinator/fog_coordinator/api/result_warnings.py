@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-from itertools import zip_longest
 from math import ceil
 from typing import Final
 
 from fog_common.wire.api.states import FINISHED
-from fog_common.wire.text import format_list, printable
 from fog_coordinator.api.detection_metrics import detector_warnings
 from fog_coordinator.api.primary_metrics import primary_metrics_of
-from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_learning.core.evaluation.anomaly_scores import TOO_FEW_EXAMPLES
 from fog_learning.core.evaluation.average_precision import MAP50
 from fog_learning.core.evaluation.evaluation_sums import is_number_in_range
-from fog_learning.job.label_hints import measurement_hint
-from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
 
-MAX_NAMED_CLASSES: Final = 5
 MAX_DATA_FACTOR: Final = 1_000_000
 """Bounds the advice to collect more data, which a tiny share of false alarms would make infinite."""
 TOLERATED_FACTOR: Final = 1.1
@@ -31,13 +25,6 @@ def result_warnings(entry: JobEntry) -> list[str]:
         return []
     job, file = entry.job, entry.file
     warnings = []
-    leaves_out_classes = file.fits_from_sums and file.loss == "cross_entropy" and not file.privacy.secure
-    if leaves_out_classes and (lost := _lost_classes(job)):
-        warnings.append(
-            f"the model never answers {format_list(lost, MAX_NAMED_CLASSES)}, because no node has {MIN_EXAMPLES} "
-            f"training examples of {'that class' if len(lost) == 1 else 'any of these classes'}; "
-            f"{MORE_EXAMPLES_REMEDY}{measurement_hint(len(lost))}"
-        )
     examples = job.metrics.get(TOO_FEW_EXAMPLES, 0.0)
     if is_number_in_range(examples, 1.0) and 1 / (examples + 1) > TOLERATED_FACTOR * file.evaluation.false_alarm_share:
         factor = ceil(min((1 / file.evaluation.false_alarm_share - 1) / examples, MAX_DATA_FACTOR))
@@ -51,15 +38,3 @@ def result_warnings(entry: JobEntry) -> list[str]:
     if file.finds_objects and file.evaluation.where != "none" and entry.method.rates_model and not is_hidden:
         warnings += detector_warnings(job)
     return warnings
-
-
-def _lost_classes(job: Job) -> list[str]:
-    """Return the classes that every node has left out of its sums, or none if a node keeps its counts to itself."""
-    senders = [assignment for assignment in job.assignments if assignment.examples >= MIN_EXAMPLES]
-    if not senders or any(sum(assignment.class_counts) != assignment.examples for assignment in senders):
-        return []
-    counts_by_class = zip_longest(*(assignment.class_counts for assignment in senders), fillvalue=0)
-    largest_counts = dict(enumerate(map(max, counts_by_class)))
-    names = dict(enumerate(job.inputs.classes if job.inputs is not None else ()))
-    names = names or {label: str(label) for label, count in largest_counts.items() if count}
-    return [printable(name, 64) for label, name in names.items() if largest_counts.get(label, 0) < MIN_EXAMPLES]

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from fog_common.wire.api.states import OFFLINE
 from fog_coordinator.preflight.consistency import consistency_problem, late_worker_problem
+from fog_coordinator.preflight.small_classes import small_classes_problem
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, REFUSED, worker_of
 from fog_coordinator.state.nodes.node import Node
@@ -82,8 +83,9 @@ def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[
             pending.append(PendingNode(name, wait_reason, node.since if wait_reason == "unheard" else job.since))
     problems = merge_similar_problems(refusals)
     # Once all workers are ready, check that their data and models agree with each other.
-    if not pending and not problems and (mismatch := consistency_problem(job, node_table)):
-        problems.append(mismatch)
+    if not pending and not problems:
+        problem = consistency_problem(job, node_table) or small_classes_problem(job, node_table)
+        problems += [problem] if problem else []
     return pending, problems
 
 

@@ -10,8 +10,12 @@ from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Fe
 from fog_learning.job.model_traits import BASELINE, KMEANS
 from fog_learning.job.sections import Evaluation, JobFile
 
-_TESTS_ITSELF: Final = f"{BASELINE} sets its threshold by cross-validation; remove the key, or use {KMEANS}"
-_WHOLE_RECORDING: Final = f"{BASELINE} learns each machine from its whole recording; remove the key, or use {KMEANS}"
+_TESTS_ITSELF: Final = (
+    f"{BASELINE} sets its threshold by cross-validation; remove the key, or for readings use {KMEANS}"
+)
+_WHOLE_RECORDING: Final = (
+    f"{BASELINE} learns each machine from its whole recording; remove the key, or for readings use {KMEANS}"
+)
 
 
 def _with_implied_keys(job: JobFile) -> JobFile:

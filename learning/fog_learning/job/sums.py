@@ -5,21 +5,22 @@ The docstrings of the fields are shown to users in the reference.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
 from fog_common import config
 from fog_common.wire.data.media import TokenCount
+from fog_common.wire.text import format_list, printable
+from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.model_traits import traits_of
 from fog_learning.job.pretrained import PinnedBase
 
 MIN_EXAMPLES: Final = 5
-"""The fewest examples of one class, or around one centre, whose sum a node sends without a mask."""
+"""The fewest examples that a sum rests on: on one node, or under secure aggregation on all nodes together."""
 UNSEEN_MACHINES_KEY: Final = "test_unseen_machines"
 UNKNOWN_KEY: Final = "answers_unknown"
-MORE_EXAMPLES_REMEDY: Final = "add examples, use fewer nodes, or set `privacy: {secure_aggregation: true}`"
 
 
 class SumsParameters(Struct, frozen=True, forbid_unknown_fields=True):
@@ -35,7 +36,7 @@ class SumsParameters(Struct, frozen=True, forbid_unknown_fields=True):
     precision: Literal["float32", "int8"] = "float32"
     """With `source`, the type of the pretrained model's weights. `int8` makes its file about a third as large."""
     max_tokens: TokenCount = 128
-    """With a text model as `source`, the number of tokens after which a text is cut."""
+    """With a text model as `source`, the number of tokens that it reads at a time. A longer text is divided."""
     base: PinnedBase | None = None
     """Do not set this yourself. When the job is submitted, it records what `source` refers to."""
 
@@ -66,6 +67,16 @@ class BaselineParameters(Struct, frozen=True, forbid_unknown_fields=True):
 
 def is_from_sums(model: Mapping[str, Any]) -> bool:
     return traits_of(model.get("name")).is_from_sums
+
+
+def small_classes_reason(names: Sequence[str], is_masked: bool, could_mask: bool = False) -> str:
+    """Return why a classifier from sums cannot learn these classes, and what to do."""
+    masks = ", or set `privacy: {secure_aggregation: true}` to count them on all nodes together" if could_mask else ""
+    return (
+        f"the model could never answer {format_list([printable(name, 64) for name in names], 5)}, because a class "
+        f"needs {MIN_EXAMPLES} training examples{'' if is_masked else ' on one node'}, besides those for the test; "
+        f"add examples, remove the class from the data{masks}{measurement_hint(len(names))}"
+    )
 
 
 def sums_parameters(model: Mapping[str, Any]) -> SumsParameters:

@@ -7,8 +7,8 @@ other update, and `aggregate` makes the next weights from the total.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -17,15 +17,21 @@ from fog_learning.models.sums import feature_count
 from fog_learning.strategies.base import Arrays, Strategy, Updates
 
 Array = np.ndarray[Any, Any]
+Reader = Callable[[Array], Array]
+"""Returns the features of the examples with these numbers, in float64."""
+BATCH_VALUES: Final = 1 << 18
 
 
-class Batch(NamedTuple):
-    features: Array
-    """In float64, as `models.sums_outputs.features_of` returns them."""
-    targets: Array
-    """Class numbers, or standardised numbers with the shape (examples, outputs)."""
-    weight: float = 1.0
-    """How much each of these examples counts. It differs from 1 only when a job retrains on captured examples."""
+class GroupSums(NamedTuple):
+    """All that a node's sums are made from. A group is a class, or some similar examples."""
+
+    counts: Array
+    means: Array
+    """With the shape (groups, features)."""
+    products: Array
+    """Of the features of all examples."""
+    examples: float
+    """The effective number of examples behind the products."""
 
 
 class SumsModel(Strategy):
@@ -46,12 +52,31 @@ class SumsModel(Strategy):
         """Return the sums of no examples, in float64."""
 
     @abstractmethod
-    def local_sums(self, weights: Arrays, round_number: int, batches: Iterable[Batch], min_examples: int) -> Arrays:
-        """Return one node's sums, in the layout of `extras`, from one pass over its examples.
+    def summarise(self, weights: Arrays, read: Reader, targets: Array) -> GroupSums:
+        """Return the guarded sums of some of a node's examples, which serve for all rounds.
 
-        A part of the sums that rests on fewer than `min_examples` examples must be left at 0. The caller has already
-        left out the classes that are too small.
+        `targets` are class numbers, or standardised numbers with the shape (examples, outputs).
         """
+
+    @abstractmethod
+    def local_sums(self, weights: Arrays, summary: GroupSums, weight: float = 1.0) -> Arrays:
+        """Return what those examples add to the round's sums, in the layout of `extras`.
+
+        `weight` is how much each of them counts. It differs from 1 only when a job retrains on captured examples.
+        """
+
+
+def batches_of(count: int, width: int) -> Iterator[Array]:
+    """Divide the numbers of so many examples with so many features into batches that take little memory."""
+    size = max(1, BATCH_VALUES // width)
+    return (np.arange(start, min(start + size, count)) for start in range(0, count, size))
+
+
+def read_all(read: Reader, count: int, width: int) -> Array:
+    features = np.empty((count, width))
+    for rows in batches_of(count, width):
+        features[rows] = read(rows)
+    return features
 
 
 def total_sums(updates: Updates) -> Arrays:

@@ -1,16 +1,17 @@
 """k-means in which the nodes send only sums and counts.
 
-The first round finds one centre, the mean. Each round moves the centres to the means of their points, and the early
-rounds also split the centres whose points lie furthest apart. So no centre ever starts from a node's example. A point
-is the features of an example, or of one patch of a photo.
+Each node first divides its examples into groups of similar ones (`similar.py`). A group goes to a centre as a whole, so
+the sums of two rounds differ only by groups.
+
+The first round finds one centre, the mean. Each round moves the centres to the means of their examples, and the early
+rounds also split the centres whose examples lie furthest apart. So no centre ever starts from a node's example.
 
 At first the linear layer standardises the features. Once the centres are roughly in place, it whitens the features with
-the covariance around the centres. Patches have no linear layer.
+the covariance around the centres.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from math import ceil
 from typing import Final
 
@@ -19,17 +20,16 @@ import numpy as np
 from fog_common.disclosure import public
 from fog_common.errors import OpError
 from fog_learning.job.sums import MIN_EXAMPLES
-from fog_learning.models.sums import CENTRES, has_patches
-from fog_learning.models.sums_outputs import linear_outputs
+from fog_learning.models.sums import CENTRES
+from fog_learning.models.sums_outputs import linear_outputs, squared_distances
 from fog_learning.strategies.base import Arrays, Updates
-from fog_learning.sums.base import Array, Batch, SumsModel, total_sums, upper_triangle
-from fog_learning.sums.centre_sums import CentreSums
+from fog_learning.sums.base import Array, GroupSums, Reader, SumsModel, total_sums, upper_triangle
+from fog_learning.sums.guard import guarded_sums, without_lone_values
+from fog_learning.sums.similar import similar_groups
 from fog_learning.sums.whitening import TOLERANCE, Covariance
 
 SETTLING_ROUNDS: Final = 2
 """The number of rounds at the end that split no centre."""
-POINTS_PER_PART: Final = 8
-"""A centre is split only so far that each part can expect this many points on a node, which may then send their sum."""
 SPLIT_STEP: Final = 1e-3
 """How far the parts of a centre start from it."""
 
@@ -37,64 +37,64 @@ SPLIT_STEP: Final = 1e-3
 class KMeans(SumsModel):
     """Finds the centres of the normal examples.
 
-    `state` has the `centres` as features, the `counts` of points that each rests on, and the most `points` that any
+    `state` has the `centres` as features, the `counts` of examples that each rests on, and the most `points` that any
     round has had. For each centre that was sent, `origins` says which of these it is a part of.
     """
 
     def extras(self, weights: Arrays, state: Arrays) -> Arrays:
         """Return the sums of no examples.
 
-        For each centre, they are the `nodes` that send a sum for it, their `examples`, the `counts` of their points,
-        the points' `distances` from the centre, and the points' `sums`. For the covariance, `n` counts all examples,
-        `x` adds up their features, and `xx` the products of these.
+        For each centre, they are the `nodes` that send a sum for it, the `counts` of their examples, their groups'
+        `distances` from the centre, and the examples' `sums`. For the covariance, `n` counts all examples, `x` adds up
+        their features, and `xx` the products of these.
         """
         centre_count = len(weights[CENTRES])
-        sums = {name: np.zeros(centre_count) for name in ("nodes", "examples", "counts", "distances")}
+        sums = {name: np.zeros(centre_count) for name in ("nodes", "counts", "distances")}
         sums["sums"] = np.zeros((centre_count, self.width))
-        if has_patches(self.spec):
-            return sums
         return sums | {"n": np.zeros(1), "x": np.zeros(self.width), "xx": np.zeros(self.width * (self.width + 1) // 2)}
 
-    def local_sums(self, weights: Arrays, round_number: int, batches: Iterable[Batch], min_examples: int) -> Arrays:
-        centre_sums = CentreSums(weights, min_examples)
-        count, total, products = 0, np.zeros(self.width), np.zeros((self.width, self.width))
-        for batch in batches:
-            centre_sums.add(batch.features)
-            if not has_patches(self.spec):
-                count += len(batch.features)
-                total += batch.features.sum(0)
-                products += batch.features.T @ batch.features
-        sums = self.extras(weights, {}) | centre_sums.sendable()
-        if count >= min_examples:
-            sums |= {"n": np.array([float(count)]), "x": total, "xx": upper_triangle(products)}
-        return sums
+    def summarise(self, weights: Arrays, read: Reader, targets: Array) -> GroupSums:
+        # A few odd examples must not get a group, and with it a centre that calls them normal.
+        read, _, _, lost_squares = without_lone_values(read, np.zeros(len(targets), np.int64))
+        summary = guarded_sums(read, similar_groups(read, len(targets), self.width), is_published=True)
+        # What happens now and then, such as a rare flag, must not outweigh all else. Nor may it blind its column.
+        summary.products[np.diag_indices(self.width)] += lost_squares.clip(max=len(targets))
+        return summary
+
+    def local_sums(self, weights: Arrays, summary: GroupSums, weight: float = 1.0) -> Arrays:
+        centres = weights[CENTRES]
+        # Spare centres are copies. Rounding must not divide the groups between a centre and its copies.
+        distinct = np.unique(centres, axis=0, return_index=True)[1]
+        distances = squared_distances(linear_outputs(weights, summary.means), centres[distinct])
+        members = (np.arange(len(centres))[:, None] == distinct[distances.argmin(1)]) * summary.counts.astype(float)
+        return {
+            "nodes": members.any(1).astype(float),
+            "counts": members.sum(1),
+            "distances": members @ distances.min(1),
+            "sums": members @ summary.means,
+            "n": members.sum().reshape(1),
+            "x": summary.counts @ summary.means,
+            "xx": upper_triangle(summary.products),
+        }
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         sums = total_sums(updates)
-        _check_counts(sums, updates.examples, points_per_example=self.spec.classes)
-        is_used = np.rint(sums["examples"]) >= MIN_EXAMPLES
+        _check_counts(sums, updates.examples)
+        is_used = np.rint(sums["counts"]) >= MIN_EXAMPLES
         is_used[len(state.get("origins", [0])) :] = False  # only a faulty node has points at a copy
-        if not state and not is_used.any():
-            raise OpError(
-                public(
-                    f"kmeans needs at least {MIN_EXAMPLES} training examples, and without secure aggregation it needs "
-                    "them on one node; add examples"
-                )
-            )
+        if not is_used.any():
+            raise OpError(public(f"kmeans needs at least {MIN_EXAMPLES} training examples on one node; add examples"))
         counts = sums["counts"][is_used]
         means = sums["sums"][is_used] / counts[:, None]
         _record_centres(state, means, counts, is_used)
 
-        layer = {name: weights[name] for name in weights if name != CENTRES}
-        spread = None
-        if layer and np.rint(sums["n"][0]) >= MIN_EXAMPLES:
-            covariance = Covariance(sums, means, counts)
-            if not covariance.is_possible:
-                raise _impossible_sums()
-            if updates.round < self.rounds - SETTLING_ROUNDS:
-                layer, spread = covariance.standardising_layer(), covariance.matrix
-            else:
-                layer = covariance.whitening_layer()
+        covariance = Covariance(sums, means, counts)
+        if not covariance.is_possible:
+            raise _impossible_sums()
+        if updates.round < self.rounds - SETTLING_ROUNDS:
+            layer, spread = covariance.standardising_layer(), covariance.matrix
+        else:
+            layer, spread = covariance.whitening_layer(), None
 
         centre_count = len(weights[CENTRES])
         parts = np.ones(len(state["centres"]), np.int64)
@@ -102,7 +102,7 @@ class KMeans(SumsModel):
         moves = np.square(linear_outputs(weights, means) - weights[CENTRES][is_used]).mean(1)
         parts[: len(means)] = _parts_by_error(
             errors=sums["distances"][is_used] - counts * moves,
-            limits=np.rint(counts) // (np.rint(sums["nodes"][is_used]) * POINTS_PER_PART),
+            limits=np.rint(counts) // MIN_EXAMPLES,  # the most groups that it can have
             budget=self._new_centre_count(updates.round, spare=centre_count - len(parts)),
         )
         state["origins"] = np.repeat(np.arange(len(parts)), parts)
@@ -121,8 +121,8 @@ class KMeans(SumsModel):
 def _record_centres(state: Arrays, means: Array, counts: Array, is_used: Array) -> None:
     """Put the round's means into `state`, followed by the earlier centres that stay.
 
-    A centre none of whose parts had enough examples stays if its points may be among those that this round lacks,
-    because a node was absent or held them back. Otherwise they have gone to other centres, and it would hide anomalies.
+    A centre none of whose parts had examples stays if they may be among those that this round lacks, because a node
+    was absent. Otherwise they have gone to other centres, and it would hide anomalies.
     """
     point_count = counts.sum()
     if state:
@@ -168,16 +168,15 @@ def _split(centres: Array, parts: Array, spread: Array | None, rng: np.random.Ge
     return np.array(new_centres)
 
 
-def _check_counts(sums: Arrays, examples: float, points_per_example: int) -> None:
+def _check_counts(sums: Arrays, examples: float) -> None:
     """Raise OpError unless the sums are finite, and their counts could be those of so many examples."""
     slack = 0.5 + TOLERANCE * examples
-    ascending = np.stack([np.zeros_like(sums["nodes"]), sums["nodes"], sums["examples"], sums["counts"]])
+    ascending = np.stack([np.zeros_like(sums["nodes"]), sums["nodes"], sums["counts"]])
     is_possible = (
         all((abs(total) < 1e100).all() for total in sums.values())
         and (np.diff(np.rint(ascending), axis=0) >= 0).all()
         and ((sums["nodes"] > 0.5) == (sums["counts"] > 0.5)).all()
-        and sums["counts"].sum() <= (examples + slack) * points_per_example
-        and -slack <= sums.get("n", np.zeros(1))[0] <= examples + slack
+        and sums["counts"].sum() - slack <= sums["n"][0] <= examples + slack
     )
     if not is_possible:
         raise _impossible_sums()

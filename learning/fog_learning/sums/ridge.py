@@ -6,8 +6,7 @@ that it chooses itself (`ridge_solution.py`). For classes, it makes calibrated s
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from math import sqrt
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -15,11 +14,12 @@ import numpy as np
 from fog_common.disclosure import public
 from fog_common.errors import OpError
 from fog_learning.job.label_hints import measurement_hint
-from fog_learning.job.sums import MIN_EXAMPLES, MORE_EXAMPLES_REMEDY
+from fog_learning.job.sums import MIN_EXAMPLES, small_classes_reason
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT, RANDOM_BIAS, RANDOM_WEIGHT
 from fog_learning.models.sums_outputs import with_random_features
 from fog_learning.strategies.base import Arrays, Updates
-from fog_learning.sums.base import Batch, SumsModel, total_sums, upper_triangle
+from fog_learning.sums.base import Array, GroupSums, Reader, SumsModel, total_sums, upper_triangle
+from fog_learning.sums.guard import guarded_sums
 from fog_learning.sums.random_features import random_layer, solve_with_or_without
 from fog_learning.sums.ridge_classes import class_layer
 from fog_learning.sums.ridge_moments import NOISE, SUM_SCALE, Scaling, moments_of
@@ -33,6 +33,13 @@ class Ridge(SumsModel):
 
     `w` and `ww` are the sums of the examples' weights and of their squares. `xx` is the upper triangle of a matrix.
     """
+
+    holds_covariance = False
+    """Whether the covariance of the features can be read from the model."""
+    class_names: Sequence[str] = ()
+    """The job's classes, none of which the model may lack."""
+    min_count = 0.0
+    """The fewest examples that a class may have on all nodes together."""
 
     def initial_weights(self) -> Arrays:
         weights = super().initial_weights()
@@ -52,33 +59,37 @@ class Ridge(SumsModel):
             "yy": np.zeros(outputs),
         }
 
-    def local_sums(self, weights: Arrays, round_number: int, batches: Iterable[Batch], min_examples: int) -> Arrays:
-        sums = self.extras(weights, {})
-        products = np.zeros((self.width, self.width))
-        for features, targets, weight in batches:
-            x = with_random_features(weights, features)
-            y = targets if self.regression else (targets[:, None] == np.arange(self.spec.classes)).astype(np.float64)
-            sums["w"] += weight * len(x)
-            sums["ww"] += weight**2 * len(x)
-            sums["x"] += weight * x.sum(0)
-            sums["y"] += weight * y.sum(0)
-            sums["xy"] += weight * (x.T @ y)
-            sums["yy"] += weight * np.square(y).sum(0)
-            weighted_x = sqrt(weight) * x
-            products += weighted_x.T @ weighted_x
-        sums["xx"] = upper_triangle(products)
-        for name in sums:
-            sums[name] *= SUM_SCALE
-        return sums
+    def summarise(self, weights: Arrays, read: Reader, targets: Array) -> GroupSums:
+        def columns(rows: Array) -> Array:
+            x = with_random_features(weights, read(rows))
+            return np.hstack([x, targets[rows]]) if self.regression else x
+
+        if self.regression:
+            return guarded_sums(columns, np.zeros(len(targets), np.int64), targets.shape[1])
+        return guarded_sums(columns, targets, is_published=self.holds_covariance)
+
+    def local_sums(self, weights: Arrays, summary: GroupSums, weight: float = 1.0) -> Arrays:
+        width, count = self.width, summary.counts.sum(keepdims=True)
+        totals = summary.means.T * summary.counts
+        if self.regression:
+            y, xy, yy = totals[width:, 0], summary.products[:width, width:], summary.products.diagonal()[width:]
+        else:
+            absent = (0, self.spec.classes - len(summary.counts))
+            y = yy = np.pad(summary.counts, absent)
+            xy = np.pad(totals, ((0, 0), absent))
+        sums = {"w": count, "ww": weight * count**2 / summary.examples, "x": totals[:width].sum(1), "y": y}
+        sums |= {"xx": upper_triangle(summary.products[:width, :width]), "xy": xy, "yy": yy}
+        return {name: total * weight * SUM_SCALE for name, total in sums.items()}
 
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         """Return the linear layer. Raise OpError if the sums hold too little, or if no examples could have them."""
         sums = total_sums(updates)
         if sums["w"][0] == sums["ww"][0] == 0:
-            raise self._too_few_examples("no node has sent an example")
+            kind, hint = ("", "") if self.regression else (" of one class", measurement_hint(self.spec.classes))
+            raise OpError(public(f"no node has {MIN_EXAMPLES} training examples{kind}; add examples{hint}"))
         moments = moments_of(sums, updates.examples, self._scaling)
-        if not self.regression and self.spec.classes > 1 and (np.abs(moments.target_mean) > NOISE).sum() == 1:
-            raise self._too_few_examples("the nodes have sent only one class, which the model would always answer")
+        if not self.regression:
+            self._require_classes(sums["y"] / SUM_SCALE)
         random_weights = {name: weights[name] for name in (RANDOM_WEIGHT, RANDOM_BIAS) if name in weights}
         if random_weights:
             solution = solve_with_or_without(moments, value_count=weights[RANDOM_WEIGHT].shape[1])
@@ -93,14 +104,25 @@ class Ridge(SumsModel):
         linear_layer = {LINEAR_WEIGHT: np.ascontiguousarray(weight.T), LINEAR_BIAS: bias - moments.mean @ weight}
         return random_weights | linear_layer
 
-    def _too_few_examples(self, finding: str) -> OpError:
-        hint = "" if self.regression else measurement_hint(self.spec.classes)
-        return OpError(
-            public(
-                f"{finding}; without secure aggregation, a node leaves out what it has fewer than {MIN_EXAMPLES} "
-                f"training examples of; {MORE_EXAMPLES_REMEDY}{hint}"
+    def _require_classes(self, counts: Array) -> None:
+        """Raise OpError if a class is missing. The coordinator has checked that, as far as the nodes told it."""
+        is_absent = np.abs(counts) < NOISE * counts.sum()
+        names = (*self.class_names, *map(str, range(len(self.class_names), len(counts))))
+        # A number that no example has may be a gap between the labels.
+        lost = [
+            name
+            for name, count, absent in zip(names, counts, is_absent, strict=False)
+            if (not name.isdecimal() if absent else 0 < count < self.min_count)
+        ]
+        if lost:
+            reason = f"{small_classes_reason(lost, is_masked=False)}; or train again, if a node has missed the round"
+            raise OpError(public(reason))
+        if self.spec.classes > 1 and (~is_absent).sum() == 1:
+            raise OpError(
+                public(
+                    f"the model would always answer the same, because only one class has {MIN_EXAMPLES} training examples on a node; add examples"
+                )
             )
-        )
 
     @property
     def _scaling(self) -> Scaling:

@@ -16,7 +16,7 @@ from fog_common.errors import OpError
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT
 from fog_learning.models.sums_outputs import outputs_of
 from fog_learning.strategies.base import Arrays, Update, Updates
-from fog_learning.sums.base import Batch, total_sums
+from fog_learning.sums.base import Array, total_sums
 from fog_learning.sums.ridge import Ridge
 from fog_learning.sums.ridge_moments import SUM_SCALE
 
@@ -38,9 +38,6 @@ class FoldedRidge(Ridge):
         layers = state.get(LAYERS, np.zeros((FOLDS, self.spec.classes, self.width + 2)))
         return plain.extras(weights, {}) | by_fold | {LAYERS: layers}
 
-    def fold_sums(self, weights: Arrays, fold: int, batches: Iterable[Batch]) -> Arrays:
-        return {f"{fold}.{name}": total for name, total in self._plain.local_sums(weights, 1, batches, 1).items()}
-
     def aggregate(self, weights: Arrays, updates: Updates, state: Arrays) -> Arrays:
         sums, names = total_sums(updates), self._plain.extras(weights, {})
         layers = state[LAYERS] = np.zeros_like(sums[LAYERS])
@@ -49,21 +46,23 @@ class FoldedRidge(Ridge):
                 name: np.sum([sums[f"{other}.{name}"] for other in range(FOLDS) if other != fold], 0) for name in names
             }
             with suppress(OpError):  # the others have no examples, or only one class
-                model = self._fit(weights, others, updates.examples)
+                model = self._plain.aggregate(weights, _only(weights, others, updates.examples), {})
                 layers[fold] = np.column_stack([model[LINEAR_WEIGHT], model[LINEAR_BIAS], others["y"] > SUM_SCALE / 2])
-        return self._fit(weights, {name: sums[name] for name in names}, updates.examples)
-
-    def _fit(self, weights: Arrays, sums: Arrays, examples: float) -> Arrays:
-        means = {name: total / examples for name, total in sums.items()}
-        return self._plain.aggregate(weights, Updates(mean=Update(weights, examples, means)), {})
+        return super().aggregate(weights, _only(weights, {name: sums[name] for name in names}, updates.examples), state)
 
 
-def unseen_counts(weights: Arrays, extras: Arrays, fold: int, batches: Iterable[Batch]) -> tuple[int, int]:
+def _only(weights: Arrays, sums: Arrays, examples: float) -> Updates:
+    return Updates(mean=Update(weights, examples, {name: total / examples for name, total in sums.items()}))
+
+
+def unseen_counts(
+    weights: Arrays, extras: Arrays, fold: int, batches: Iterable[tuple[Array, Array]]
+) -> tuple[int, int]:
     """Return how many examples of a fold the model without it can be asked about, and how many it gets right."""
     layer = extras[LAYERS][fold]
     model = weights | {LINEAR_WEIGHT: layer[:, :-2], LINEAR_BIAS: layer[:, -2]}
     asked = right = 0
-    for features, targets, _ in batches:
+    for features, targets in batches:
         is_known = layer[targets, -1] > 0.5
         asked += int(is_known.sum())
         right += int((is_known & (outputs_of(model, features).argmax(1) == targets)).sum())

@@ -10,6 +10,7 @@ from fog_learning.job.sums import UNKNOWN_KEY
 from fog_learning.models.unknown import CLASS_MEANS, WHITENING, unknown_shapes
 from fog_learning.strategies.base import Arrays, Updates
 from fog_learning.sums.base import symmetric_matrix, total_sums
+from fog_learning.sums.exposure import is_wide
 from fog_learning.sums.ridge import Ridge
 from fog_learning.sums.ridge_moments import NOISE, SUM_SCALE
 
@@ -22,9 +23,12 @@ MIN_DIFFERENCE: Final = 0.3
 frames of a few parts would otherwise make each new part unknown.
 """
 MAX_LEVERAGE: Final = 0.9
+JITTERED_EXCESS: Final = 0.6
 
 
 class RidgeWithUnknown(Ridge):
+    holds_covariance = True
+
     def initial_weights(self) -> Arrays:
         shapes = unknown_shapes({UNKNOWN_KEY: True}, self.spec)
         return super().initial_weights() | {name: np.zeros(shape) for name, shape in shapes.items()}
@@ -46,6 +50,8 @@ class RidgeWithUnknown(Ridge):
         seen = (variances / (variances + shrinkage)).sum()
         leverages = np.minimum([len(means) / count, (len(means) + seen) / count], MAX_LEVERAGE)
         expected = seen / (1 - leverages).prod() * (1 + DOUBT_EXAMPLES / count)
+        if is_wide(count, self.width):  # the guard's noise makes the examples seem to vary in more directions
+            expected /= 1 + JITTERED_EXCESS * min(1, count / (3 * DOUBT_EXAMPLES))
         threshold = max(MARGIN * expected, MIN_DIFFERENCE * squared_length / shrinkage)
         whitening = directions / np.sqrt((variances + shrinkage) * threshold) @ directions.T
         # A class without examples gets a copy of another's mean.

@@ -23,8 +23,6 @@ TOLERANCE: Final = 1e-4
 class Covariance:
     """The covariance of all examples, less the part that their centres explain.
 
-    An example that is in no centre's sum counts with its whole distance from the mean.
-
     Args:
         sums: `n` counts the examples, `x` adds up their features, and `xx` the products of these.
         means: The centres, each the mean of as many examples as `counts` says.

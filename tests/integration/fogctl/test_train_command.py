@@ -71,12 +71,6 @@ def test_a_short_series_is_warned_about_once_and_its_period_has_a_unit(capsys):
     assert "warning: a threshold from 100 windows is rough" in capsys.readouterr().err
 
 
-def test_training_here_does_not_warn_about_what_a_node_sends(capsys):
-    np.savez("few.npz", x=np.random.default_rng(0).normal(size=(40, 50)).astype("float32"), y=np.arange(40) % 2)
-    assert app.run(["train", "few.npz"]) == 0
-    assert "secure_aggregation" not in capsys.readouterr().err
-
-
 def test_the_written_job_can_be_edited_and_run(capsys):
     write_parts("parts.csv")
     run_json(capsys, "train", "parts.csv", "--label", "verdict", "--out", "job.yaml")

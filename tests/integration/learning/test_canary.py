@@ -358,13 +358,11 @@ REVIEWED = {
     "'the label' if options.id == label else 'in data.features'",
     *("error.name", "error.strerror or type(error).__name__", "format_column_names((text.name for text in texts))"),
     *("TABLE_SUFFIXES_HINT", "needed_by", "advice", "REMEDY"),
-    *("title", "problem.public", "kind.plural", "MASK_HINT", "MIN_VERSION_FOR_NEW_DATA_RULES"),
-    *("self._job.data.name", "feature_count", "MIN_EXAMPLES", "MSE_HINT", "effect"),
+    *("title", "problem.public", "kind.plural", "MIN_VERSION_FOR_NEW_DATA_RULES"),
+    *("self._job.data.name", "MIN_EXAMPLES", "MSE_HINT"),
     *("predicate", "MAX_BOXES_PER_PHOTO", "format_name"),
-    # Names of classes. Only a job with a model from sums has this warning, and it cannot have DP.
-    "_what_is_left_out(small_classes, class_names)",
 }
-BACKEND_MODULES = ("preflight", "data_checks", "file_rows", "pretrained_rows", "captured_rows", "sums_disclosure")
+BACKEND_MODULES = ("preflight", "data_checks", "file_rows", "pretrained_rows", "captured_rows")
 
 
 def public_texts(tree: ast.AST) -> list[ast.expr]:

@@ -32,24 +32,23 @@ def simulate(tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.parametrize("flags", [(), ("--local",)], ids=["simulated", "local"])
-def test_a_classifier_that_is_left_with_one_class_fails(simulate, flags):
-    code, text = simulate(["ok"] * 100 + ["leak"] * 4, *flags)
-    assert code and "the nodes have sent only one class" in text and "use fewer nodes" in text
-    assert text.partition("j failed in round 1")[2].count("round 1") == 0 and "j failed in round 1" in text
-    assert "loss: mse" not in text
-
-
 @pytest.mark.parametrize(("is_masked", "flags"), [(False, ()), (False, ("--local",)), (True, ())])
-def test_a_class_that_all_nodes_leave_out_is_named(simulate, is_masked, flags):
+def test_a_class_that_cannot_be_learned_is_named_before_the_start(simulate, is_masked, flags):
     code, text = simulate(["ok", "worn"] * 60 + ["leak"] * 4, *flags, privacy={"secure_aggregation": is_masked})
-    assert code == 0
-    assert ("the model never answers leak, because no node has 5 training examples" in text) != is_masked
+    assert code and "the model could never answer leak, because a class needs 5 training examples" in text
+    assert "round 1" not in text and "secure_aggregation: true" not in text and "loss: mse" not in text
+
+
+@pytest.mark.parametrize("is_masked", [False, True])
+def test_a_class_that_is_scattered_over_the_nodes_needs_masks(simulate, is_masked):
+    code, text = simulate(["ok", "worn"] * 60 + ["leak"] * 8, privacy={"secure_aggregation": is_masked})
+    assert (code == 0) == is_masked
+    assert ("could never answer leak" in text and "secure_aggregation: true" in text) != is_masked
 
 
 @pytest.mark.parametrize(
     ("model", "repeats", "error"),
-    [({}, 4, "no node has sent an example"), ({}, 1, "has no test part"), ({"classes": 2}, 4, "has labels up to 99")],
+    [({}, 4, "could never answer"), ({}, 1, "has no test part"), ({"classes": 2}, 4, "has labels up to 99")],
 )
 def test_whole_measurements_that_are_taken_for_classes_point_to_the_loss(simulate, model, repeats, error):
     code, text = simulate([*range(100)] * repeats, model={"name": "ridge"} | model)

@@ -108,7 +108,6 @@ def test_nodes_with_one_class_each_train_a_classifier_and_no_photo_is_read(tmp_p
     assert (chosen.task, job["model"]) == ("classes", {"name": "ridge", "source": DINO, "answers_unknown": True})
     assert job["nodes"]["select"]["names"] == ["007", "pi-2"] and job["evaluation"] == {"where": "federated"}
     assert "20 photos in 2 classes (good, bent)" in chosen.reasons[0]
-    assert "Single examples can be computed" in chosen.reasons[-1]
     assert not any(isinstance(request, ReadDataStats) for request in fleet.requests)
 
 
@@ -134,9 +133,6 @@ def test_nodes_with_one_class_each_train_a_classifier_and_no_photo_is_read(tmp_p
 def test_good_photos_give_a_model_for_defects(tmp_path, counts):
     chosen = choose_local_job(str(photos(tmp_path / "tiles", counts)))
     assert valid(chosen)["model"] == {"name": "baseline", "source": DINO}
-    chosen = choose_local_job(str(tmp_path / "tiles"), changes={"evaluation.false_alarms": 0.1})
-    assert valid(chosen)["model"] == {"name": "kmeans", "source": DINO}
-    assert "expect false alarms" in chosen.warnings[0]
 
 
 def test_too_few_good_photos_are_refused_at_once(tmp_path):
@@ -144,11 +140,12 @@ def test_too_few_good_photos_are_refused_at_once(tmp_path):
         choose_local_job(str(photos(tmp_path / "tiles", {"good": 4})))
 
 
-def test_a_class_that_ridge_would_leave_out_is_named(tmp_path):
-    chosen = choose_local_job(str(photos(tmp_path / "a", {"good": 9, "bent": 9, "rusty": 3})))
-    assert "add more of rusty" in chosen.warnings[0]
-    with pytest.raises(ConfigError, match=r"too few examples to tell classes apart.*add more of rusty"):
-        choose_local_job(str(photos(tmp_path / "b", {"good": 9, "rusty": 3})))
+@pytest.mark.parametrize(("rusty", "is_masked"), [((2, 2, 3), True), ((2, 2, 5), False), ((1, 1, 1), False)])
+def test_a_class_with_too_few_examples_on_each_node_gets_secure_aggregation(tmp_path, rusty, is_masked):
+    fleet = DataFleet()
+    for number, count in enumerate(rusty):
+        fleet.add(f"pi-{number}", photos(tmp_path / f"{number}/washers", {"good": 12, "rusty": count}))
+    assert ("privacy" in valid(choose_job(fleet, "washers"))) == is_masked
 
 
 def test_photos_with_boxes_get_a_detector(tmp_path):

@@ -27,7 +27,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fog_common.buffers import is_large
-from fog_learning.core.costs.sums import FITTING_COPIES, SUMMING_COPIES, exchanged_values, reading_bytes, working_bytes
+from fog_learning.core.costs.sums import MATRIX_COPIES, exchanged_values, reading_bytes, working_bytes
 from fog_learning.data.known import DATASETS
 from fog_learning.job.blocks import shared_blocks
 from fog_learning.job.model_traits import traits_of
@@ -179,7 +179,7 @@ def role_memory_bytes(
     """
     if job.fits_from_sums:
         reads_examples = trains or not torch_free  # otherwise the task only adds up what others send
-        sums_bytes = working_bytes(job, spec, copies + (SUMMING_COPIES if trains else FITTING_COPIES), reads_examples)
+        sums_bytes = working_bytes(job, spec, copies + MATRIX_COPIES, reads_examples)
         return (TORCH_FREE_WORKER_BYTES + sums_bytes) // 1000 * 1000 + TORCH_FREE_MARKER
     activations = activation_count(spec) * job.train.batch_size * 2 if trains else 0
     if job.trains_with_numpy:

@@ -17,10 +17,10 @@ SAMPLING_BYTES: Final = 80_000_000
 """The memory of one part of a long recording, and of the samples that `baseline` keeps."""
 RUNTIME_BYTES: Final = 120_000_000
 """The memory of ONNX Runtime and of one example's activations in a pretrained base."""
-SUMMING_COPIES: Final = 5
-"""The memory of a node's full matrices, in multiples of the exchanged values. The protocol's copies come on top."""
-FITTING_COPIES: Final = 11
-"""The same for the server's matrices and their decomposition."""
+MATRIX_COPIES: Final = 11
+"""The memory of a node's full matrices and their inverse, or of the server's and their decomposition, in multiples of
+the exchanged values. The protocol's copies come on top.
+"""
 
 
 def exchanged_values(spec: ModelSpec) -> int:
@@ -31,8 +31,7 @@ def exchanged_values(spec: ModelSpec) -> int:
         return 45 * spec.input_shape[0] ** 2 + 1000  # see `FleetSums.empty`
     width = feature_count(spec)
     groups = spec.classes if traits_of(spec.name).sums_by_class else spec.parameter_shapes()[CENTRES][0]
-    products = 0 if has_patches(spec) else width * (width + 1) // 2
-    return spec.parameters + products + (groups + 1) * (width + 2)
+    return spec.parameters + width * (width + 1) // 2 + (groups + 1) * (width + 2)
 
 
 def working_bytes(job: JobFile, spec: ModelSpec, copies: float, reads_examples: bool) -> int:

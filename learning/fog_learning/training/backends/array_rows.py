@@ -14,6 +14,7 @@ from fog_learning.data import Dataset
 from fog_learning.data.box_targets import are_boxes, renumbered_labels
 from fog_learning.data.lazy import LazyRows
 from fog_learning.data.merged_classes import needs_renumbering
+from fog_learning.job.sums import MIN_EXAMPLES
 from fog_learning.training.backends.file_rows import FileRows
 
 Array = np.ndarray[Any, Any]
@@ -73,6 +74,15 @@ class ArrayRows(FileRows[ArrayExamples]):
             self._class_names = inputs.classes
             self._dataset = None
         super().apply_inputs(inputs)
+
+    def _split_train_holdout(self, slot: int, dataset: Dataset) -> tuple[Array, Array]:
+        """Hold out no row of a class that would then be too small for a sum."""
+        train, held_out = super()._split_train_holdout(slot, dataset)
+        if not self._job.fits_from_sums or self._job.loss != "cross_entropy":
+            return train, held_out
+        y = dataset.train_y
+        is_needed = np.bincount(y[train], minlength=dataset.classes)[y[held_out]] < MIN_EXAMPLES
+        return np.sort(np.concatenate([train, held_out[is_needed]])), held_out[~is_needed]
 
     def _attach_scale(self, x: Array | LazyRows, y: Array, slot: int) -> ArrayExamples:
         return ArrayExamples(x, y, *self._scales_in_use())

@@ -324,7 +324,8 @@ def _class_counts(job: JobFile, rows: FileRows[Any], slots: set[int]) -> dict[in
     _, class_count = rows.shape(job.data.default_view_slot)
     if class_count > MAX_COUNTED_CLASSES:
         return {}
-    min_rows = job.data.min_rows if job.data.local else 1
+    is_in_the_sums = job.fits_from_sums and not job.privacy.secure
+    min_rows = job.data.min_rows if job.data.local and not is_in_the_sums else 1
     return {
         slot: tuple(np.bincount(label_classes(rows.train(slot).stored()[1])).tolist())
         for slot in sorted(slots)

@@ -1,5 +1,7 @@
 """The model `ridge`, from the nodes' sums to the linear layer."""
 
+from typing import NamedTuple
+
 import numpy as np
 import pytest
 from sklearn.datasets import load_digits, load_iris
@@ -8,12 +10,13 @@ from fog_common.disclosure import problem_of
 from fog_common.errors import OpError
 from fog_learning.job.sums import RidgeParameters
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT, ridge_spec
-from fog_learning.models.sums_outputs import outputs_of
+from fog_learning.models.sums_outputs import outputs_of, with_random_features
 from fog_learning.protocols.secure.ops.encoding import BUFFER_BOUND, BUFFER_STEP
 from fog_learning.strategies.base import Update, Updates
-from fog_learning.sums.base import Batch, total_sums
+from fog_learning.sums.base import total_sums
 from fog_learning.sums.ridge import Ridge
 from fog_learning.sums.ridge_moments import SUM_SCALE, moments_of
+from support.plain_sums import plain_sums
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -24,10 +27,17 @@ def model_for(x, y, classes=None, shape=None):
     return Ridge(ridge_spec(RidgeParameters(features="values"), shape or x.shape[1:], outputs), regression=regression)
 
 
-def update_of(model, *batches):
+class Batch(NamedTuple):
+    features: np.ndarray
+    targets: np.ndarray
+    weight: float = 1.0
+
+
+def update_of(model, *batches, is_guarded=False):
     examples = sum(len(batch.features) for batch in batches)
-    sums = model.local_sums({}, 1, batches, 1)
-    return Update({}, examples, {name: total / examples for name, total in sums.items()})
+    summaries = (model.summarise({}, x.__getitem__, y) if is_guarded else plain_sums(x, y) for x, y, _ in batches)
+    parts = [model.local_sums({}, summary, batch.weight) for summary, batch in zip(summaries, batches, strict=True)]
+    return Update({}, examples, {name: sum(part[name] for part in parts) / examples for name in parts[0]})
 
 
 def masked(updates):
@@ -43,11 +53,12 @@ def masked(updates):
     return [Update({}, examples, means)]
 
 
-def fit(x, y, nodes=1, is_masked=False, **spec):
+def fit(x, y, nodes=1, is_masked=False, is_guarded=False, **spec):
     """Fit the examples, which are sorted by their target and then cut into `nodes` parts."""
     model = model_for(x, y, **spec)
     order = np.argsort(y.reshape(len(y), -1)[:, 0], kind="stable")
-    updates = [update_of(model, Batch(x[rows], y[rows])) for rows in np.array_split(order, nodes)]
+    parts = [rows for rows in np.array_split(order, nodes) if len(rows)]
+    updates = [update_of(model, Batch(x[rows], y[rows]), is_guarded=is_guarded) for rows in parts]
     weights = model.aggregate({}, Updates(masked(updates) if is_masked else updates), {})
     assert {name: array.shape for name, array in weights.items()} == model.spec.parameter_shapes()
     assert all(np.isfinite(array.astype(np.float32)).all() for array in weights.values())
@@ -203,7 +214,7 @@ def test_a_class_that_no_node_sent_is_never_predicted(is_masked):
 @pytest.mark.parametrize("count", [1, 20])
 def test_one_class_of_several_gives_no_model(count):
     x, _ = blobs(count)
-    with pytest.raises(OpError, match=r"only one class, .* use fewer nodes, or set `privacy"):
+    with pytest.raises(OpError, match=r"always answer the same, because only one class .*; add examples"):
         fit(x, np.ones(count, int), classes=3)
     assert probabilities_of(fit(x, np.zeros(count, int), classes=1), -x)[:, 0] == pytest.approx(1)
 
@@ -269,17 +280,51 @@ def test_examples_with_hardly_any_weight_do_not_count_as_evidence():
     assert weighted == pytest.approx(alone, abs=0.01)
 
 
-def test_a_class_with_one_example_shows_it_even_in_the_total_of_secure_aggregation():
-    x, y = np.random.default_rng(0).normal(size=(60, 4)), np.array([*[0, 1] * 29, 0, 2])
-    model = model_for(x, y)
-    total = total_sums(Updates(masked([update_of(model, Batch(x[start::3], y[start::3])) for start in range(3)])))
-    assert total["xy"][:, 2] / total["y"][2] == pytest.approx(x[-1], abs=1e-6)
+@pytest.mark.parametrize(("names", "lost"), [(("a", "b", "c", "d"), "c, d"), ((), "2")])
+def test_a_class_that_is_too_small_or_missing_in_the_total_gives_no_model(names, lost):
+    x, y = np.random.default_rng(0).normal(size=(60, 4)), np.array([*[0, 1] * 28, 2, 2, 2, 2])
+    model = model_for(x, y, classes=4)
+    model.class_names, model.min_count = names, 4.5
+    with pytest.raises(OpError, match=f"could never answer {lost}, because"):
+        model.aggregate({}, Updates(masked([update_of(model, Batch(x[k::3], y[k::3])) for k in range(3)])), {})
+
+
+@pytest.mark.parametrize("name", [name for name, (x, y) in DATA.items() if len(x) >= 100 and y.max() < 10])
+def test_the_guard_hardly_changes_the_predictions(name):
+    x, y = DATA[name]
+    plain, guarded = (outputs_of(fit(x, y, is_guarded=is_guarded), x) for is_guarded in (False, True))
+    if y.dtype.kind == "f":
+        assert np.square(guarded - y).mean() <= np.square(plain - y).mean() + 0.05 * y.var()
+    else:
+        assert np.mean(guarded.argmax(1) == y) >= np.mean(plain.argmax(1) == y) - 0.05
+
+
+@pytest.mark.parametrize("is_flag", [False, True])
+def test_a_class_of_five_in_a_thousand_that_lies_far_out_is_learned_through_the_guard(is_flag):
+    x, y = blobs(1000, classes=2)
+    y[:5] = 2
+    x[:, -1] = y == 2 if is_flag else x[:, -1] + 1000 * (y == 2)
+    weights = fit(x, y, is_guarded=True)
+    assert accuracy_of(weights, x[:5], 2) == 1 and accuracy_of(weights, x, y) > 0.95
+
+
+@pytest.mark.parametrize("nodes", [1, 12])
+def test_the_guard_costs_digits_less_than_a_point(nodes):
+    x, y = load_digits(return_X_y=True)
+    model = model_for(x, y, shape=(1, 8, 8))
+
+    def accuracy(is_guarded):
+        parts = (Batch(x[k:900:nodes], y[k:900:nodes]) for k in range(nodes))
+        updates = Updates([update_of(model, part, is_guarded=is_guarded) for part in parts])
+        return accuracy_of(model.aggregate({}, updates, {}), x[900:], y[900:])
+
+    assert accuracy(True) > accuracy(False) - 0.01
 
 
 def test_sums_without_examples_are_refused_with_a_public_remedy():
     model = model_for(*DATA["classes"])
-    with pytest.raises(OpError, match=r"fewer than 5 training examples.*secure_aggregation") as raised:
-        model.aggregate({}, Updates([Update({}, 8, model.local_sums({}, 1, [], 5))]), {})
+    with pytest.raises(OpError, match=r"no node has 5 training examples of one class; add") as raised:
+        model.aggregate({}, Updates([Update({}, 8, model.extras({}, {}))]), {})
     assert problem_of(raised.value).public == str(raised.value)
 
 
@@ -326,7 +371,7 @@ def test_any_damaged_sum_gives_a_finite_model_or_an_error(data):
 def fit_with_random_features(x, y, is_masked=False):
     model = Ridge(ridge_spec(RidgeParameters(random_features=128), x.shape[1:], 2))
     start = model.initial_weights()
-    sums = model.local_sums(start, 1, [Batch(x, y)], 1)
+    sums = model.local_sums(start, plain_sums(with_random_features(start, x), y))
     updates = [Update({}, len(x), {name: total / len(x) for name, total in sums.items()})]
     return model.aggregate(start, Updates(masked(updates) if is_masked else updates), {})
 

@@ -13,6 +13,7 @@ import foglearn
 from fog_agent.shared.source_config import SourceConfig
 from fog_agent.sources.photo_folder import PhotoFolder
 from fog_agent.worker.events.feed import _answers_of
+from fog_common.errors import FogError
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.data.media import ImageInput
 from fog_common.wire.serving.deployment import StoredFile
@@ -176,7 +177,9 @@ def train(folder, monkeypatch, name, kind, **data):
 
 def test_a_trained_detector_answers_alike_when_loaded_and_when_exported(tmp_path, monkeypatch, capsys):
     write_photos(tmp_path / "parts", 20)
-    result = train(tmp_path, monkeypatch, "kmeans", "vit")
+    with pytest.raises(FogError, match="would show parts of single photos; use baseline"):
+        train(tmp_path, monkeypatch, "kmeans", "vit")
+    result = train(tmp_path, monkeypatch, "baseline", "vit")
     (file := tmp_path / "new.png").write_bytes(encoded(photo()))
     model = foglearn.load(result)
     located = model.locate([file])

@@ -51,7 +51,7 @@ def test_a_class_of_four_examples_leaves_no_trace_in_unmasked_sums(tmp_path):
     assert are_equal(sent_sums(backend), sent_sums(node(tmp_path / "without", x[:25], y[:25])))
     assert not are_equal(sent_sums(backend), sent_sums(node(tmp_path / "first", x[:20], y[:20])))
     (warning,) = backend.warnings
-    assert warning.startswith("class 2 is left out, because it has fewer than 5 training examples here")
+    assert warning.startswith("this node's examples of 2 are left out, because it has fewer than 5")
 
 
 def test_masked_sums_hold_every_example(tmp_path):
@@ -68,13 +68,6 @@ def test_a_regression_on_four_examples_sends_empty_sums(tmp_path):
     assert next(iter(backend.warnings)).startswith("this node's examples are left out")
 
 
-@pytest.mark.parametrize(("width", "warns"), [(30, False), (31, True)])
-def test_a_node_warns_if_it_has_fewer_examples_than_features(tmp_path, width, warns):
-    warnings = node(tmp_path, *rows([10, 10, 10], width)).warnings
-    assert [f"few examples (under {width})" in text for text in warnings] == [True] * warns
-    assert all(text.endswith("--set privacy.secure_aggregation=true") for text in warnings)
-
-
 @pytest.mark.parametrize(("captured_count", "share"), [(4, 0.0), (10, 0.75)])
 def test_captured_examples_have_their_share_of_the_sums_if_they_are_enough_by_themselves(
     tmp_path, captured_count, share
@@ -84,8 +77,7 @@ def test_captured_examples_have_their_share_of_the_sums_if_they_are_enough_by_th
     captured_x, captured_y = np.ones((captured_count, 4)), np.ones(captured_count, np.int64)
     backend.rows.captured = Dataset("rows", captured_x, captured_y, captured_x[:0], captured_y[:0], 3)
     backend.rows.refresh()
-    batches = list(backend._batches(0))
-    weights = np.concatenate([np.full(len(batch.targets), batch.weight) for batch in batches])
+    weights = np.concatenate([np.full(len(part), weight) for part, weight in backend._parts(0)])
     assert weights[100:].sum() / weights.sum() == pytest.approx(share)
     assert weights.mean() == pytest.approx(1.0)
 
@@ -103,9 +95,10 @@ def test_weights_of_another_shape_are_refused(tmp_path):
         backend.run("train", "trainer", {"weights": weights}, {"round": 1})
 
 
-def test_summing_takes_no_more_memory_for_more_examples(tmp_path):
+def test_summing_takes_no_more_memory_for_more_examples(tmp_path, monkeypatch):
+    monkeypatch.setattr("fog_learning.training.backends.sums.KEPT_VALUES", 0)
     peaks = []
-    for count in (400, 4000):
+    for count in (3000, 9000):
         x = np.random.default_rng(0).normal(size=(count, 8, 128)).astype(np.float32)
         backend = node(tmp_path / str(count), x, np.arange(count) % 3)
         tracemalloc.start()

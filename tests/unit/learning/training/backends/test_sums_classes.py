@@ -72,8 +72,8 @@ def test_the_job_has_the_classes_of_all_nodes_and_shows_who_has_which(tmp_path):
 
 
 def test_more_classes_than_outputs_are_refused_with_their_names(tmp_path):
-    line = begun(tmp_path, "worn good", "Worn bent").status()["line"]
-    assert "4 classes between them (Worn, bent, good, worn); set model.classes: 4" in line
+    line = begun(tmp_path, "worn good", "rusty bent").status()["line"]
+    assert "4 classes between them (bent, good, rusty, worn); set model.classes: 4" in line
 
 
 def test_named_and_numbered_classes_do_not_mix(tmp_path):
