@@ -22,7 +22,7 @@ from fog_coordinator.jobs.tree_changes import change_tree_if_cheaper
 from fog_coordinator.moves.moves import place_root_elsewhere
 from fog_coordinator.moves.next_view import update_table
 from fog_coordinator.preflight.column_order import apply_file_order
-from fog_coordinator.preflight.consistency import fix_shared_facts, flattened_column_warnings, record_node_scales
+from fog_coordinator.preflight.consistency import fix_shared_facts, record_node_scales
 from fog_coordinator.preflight.flower import apply_flower_strategy, strategy_suffix
 from fog_coordinator.preflight.frozen_base import agree_on_base
 from fog_coordinator.preflight.privacy import privacy_problems
@@ -189,8 +189,6 @@ class Reconciler:
                 _, method_settings = plan_of(entry.file)
                 if not entry.method.shared(method_settings):
                     fleet_state.log(now, job, base_line)
-            for log_line in flattened_column_warnings(job, fleet_state.node_table):
-                fleet_state.log(now, job, log_line)
             node_count = len(job.occupied_nodes())
             if skipped_nodes:
                 passed = f"{node_count - len(skipped_nodes)} of {node_count} nodes, without {', '.join(skipped_nodes)}"

@@ -29,7 +29,7 @@ from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import group_by_value
 from fog_learning.core.evaluation.box_histograms import check_class_count
 from fog_learning.data.merged_classes import box_classes_problem, merged_class_names, spelling_problem
-from fog_learning.data.scaling import columns_losing_precision, derive_model_inputs
+from fog_learning.data.scaling import derive_model_inputs
 from fog_learning.data.tables.columns import column_kinds
 from fog_learning.job.detector import is_detector
 from fog_learning.job.model_traits import traits_of
@@ -56,7 +56,9 @@ def _broken_nodes(job: Job, node_table: NodeTable) -> str | None:
     # With a scale for each node or a baseline for each machine, no node's values reach the others.
     if not data.local or data.scale != "shared" or traits_of((job.spec.get("model") or {}).get("name")).learns_machines:
         return None
-    return broken_node_problem(example_sets(job, node_table).get("", {}), data.label or "the label")
+    summaries = example_sets(job, node_table).get("", {})
+    sound = [name for name in summaries if (node := node_table.get(name)) and node.labels.get(data.name) == "sound"]
+    return broken_node_problem(summaries, data, sound)
 
 
 def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
@@ -126,27 +128,6 @@ def _majority_layout(reported_layouts: Mapping[str, str], root: str) -> str:
     """
     count = Counter(layout for layout in reported_layouts.values() if layout)
     return max(sorted(count), key=lambda layout: (count[layout], layout == reported_layouts.get(root)), default="")
-
-
-def flattened_column_warnings(job: Job, node_table: NodeTable) -> list[str]:
-    """Return a warning for each node on which the job's scaling makes a column nearly constant."""
-    if job.inputs is None:
-        return []
-    node_inputs = (
-        (name, summary, job.inputs.for_dataset(data))
-        for data, summary_by_node in example_sets(job, node_table).items()
-        for name, summary in summary_by_node.items()
-    )
-    flattened_columns = {
-        name: columns_losing_precision(summary, inputs) for name, summary, inputs in node_inputs if inputs is not None
-    }
-    remedy = "set data.ignore" if _fits_from_sums(job) else "set data.scale: per_node or data.ignore"
-    return [
-        f"{name}: after scaling, all its samples have nearly the same {format_list(columns)}, "
-        f"because the values differ far more between the nodes; {remedy}"
-        for name, columns in flattened_columns.items()
-        if columns
-    ]
 
 
 def record_node_scales(job: Job, node_table: NodeTable, nodes: Iterable[str]) -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import reduce
 from math import sqrt
-from typing import Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -23,8 +22,6 @@ from fog_learning.data.tables.columns import UNSCALED_KINDS, column_kinds
 from fog_learning.job.sections import Data, FixedScale
 
 IDENTITY_SCALE = Scale((0.0,), (1.0,))
-FLOAT32_EPSILON: Final = 2.0**-23
-"""The relative distance between neighbouring float32 values."""
 
 
 def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary], must_share: bool = False) -> Inputs:
@@ -116,23 +113,6 @@ def _has_other_width(summary: ExampleSummary, width: int) -> bool:
     if len(summary.columns or ()) != width or tuple(summary.shape) != (width,):
         return True
     return summary.moments is not None and len(summary.moments.mean) not in (0, width)
-
-
-def columns_losing_precision(examples: ExampleSummary, inputs: Inputs) -> tuple[str, ...]:
-    """Return the columns whose variation on this node is lost in float32 under the job's scale.
-
-    This happens when the values of other nodes lie far away and pull the shared shift with them.
-    """
-    node_moments = examples.moments
-    if node_moments is None or len(node_moments.mean) != len(inputs.shift):
-        return ()
-    names = examples.features or tuple(map(str, range(len(node_moments.mean))))
-    columns = zip(names, node_moments.mean, node_moments.m2, inputs.shift, strict=True)
-    return tuple(
-        name
-        for name, mean, m2, shift in columns
-        if 0 < sqrt(m2 / node_moments.value_count) < FLOAT32_EPSILON * abs(mean - shift)
-    )
 
 
 def local_scale(examples: ExampleSummary) -> Scale:

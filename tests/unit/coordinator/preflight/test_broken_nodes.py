@@ -10,6 +10,7 @@ from fog_learning.data.moments import describe_examples
 from fog_learning.job.sections import Data
 
 ROWS = 300
+DATA = Data(name="pumps", local=True)
 USUAL = {"temperature": (60, 5), "pressure": (3, 0.4), "speed": (1500, 200), "vibration": (0, 1)}
 
 
@@ -29,7 +30,7 @@ def summary(seed, classes=None, target=None, **changes):
 
 def problem(count, seed=0, **last):
     nodes = {f"pi-{n}": summary(100 * seed + n) for n in range(1, count)}
-    return broken_node_problem(nodes | {"odd": summary(100 * seed, **last)}, "y")
+    return broken_node_problem(nodes | {"odd": summary(100 * seed, **last)}, DATA)
 
 
 @pytest.mark.parametrize("count", [2, 3, 12, 30])
@@ -38,11 +39,13 @@ def problem(count, seed=0, **last):
     [
         ((850, 0), "is stuck"),
         ((850, 0.05), "is stuck"),
+        ((850, 1), "is stuck"),
+        ((0, 0.2), "is stuck"),
         ((61.3, 0), "is stuck"),
         ((0, 0), "is stuck"),
         ((-127, 0), "is stuck"),
-        (lambda t: 1.8 * t + 32, "seems to be in another unit of temperature"),
-        (lambda t: t + 273.15, "seems to be in another unit of temperature"),
+        (lambda t: 1.8 * t + 32, "seems to be in another unit"),
+        (lambda t: t + 273.15, "seems to be in another unit"),
         (lambda t: 10 * t, "seems to be in another unit"),
         (lambda t: 1000 * t, "seems to be in another unit"),
         (lambda t: t / 1000, "seems to be in another unit"),
@@ -64,6 +67,15 @@ def test_a_broken_column_is_named_with_its_node(count, change, how):
         {"temperature": (850, 20)},
         {"speed": (1500, 0)},
         {"speed": (2700, 360)},
+        {"pressure": (30, 4)},
+        {"pressure": (300, 40)},
+        {"pressure": (300, 40), "speed": (150_000, 20_000)},
+        {"pressure": (37.4, 0.72)},
+        {"pressure": (3.5, 0)},
+        {"pressure": (8, 0.01)},
+        {"pressure": (0, 0), "speed": (0, 0)},
+        {"temperature": (4, 0.2)},
+        {"classes": {"hot": 300}, "pressure": (300, 40)},
         {"vibration": (0, 10)},
         {"door": (0, 0)},
         {"door": (1, 0)},
@@ -83,18 +95,37 @@ def test_a_stuck_column_is_found_among_other_shares_of_the_classes():
     assert "odd, temperature is stuck" in problem(3, classes={"hot": 280, "ok": 20}, temperature=(850, 0))
 
 
+@pytest.mark.parametrize("count", [2, 3, 12])
+def test_a_stuck_column_is_found_on_a_machine_that_differs_a_little(count):
+    assert "odd, temperature is stuck" in problem(count, temperature=(850, 0), pressure=(5, 0.5), speed=(2400, 200))
+
+
+def test_swapped_columns_are_found():
+    assert "odd, pressure seems to be swapped" in problem(
+        3, temperature=USUAL["pressure"], pressure=USUAL["temperature"]
+    )
+
+
+def test_a_rare_state_of_one_machine_is_no_noise():
+    nodes = {f"pi-{n}": summary(n, {"0": 300}) for n in range(3)}
+    nodes["odd"] = summary(9, {"0": 300}, pressure=lambda p: np.append(p[3:], [1e4, 2e4, 3e3]))
+    assert broken_node_problem(nodes, DATA) is None
+
+
 def test_a_broken_node_is_found_among_the_machines_of_its_kind():
     small = {"temperature": (30, 2), "pressure": (1, 0.1), "speed": (700, 20)}
     nodes = {f"pi-{n}": summary(n, **(small if n < 4 else {})) for n in range(12)}
     nodes["pi-0"] = summary(0, **small | {"temperature": (86, 3.6)})
-    assert broken_node_problem(nodes, "y").startswith("on pi-0, temperature seems to be in another unit")
+    assert broken_node_problem(nodes, DATA).startswith("on pi-0, temperature seems to be in another unit")
 
 
 def test_the_target_of_a_regression_is_a_column_too():
     nodes = {f"pi-{n}": summary(n, target=(5000, 1000) if n == 2 else (5, 1)) for n in range(3)}
-    assert broken_node_problem(nodes, "power").startswith("on pi-2, power seems to be in another unit")
+    assert broken_node_problem(nodes, replace(DATA, label="power")).startswith(
+        "on pi-2, power seems to be in another unit"
+    )
 
 
 def test_a_node_without_moments_is_not_judged():
     nodes = {"pi-1": summary(1), "pi-2": replace(summary(2, temperature=(850, 0)), moments=None)}
-    assert broken_node_problem(nodes, "y") is None
+    assert broken_node_problem(nodes, DATA) is None

@@ -73,6 +73,11 @@ def test_a_node_with_a_stuck_column_has_the_job_refused_by_name():
     world = started_world(*(Owner(f"pi-{n}", examples=examples(30, 60.0)) for n in (1, 2)), stuck)
     assert world.status()["state"] == "failed"
     assert "on pi-3, a is stuck" in str(world.status())
+    assert "fogctl node set NODE --label pets=sound" in str(world.status())
+    world.reply_body("node.set", node="pi-3", labels={"pets": "sound"})
+    world.submit(**JOB, name="again")
+    world.run(3.0)
+    assert stuck.tasks("again")
 
 
 def test_every_task_learns_how_many_rows_each_slot_had_when_the_job_began():
@@ -90,19 +95,6 @@ def test_every_task_learns_how_many_rows_each_slot_had_when_the_job_began():
     assert {peer.slot: peer.examples for peer in placement.tasks if peer.slot >= 0} == rows, (
         "what a node says later changes nothing"
     )
-
-
-def test_a_column_that_the_common_scale_flattens_on_a_node_is_logged():
-    world = started_world(
-        Owner("pi-1", examples=examples(30, 0.0)),
-        Owner("pi-2", examples=examples(30, 1e9)),
-        Owner("pi-3", examples=examples(30, 1e5)),
-    )
-    texts = [event["text"] for event in world.reply_body("job.logs", job="digits")["events"]]
-    warnings = [text for text in texts if "after scaling, all its samples have nearly the same a, b" in text]
-    assert [text.split(":")[0] for text in warnings] == ["pi-1", "pi-2", "pi-3"]
-    calm = started_world(Owner("pi-1", examples=examples(30, 0.0)), Owner("pi-2", examples=examples(30, 1e5)))
-    assert not any("after scaling" in event["text"] for event in calm.reply_body("job.logs", job="digits")["events"])
 
 
 def test_the_scale_is_kept_for_late_joiners_and_across_restarts():
