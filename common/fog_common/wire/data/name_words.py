@@ -26,14 +26,18 @@ _TROUBLE: Final = (
 """As a name, each of these may also be a measurement, such as `position_error`."""
 _GOOD: Final = r"ok(ay)?|good|normal|nominal|healthy|pass(ed)?|valid|gut|i ?o"
 _AROUND: Final = (
-    r"(?!.*\b(to|since|until|no|not|non)\b)(.* )?({})( ?\d+)?"
+    r"(?!.*\b(to|since|until|before|after|without|no|not|non|last|prev\w*|total|n|num|reset)\b)(.* )?({})( ?\d+)?"
     r"( (label|flag|class|type|number|id|code|state|status|active|detected|present))?"
 )
 _FAULT_MARK: Final = re.compile(_AROUND.format(_FAULT) + "|ground truth")
 _ANY_FAULT: Final = re.compile(_AROUND.format(f"{_FAULT}|{_TROUBLE}") + f"|not ({_GOOD})")
 _GOOD_MARK: Final = re.compile(_AROUND.format(_GOOD) + f"|no ?({_FAULT}|{_TROUBLE})s?")
-_NO_FAULT: Final = re.compile(rf"(\d+ )?({_GOOD}|no ?({_FAULT}|{_TROUBLE})s?|defect free)( .*)?")
-_UNSET: Final = re.compile(r"(?i)|0*(\.0*)?|-.*|f(alse)?|n(o|one|ein)?|off")
+_NO_FAULT: Final = re.compile(
+    rf"((\d+ )?({_GOOD})\d*|no ?({_FAULT}|{_TROUBLE})s?|({_FAULT}|error) ?free)( .*)?|(?!no|n |nicht)\w+ (good|ok)"
+)
+_NAMED_FAULT: Final = re.compile(rf"{_ANY_FAULT.pattern}|({_FAULT}|error) (?!clear|reset|none|off).*")
+_UNSET: Final = re.compile(r"(?i)|0*(\.0*)?|-.*|f(alse)?|n(o|one|ein|ull|/?a)?|off|inactive")
+_STATUS: Final = re.compile(r"stat(us|e)|condition|result|quality|health|zustand")
 _OPERATING: Final = re.compile(
     r"on|off|idle|run(ning)?|stop(ped)?|standby|start(ing| ?up)?|warm ?up|auto|manual|eco|boost|fast|slow|unknown"
 )
@@ -84,7 +88,7 @@ def faulty_values(name: str, counts: Mapping[str, int], is_declared: bool = Fals
         return set()
     unset = set(filter(_UNSET.fullmatch, counts))
     good = {text for text in counts if _NO_FAULT.fullmatch(split_words(text))}
-    named = {text for text in counts if _ANY_FAULT.fullmatch(split_words(text))} - good
+    named = {text for text in counts if _NAMED_FAULT.fullmatch(split_words(text))} - good
     others = {text for text in counts if not _OPERATING.fullmatch(split_words(text))} - good - unset
     signs = {text.removesuffix(".0") for text in counts}
     if is_fault_mark(words) and (unset or good or len(counts) == 1) and signs != {"-1", "1"}:
@@ -93,13 +97,15 @@ def faulty_values(name: str, counts: Mapping[str, int], is_declared: bool = Fals
         return {*counts} - {""} - (good or {usual} - named)
     if _GOOD_MARK.fullmatch(words) and usual not in unset:
         return unset - {""} | named
-    if _GOOD_MARK.fullmatch(words) or any(re.match(r"-\d", text) for text in counts):
+    is_amount = words.endswith(("error", "err", "scrap")) and {"1", "2"} <= signs
+    if is_amount or _GOOD_MARK.fullmatch(words) or any(re.match(r"-\d", text) for text in counts):
         return named
     is_mostly_unset = 2 * sum(counts[text] for text in unset) > sum(counts.values())
     is_setpoint = words in ("target", "y") and not signs <= {"", "0", "1"} and not good
     if may_mark_faults(words) and (good or is_mostly_unset) and not is_setpoint:
         return others
-    if usual in good and not suggests_setting(words):
+    is_status = _STATUS.search(words) or 4 * sum(counts[text] for text in others) < sum(counts.values())
+    if usual in good and is_status and not suggests_setting(words):
         return others
     return named if len(named) < len(counts) else set()
 

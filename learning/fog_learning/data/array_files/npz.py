@@ -26,8 +26,10 @@ from fog_learning.data.arrays import (
 )
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.ids import DEFAULT_ID_COLUMN, id_texts, parse_ids
-from fog_learning.data.labels import labels_from_array
+from fog_learning.data.labels import Labels, labels_from_array
 from fog_learning.data.lazy import LARGE_BYTES, LazyRows, lazy_rows
+from fog_learning.data.tables.error_codes import error_code_notes, find_error_codes
+from fog_learning.data.tables.reader import Column
 from fog_learning.data.train_test import (
     VALIDATION_NAMES,
     LabelledRows,
@@ -42,6 +44,7 @@ Array = np.ndarray[Any, Any]
 
 GROUP_KEYS: Final = ("subject", "group", "writer")
 """The names of an array that says from which person each row comes. Test rows are then held out by person."""
+_MAX_TABLE_COLUMNS: Final = 60
 
 
 def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
@@ -86,7 +89,29 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
         validation_arrays = {f"x_{part_name}" for part_name in VALIDATION_NAMES}
         unused += [array for array in _array_names(train_file) if array.lower() in validation_arrays]
     notes = (unused_validation_note(path, ", ".join(unused)),) if unused else ()
+    if not options.private:
+        train, notes = _without_error_codes(train, notes)
+        test, notes = (None, notes) if test is None else _without_error_codes(test, notes)
     return assemble_dataset(name, path, train, test, notes=notes, hold_out_test=options.hold_out_test)
+
+
+def _without_error_codes(part: LabelledRows, notes: tuple[str, ...]) -> tuple[LabelledRows, tuple[str, ...]]:
+    """Drop the rows with an error code from an array that resembles a table, unlike pixels, tokens or spectra."""
+    x, y = part.x, part.y
+    if isinstance(x, LazyRows) or x.ndim != 2 or x.dtype.kind != "f" or x.shape[1] > _MAX_TABLE_COLUMNS:
+        return part, notes
+    columns = {f"column {index}": Column("number", values) for index, values in enumerate(x.T)}
+    if isinstance(y, Labels):
+        columns["y"] = Column("word", y.index, y.names)
+    elif y is not None and y.ndim == 1:
+        columns["y"] = Column("number", y)
+    masks = find_error_codes(columns, "y")
+    if not masks or not (kept := ~np.logical_or.reduce([*masks.values()])).any():
+        return part, notes
+    y = replace(y, index=y.index[kept]) if isinstance(y, Labels) else None if y is None else y[kept]
+    groups, ids = (None if each is None else each[kept] for each in (part.groups, part.ids))
+    notes += (*error_code_notes(part.location, columns, masks),)
+    return replace(part, x=x[kept], y=y, groups=groups, ids=ids), notes
 
 
 def _read_first_part(file: Path, part_names: Sequence[str], options: LoadOptions) -> tuple[str, LabelledRows | None]:

@@ -1,12 +1,13 @@
 """Find the numbers that sensors and loggers write in place of a reading, such as -9999.
 
 A well-known code counts where it lies far from the other values of its column. Any other value counts if it is rare,
-and a wide gap parts it from all the rest. Neither counts where it is what sets a class apart.
+and a wide gap parts it from all the rest. Neither counts where it is what sets a class apart, and the latter not
+where other columns show that the machine was in another state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 import numpy as np
@@ -37,11 +38,11 @@ _CODE_BY_VALUE: Final = {
     for value in (float(code), float(np.float32(code)))  # a Parquet file may hold float32
 }
 _CODE_VALUES: Final = np.array(sorted(_CODE_BY_VALUE))
-_SCREENED_ROWS: Final = 128
 _EXAMINED_ROWS: Final = 4096
-_COLUMNS_AT_ONCE: Final = 512
 _MIN_ROWS: Final = 30
 _MAX_FAR_SHARE: Final = 0.03
+_MAX_REPEATED_SHARE: Final = 0.08
+"""Up to this share of the rows may hold one value that is ten times the size of the others."""
 _MIN_GAP: Final = 8
 """A value that is far out is at least this many times as far from the median as the farthest of the others."""
 
@@ -51,26 +52,20 @@ def find_error_codes(columns: Mapping[str, Column], label: str | None, is_series
     numbers = {
         name: column.values for name, column in columns.items() if column.kind == "number" and len(column.values)
     }
-    names, known, far = [*numbers], {}, {}
+    known, far = {}, {}
     with np.errstate(all="ignore"):  # values may be infinite
-        for start in range(0, len(names), _COLUMNS_AT_ONCE):
-            batch = names[start : start + _COLUMNS_AT_ONCE]
-            for name, is_suspect in zip(batch, _screen([numbers[name] for name in batch]), strict=True):
-                values = numbers[name]
-                if is_suspect and (codes := _codes_in(values)):
-                    known[name] = np.isin(values, codes)
-                    values = np.where(known[name], np.nan, values)
-                if len(far_values := _far_values(values)):
-                    far[name] = np.isin(values, far_values)
-    # Values that differ are measured. They are a spike or a state of a series, or show in a second column of a table.
-    varied = {name: mask for name, mask in far.items() if _are_varied(np.unique(numbers[name][mask]))}
-    is_real = sum(varied.values(), np.array(0)) > (0 if is_series else 1)
-    far |= {name: mask & ~is_real for name, mask in varied.items()}
+        for name, values in numbers.items():
+            readings = values
+            if codes := _codes_in(values):
+                known[name] = np.isin(values, codes)
+                readings = np.where(known[name], np.nan, values)
+            if len(far_values := _far_values(readings)):
+                far[name] = np.isin(values, far_values)
+        far = _outside_other_states(numbers, far, known, [*numbers] if is_series else [label])
     classes = [column.values for name, column in columns.items() if name == label and column.kind == "word"]
-    flags = [column.values for column in columns.values() if far and len(np.unique(column.values)) <= 2]
     kinds = [column.values for column in columns.values() if column.kind == "word"]
-    masks = {name: _unexplained(mask, classes) for name, mask in known.items()}
-    masks |= {name: _unexplained(mask, flags + kinds) | masks.get(name, False) for name, mask in far.items()}
+    masks = known | {name: _unexplained(mask, kinds, 2) | known.get(name, False) for name, mask in far.items()}
+    masks = {name: _unexplained(mask, classes, 1) for name, mask in masks.items()}
     return {name: mask for name, mask in masks.items() if mask.any()}
 
 
@@ -82,75 +77,84 @@ def error_code_notes(location: object, columns: Mapping[str, Column], masks: Map
 
 
 def _far_values(values: Array) -> Array:
-    sample = _sample(values, _EXAMINED_ROWS)
-    sample = np.sort(sample[np.isfinite(sample)])
+    sample = _sorted_sample(values)
     if len(sample) < _MIN_ROWS:
         return sample[:0]
     median = sample[len(sample) // 2]
-    usual, edge = np.sort(abs(sample - median))[[int(share * len(sample)) - 1 for share in (0.9, 1 - _MAX_FAR_SHARE)]]
+    shares = (0.1, _MAX_REPEATED_SHARE, _MAX_FAR_SHARE)
+    usual, edge, rare = np.sort(abs(sample - median))[[int((1 - share) * len(sample)) - 1 for share in shares]]
     distances = abs(values - median)
     tail = np.sort(distances[distances >= edge])
     # The heavier the tail, the wider the gap must be. For a rare flag, whose usual distance is 0, none is wide enough.
-    last_usual = tail[:-1][tail[1:] > tail[:-1] * np.maximum(_MIN_GAP, tail[:-1] / usual)].min(initial=np.inf)
+    is_gap = tail[1:] > tail[:-1] * np.maximum(_MIN_GAP, tail[:-1] / usual)
+    is_repeated = (tail[1:] == tail[-1]) & (tail[1:] > 10 * (abs(median) + usual))
+    last_usual = tail[:-1][is_gap & ((tail[:-1] >= rare) | is_repeated)].min(initial=np.inf)
     return np.unique(values[(distances > last_usual) & (distances <= FLOAT32_MAX)])
+
+
+def _outside_other_states(
+    numbers: Mapping[str, Array], far: Mapping[str, Array], known: Mapping[str, Array], spiky: Collection[str | None]
+) -> dict[str, Array]:
+    """Return `far` without the values that seem to be measured. The columns in `spiky` may have spikes of their own."""
+    is_unusual = {name: _is_unusual(values) & ~known.get(name, np.False_) for name, values in numbers.items() if far}
+    masks = {}
+    for name, mask in far.items():
+        values = numbers[name]
+        is_varied = _are_varied(np.unique(values[mask]))
+        mostly_rests = abs(np.nanmedian(values)) < 2 * np.nanstd(values[~mask])
+        if not is_varied:
+            is_unusual[name] &= ~mask  # one code is no evidence for another
+        if not is_varied or not (name in spiky or mostly_rests):
+            masks[name] = mask.copy()
+    for name, mask in masks.items():
+        rows = np.flatnonzero(mask)
+        for other, unusual in is_unusual.items():
+            if other != name and unusual[rows].sum() > max(1, 2 * len(rows) / 3):
+                mask[unusual] = False
+    return masks
+
+
+def _is_unusual(values: Array) -> Array:
+    sample = _sorted_sample(values)
+    low, high = sample[[len(sample) // 10, len(sample) * 9 // 10]] if len(sample) else (np.nan, np.nan)
+    return np.asarray(abs(values - (low + high) / 2) > high - low)
 
 
 def _are_varied(distinct: Array) -> bool:
     return len(distinct) >= 5 or bool((np.diff(distinct) < 0.01 * abs(distinct[1:])).any())
 
 
-def _unexplained(mask: Array, categories: list[Array]) -> Array:
-    """Return `mask` without the categories, such as a class, of whose rows it has most, while it has few of the others."""
+def _unexplained(mask: Array, categories: list[Array], min_rows: int) -> Array:
+    """Return `mask` without the categories, such as a class, of whose rows it has many, while it has few of the others."""
     for values in categories:
         _, index, sizes = np.unique(values, return_inverse=True, return_counts=True)
         hits = np.bincount(index, mask)
-        is_typical = (2 * hits >= sizes) & (hits > 1) & (10 * (mask.sum() - hits) < len(mask) - sizes)
+        share = np.where(20 * sizes < len(mask), 0.25, 0.5)  # a rare class has no example to spare
+        is_typical = (hits >= share * sizes) & (hits >= min_rows) & (10 * (mask.sum() - hits) < len(mask) - sizes)
         mask = mask & ~is_typical[index]
     return mask
 
 
-def _sample(values: Array, rows: int) -> Array:
-    return values[:: max(1, len(values) // rows) | 1]
-
-
-def _is_code(values: Array) -> Array:
-    is_code: Array = _CODE_VALUES.take(np.searchsorted(_CODE_VALUES, values), mode="clip") == values
-    return is_code
-
-
-def _screen(columns: list[Array]) -> list[bool]:
-    """Return for each column whether it may hold a code: at an end of its range, or next to a wide gap in a sample."""
-    ends = np.array([(np.fmin.reduce(values), np.fmax.reduce(values)) for values in columns])
-    sample = np.stack([_sample(values, _SCREENED_ROWS) for values in columns])
-    ordered = np.sort(np.concatenate([ends, sample], axis=1), axis=1)
-    gaps = np.diff(ordered, axis=1)
-    # Counts and pixels fill their range up to 255 or 999, and leave no such gap.
-    has_gap = (gaps > 0.15 * (ends[:, 1:] - ends[:, :1])).any(1)
-    is_suspect = _is_code(ends).any(1) & (has_gap | (ends[:, 0] < 0))
-    is_suspect[has_gap] |= _is_code(sample[has_gap]).any(1)
-    suspects: list[bool] = is_suspect.tolist()
-    return suspects
+def _sorted_sample(values: Array) -> Array:
+    finite = values[np.isfinite(values)]
+    return np.sort(finite[:: max(1, len(finite) // _EXAMINED_ROWS) | 1])
 
 
 def _codes_in(values: Array) -> list[float]:
     """Return the codes that lie far from the column's readings."""
-    sample = _sample(values, _EXAMINED_ROWS)
-    readings = sample[np.isfinite(sample) & ~_is_code(sample)]
-    if len(readings) < 100 and len(sample) < len(values):  # nearly all rows hold a code
-        readings = _sample(values[np.isfinite(values) & ~_is_code(values)], _EXAMINED_ROWS)
-    if not readings.any():  # a flag, or a sensor that never answers
+    is_code = np.isin(values, _CODE_VALUES)
+    readings = _sorted_sample(values[~is_code]) if is_code.any() else values[:0]
+    if not readings.any():  # no code, a flag, or a sensor that never answers
         return []
-    readings.sort()
     trimmed = len(readings) // 100
     low, high = readings[trimmed], readings[-1 - trimmed]
     # A column that is mostly one value, such as the 0 of a pixel or of a motor at rest, says little about its range.
     varies = readings[len(readings) // 4] < readings[3 * len(readings) // 4] and len(np.unique(readings)) >= 5
     is_steady = 0 < high - low < 0.25 * low
-    outside = values[(values < low) | (values > high)]
-    is_code = _is_code(outside)
-    outliers = outside[~is_code]
+    is_outside = (values < low) | (values > high)
+    outliers = values[is_outside & ~is_code]
     codes = []
-    for value, count in zip(*np.unique(outside[is_code], return_counts=True), strict=True):
+    for value, count in zip(*np.unique(values[is_outside & is_code], return_counts=True), strict=True):
         is_clear = _CODE_BY_VALUE[value] in _CLEAR_CODES
         distance = max(low - value, value - high)
         min_distance = (high - low) * (0.5 if is_clear or count >= 3 else 1.5)

@@ -82,6 +82,42 @@ def test_a_rare_state_stays_if_a_flag_or_another_column_shows_it_too():
     assert found(x=x, y=y) == found(x=x, flag=np.arange(ROWS) < 10) == found(None, True, x=x) == {}
 
 
+def test_one_huge_value_is_found_in_a_twentieth_of_the_rows_and_in_all_columns():
+    x, y = (with_values(readings(seed), slice(100), 8191) for seed in (0, 1))
+    assert found(x=x, y=y) == {"x": [*range(100)], "y": [*range(100)]}
+
+
+@pytest.mark.parametrize("far", [0, 3000, 3000 + readings(2, 10)])
+def test_a_rare_state_stays_if_another_column_is_only_somewhat_off(far):
+    speed = with_values(1500 + readings(), slice(10), far)
+    assert found(speed=speed, heat=with_values(readings(1), slice(10), 15 + readings(3, 10))) == {}
+
+
+def test_the_work_of_a_machine_that_mostly_rests_stays():
+    assert found(flow=with_values(abs(readings() - 22) / 100, slice(40), readings(1, 40))) == {}
+
+
+@pytest.mark.parametrize(("size", "far"), [(1, 1), (9, 3)])
+def test_a_class_keeps_its_only_example_or_its_far_part(size, far):
+    assert found(with_values(np.arange(ROWS) % 2, slice(size), 2), x=with_values(readings(), slice(far), 900)) == {}
+
+
+def test_rare_large_targets_stay(tmp_path):
+    target = with_values(readings(1), slice(10), 900 + readings(2, 10))
+    assert len(load(tmp_path, LoadOptions(regression=True), a=readings(), target=target)[1]) == ROWS
+
+
+@pytest.mark.parametrize("options", [LoadOptions(), LoadOptions(labelled=False), LoadOptions(regression=True)])
+def test_an_array_loses_its_rows_with_codes(tmp_path, options):
+    x = np.column_stack([with_values(readings(), [1, 2, 3], 6553.5), readings(1)]).astype(np.float32)
+    np.savez(tmp_path / "d.npz", x=x, y=(x[:, 1] > 22).astype(int), id=np.arange(ROWS))
+    dataset = load_dataset("d", {"d": str(tmp_path / "d.npz")}, {}, options)
+    assert {*range(ROWS)} - {*dataset.ids, *dataset.test_ids} == {1, 2, 3}
+    assert (dataset.train_x == x[dataset.ids]).all()
+    assert not options.labelled or (dataset.train_y == (dataset.train_x[:, 1] > 22)).all()
+    assert dataset.notes[-1].endswith("in 3 rows (6553.5 in column 0)")
+
+
 def load(tmp_path, options, **columns):
     np.savetxt(
         tmp_path / "t.csv", np.column_stack([*columns.values()]), "%.4f", ",", header=",".join(columns), comments=""

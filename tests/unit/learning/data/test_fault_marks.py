@@ -56,6 +56,8 @@ def marked_table(tmp_path, name, normal, fault):
         ("class", "normal", "cavitation"),
         ("is_ok", "1", "0"),
         ("status", "running", "FAULT"),
+        ("status", "running", "FAULT_OVERTEMP"),
+        ("alarm", "inactive", "active"),
         ("inspection", "OK", "NOK"),
         ("remark", "", "bearing damage"),
         ("zustand", "normal", "verstopft"),
@@ -75,6 +77,10 @@ def test_marked_rows_are_left_out_and_named(tmp_path, name, normal, fault):
         ("position_error", "0", "-2"),
         ("error_count", "0", "1"),
         ("days_since_failure", "0", "1"),
+        ("last_fault_code", "0", "17"),
+        ("total_faults", "3", "4"),
+        ("reset_fault", "0", "1"),
+        ("fault", "inactive", "inactive"),
         ("target", "0", "1500"),
         ("mode", "normal", "cleaning"),
         ("status", "ok", "idle"),
@@ -84,6 +90,11 @@ def test_marked_rows_are_left_out_and_named(tmp_path, name, normal, fault):
 )
 def test_other_columns_mark_nothing(tmp_path, name, usual, rare):
     assert len(flows(load(marked_table(tmp_path, name, usual, rare)))) == ROWS
+
+
+@pytest.mark.parametrize(("name", "values"), [("error", "00012"), ("shift", ["normal", "normal", "night"])])
+def test_a_deviation_or_a_common_circumstance_is_no_mark(tmp_path, name, values):
+    assert len(flows(load(write(tmp_path / "t.csv", flow=FLOW, **{name: np.resize([*values], ROWS)})))) == ROWS
 
 
 def test_numbered_classes_are_no_marks(tmp_path):
@@ -178,6 +189,7 @@ def folders(root, counts, suffix):
         ({"train/good": 10, "test/good": 2, "test/dent": 3}, 12),
         ({"train/good": 10, "test/dent": 3}, 10),
         ({"day": 5, "night": 5}, 10),
+        ({"good": 4, "good2": 2, "night_good": 2, "fault_free": 2, "not_good": 3}, 10),
     ],
 )
 def test_folders_of_faults_are_left_out(tmp_path, counts, kept, suffix):
