@@ -54,7 +54,7 @@ def guarded_sums(read: Reader, groups: Array, targets: int = 0, is_published: bo
     """
     count, counts = len(groups), np.bincount(groups)
     read, means, rng, _ = without_lone_values(read, groups)
-    width, freedom = means.shape[1], count - np.count_nonzero(counts)
+    width, freedom = means.shape[1], count - int(np.count_nonzero(counts))
     variances = 0 if is_wide(freedom, width) else BLUR / counts[groups] + BLUR_PER_FEATURE * width / count
     weights = 1 + np.sqrt(3 * variances).clip(max=1) * rng.uniform(-1, 1, count)
     weights *= counts[groups] / np.bincount(groups, weights)[groups]
