@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from fnmatch import fnmatchcase
 from functools import reduce
-from operator import getitem
+from typing import Any
 
 from fog_common.config import Document, format_key_path
 from fog_common.errors import raise_first
@@ -19,4 +19,6 @@ def refuse_empty_keys(document: Document, patterns: Collection[str]) -> None:
     """Raise ConfigError for each key of the file that matches a pattern, such as `policy.*`, and is null or `""`."""
     advice = "this key has no value; say what it allows, or remove the key to have no such restriction"
     keys = [path for path in document.lines if any(fnmatchcase(format_key_path(path), each) for each in patterns)]
-    raise_first([document.error(path, advice) for path in keys if reduce(getitem, path, document.root) in (None, "")])
+    root: Any = document.root
+    values = {path: reduce(lambda node, key: node[key], path, root) for path in keys}
+    raise_first([document.error(path, advice) for path, value in values.items() if value in (None, "")])

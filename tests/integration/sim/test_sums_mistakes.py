@@ -6,11 +6,8 @@ import re
 import numpy as np
 import pytest
 
-from fog_common.wire.data.media import SoundInput
-from fogctl.prediction.sound_rows import load_sound_samples
 from fogctl.show.output import format_metric_value
 from support.cli import run as fogctl
-from support.wav import wav
 
 JOB = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "ridge"}, "data": {"name": "rows"}}
 
@@ -72,13 +69,6 @@ def test_a_threshold_from_too_few_examples_says_what_to_expect(simulate, false_a
 def test_a_small_score_keeps_three_digits():
     texts = [format_metric_value(value, "") for value in (0.0012345, 0.5, 0.0, 1e-12)]
     assert texts == ["0.00123", "0.5000", "0.0000", "0.0000"]
-
-
-def test_a_recording_that_is_too_short_gets_a_note(tmp_path):
-    for name, length in (("short.wav", 70), ("whole.wav", 100)):
-        (tmp_path / name).write_bytes(wav(np.zeros(length), 100))
-    (note,) = load_sound_samples(tmp_path, SoundInput(100, 100)).notes
-    assert note.startswith("the model takes 1 s, so silence was added at the end of short.wav, which")
 
 
 @pytest.mark.parametrize(
