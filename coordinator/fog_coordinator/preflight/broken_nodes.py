@@ -99,9 +99,11 @@ def _faults(node: _Node, other: _Node) -> dict[str, str] | None:
             return dict.fromkeys(apart, "seems to be swapped with another column")
     faults, is_alike = {}, len(apart) <= 1 + allowed
     for name, (column, usual) in apart.items():
+        if usual.is_constant or abs(usual.mean) < usual.deviation / 2:  # it has no typical size
+            continue
         words = split_words(name)
         fault = _gross_fault(column, usual, has_classes=len(shares) > 1)
-        if not fault and is_alike and not has_other_mix and not suggests_setting(words):
+        if not fault and is_alike and usual.is_steady and not (has_other_mix or suggests_setting(words)):
             fault = _slight_fault(column, usual, is_temperature=bool(_TEMPERATURE.search(words)))
         if fault:
             faults[name] = fault
@@ -115,8 +117,6 @@ def _has_other_size(one: _Column, other: _Column, factor: float = 3) -> bool:
 
 def _gross_fault(column: _Column, usual: _Column, has_classes: bool) -> str | None:
     """Say what is wrong with a column, if not even a somewhat different machine would explain it."""
-    if usual.is_constant or abs(usual.mean) < usual.deviation / 2:
-        return None
     if column.size > 10 * usual.size and 2 * column.deviation < usual.deviation:
         return "is stuck"
     if column.is_steady and not column.is_constant and _has_other_size(column, usual, 300):
@@ -130,8 +130,6 @@ def _slight_fault(column: _Column, usual: _Column, is_temperature: bool) -> str 
     """Say what is wrong with a column, given that the nodes are alike in everything else."""
     is_far = abs(column.mean - usual.mean) > (5 if column.size < usual.size / 100 else 10) * usual.deviation
     is_dead = column.is_constant or (not column.is_steady and 10 * column.deviation < usual.deviation)
-    if usual.is_constant or not usual.is_steady:
-        return None
     if is_dead and (is_far or (is_temperature and usual.deviation > 1)):
         return "is stuck"
     small, large = sorted((column, usual), key=lambda each: each.size)

@@ -110,7 +110,7 @@ def _without_error_codes(part: LabelledRows, notes: tuple[str, ...]) -> tuple[La
         return part, notes
     y = replace(y, index=y.index[kept]) if isinstance(y, Labels) else None if y is None else y[kept]
     groups, ids = (None if each is None else each[kept] for each in (part.groups, part.ids))
-    notes += (*error_code_notes(part.location, columns, masks),)
+    notes += tuple(error_code_notes(part.location, columns, masks))
     return replace(part, x=x[kept], y=y, groups=groups, ids=ids), notes
 
 

@@ -43,12 +43,13 @@ _TOOLS: Final = {
 BOX_FORMATS: Final = ("COCO JSON", "Pascal VOC", "YOLO")
 """Those that a detector reads."""
 _MARKS: Final = re.compile(
-    r"(?i)(?<![a-z])(labels?|class(es|_?name|_?id|title)?|categor(y|ies)|target|defects?|faults?|annotations?|regions"
+    r"(?i)(?<![a-z])(labels?|class(es|_?name|_?id|title)?|categor(y|ies)|target(?!_[a-z])|defects?|faults?|annotations?|regions"
     r"|objects|b?box(es)?|x_?min|polygons?|truth)(?![a-z])"
     r'(?!"\s*:\s*(\[\s*\]|null|false|""|"(ok|good|normal|pass)"))'
     r'|:\s*"(bad|ng|nok|fail(ed)?|defective)"'
 )
 """What a camera writes beside its photos, such as their exposure, has none of these words."""
+_CIRCUMSTANCE: Final = re.compile(r"(?i)\s*(split|(sub)?set|fold|cam(era)?|flash|shift|operator|line|station)\s*")
 _LABEL_FOLDER: Final = re.compile(
     r"(?i)^([a-z]+[_ -]?)?(labels?(me)?|annotations?|masks?|ground.?truth)([_ -][a-z\d]+)?$"
     r"|^(gt|anns?|meta(data)?|xmls?|jsons?|coco|voc|yolo|segmentation[a-z]*)$"
@@ -136,14 +137,15 @@ def _find_labels(folder: BoxFolder, examples: Sequence[Path], files: Iterable[Pa
     files = (file for file in files if file.stem not in other_stems and os.access(file, os.R_OK))
     for file in islice(files, _FILES_TRIED) if examples else ():
         is_inside, suffix = file.is_relative_to(folder.root), file.suffix.lower()
-        if is_inside and folder.part_of(file) not in (None, "train"):
+        if file.stem.lower() == "readme" or (is_inside and folder.part_of(file) not in (None, "train")):
             continue
         start = read_start(file, _START_BYTES)
         tool = next((tool for tool, pattern in _TOOLS.items() if pattern.search(start)), "")
         if suffix in _PACKED_TABLES:
             is_found = is_inside and bool(_MARKS.search(file.stem))
         elif file.stem in by_either:
-            is_found = bool(tool or _MARKS.search(start))
+            as_folder = rf'"\w+"\s*:\s*"{re.escape(file.parent.name)}"'
+            is_found = bool(tool or _MARKS.search(re.sub(as_folder, "", start)))
         elif suffix in _TABLES and not tool:
             # The rows of an unrelated table may be numbered as the files are.
             is_found = _has_label_column(file, start, by_either if is_inside or _MARKS.search(file.stem) else by_name)
@@ -182,7 +184,8 @@ def _has_label_column(file: Path, start: str, examples: Mapping[str, Sequence[Pa
         is_marked = bool(_MARKS.search(f"{file.stem} {title}"))
         varies = any(len({row[column] for row in each}) > 1 for each in rows_by_folder.values())
         is_news = any(row[column] != key.name for key, each in rows_by_folder.items() for row in each)
-        if (varies and (is_marked or are_classes)) or (is_marked and lists_some and is_news):
+        is_label = (varies and (is_marked or are_classes)) or (is_marked and lists_some and is_news)
+        if is_label and not _CIRCUMSTANCE.fullmatch(title):
             return True
     return False
 

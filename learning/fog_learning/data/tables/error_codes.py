@@ -33,11 +33,8 @@ _CLEAR_CODES: Final = (
 _PLAUSIBLE_CODES: Final = ("85", "185", "255", "999", "99.9", "99.99", "-99", "-99.9", "-99.99", "-128", "-200")
 """Codes that are also ordinary values, and need more evidence. A DS18B20 reports 85 °C, or 185 °F, after a reset."""
 _CODE_BY_VALUE: Final = {
-    value: code
-    for code in (*_CLEAR_CODES, *_PLAUSIBLE_CODES)
-    for value in (float(code), float(np.float32(code)))  # a Parquet file may hold float32
+    float(to(code)): code for code in _CLEAR_CODES + _PLAUSIBLE_CODES for to in (float, np.float32)
 }
-_CODE_VALUES: Final = np.array(sorted(_CODE_BY_VALUE))
 _EXAMINED_ROWS: Final = 4096
 _MIN_ROWS: Final = 30
 _MAX_FAR_SHARE: Final = 0.03
@@ -49,24 +46,18 @@ _MIN_GAP: Final = 8
 
 def find_error_codes(columns: Mapping[str, Column], label: str | None, is_series: bool = False) -> dict[str, Array]:
     """Return the mask of the error codes in each column that has some. All columns have the same rows."""
-    numbers = {
-        name: column.values for name, column in columns.items() if column.kind == "number" and len(column.values)
-    }
+    numbers = {name: column.values for name, column in columns.items() if column.kind == "number"}
     known, far = {}, {}
     with np.errstate(all="ignore"):  # values may be infinite
         for name, values in numbers.items():
-            readings = values
-            if codes := _codes_in(values):
-                known[name] = np.isin(values, codes)
-                readings = np.where(known[name], np.nan, values)
-            if len(far_values := _far_values(readings)):
+            known[name] = np.isin(values, _codes_in(values))
+            if len(far_values := _far_values(values[~known[name]])):
                 far[name] = np.isin(values, far_values)
         far = _outside_other_states(numbers, far, known, [*numbers] if is_series else [label])
-    classes = [column.values for name, column in columns.items() if name == label and column.kind == "word"]
-    kinds = [column.values for column in columns.values() if column.kind == "word"]
-    masks = known | {name: _unexplained(mask, kinds, 2) | known.get(name, False) for name, mask in far.items()}
-    masks = {name: _unexplained(mask, classes, 1) for name, mask in masks.items()}
-    return {name: mask for name, mask in masks.items() if mask.any()}
+    words = {name: column.values for name, column in columns.items() if column.kind == "word"}
+    masks = known | {name: _unexplained(mask, words.values(), 2) | known[name] for name, mask in far.items()}
+    classes = [values for name, values in words.items() if name == label]
+    return {name: rest for name, mask in masks.items() if mask.any() and (rest := _unexplained(mask, classes, 1)).any()}
 
 
 def error_code_notes(location: object, columns: Mapping[str, Column], masks: Mapping[str, Array]) -> list[str]:
@@ -96,11 +87,12 @@ def _outside_other_states(
     numbers: Mapping[str, Array], far: Mapping[str, Array], known: Mapping[str, Array], spiky: Collection[str | None]
 ) -> dict[str, Array]:
     """Return `far` without the values that seem to be measured. The columns in `spiky` may have spikes of their own."""
-    is_unusual = {name: _is_unusual(values) & ~known.get(name, np.False_) for name, values in numbers.items() if far}
+    is_unusual = {name: _is_unusual(values) & ~known[name] for name, values in numbers.items() if far}
     masks = {}
     for name, mask in far.items():
         values = numbers[name]
-        is_varied = _are_varied(np.unique(values[mask]))
+        distinct = np.unique(values[mask])
+        is_varied = len(distinct) >= 5 or (np.diff(distinct) < 0.01 * abs(distinct[1:])).any()
         mostly_rests = abs(np.nanmedian(values)) < 2 * np.nanstd(values[~mask])
         if not is_varied:
             is_unusual[name] &= ~mask  # one code is no evidence for another
@@ -120,11 +112,7 @@ def _is_unusual(values: Array) -> Array:
     return np.asarray(abs(values - (low + high) / 2) > high - low)
 
 
-def _are_varied(distinct: Array) -> bool:
-    return len(distinct) >= 5 or bool((np.diff(distinct) < 0.01 * abs(distinct[1:])).any())
-
-
-def _unexplained(mask: Array, categories: list[Array], min_rows: int) -> Array:
+def _unexplained(mask: Array, categories: Collection[Array], min_rows: int) -> Array:
     """Return `mask` without the categories, such as a class, of whose rows it has many, while it has few of the others."""
     for values in categories:
         _, index, sizes = np.unique(values, return_inverse=True, return_counts=True)
@@ -142,7 +130,7 @@ def _sorted_sample(values: Array) -> Array:
 
 def _codes_in(values: Array) -> list[float]:
     """Return the codes that lie far from the column's readings."""
-    is_code = np.isin(values, _CODE_VALUES)
+    is_code = np.isin(values, [*_CODE_BY_VALUE])
     readings = _sorted_sample(values[~is_code]) if is_code.any() else values[:0]
     if not readings.any():  # no code, a flag, or a sensor that never answers
         return []

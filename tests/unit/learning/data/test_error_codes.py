@@ -131,7 +131,7 @@ def test_rows_with_a_code_in_a_feature_or_the_target_are_dropped_and_named(tmp_p
     dataset, x, y = load(tmp_path, LoadOptions(regression=True), **columns)
     assert (len(x), x.max() < 40, y.min() > 0) == (ROWS - 3, True, True)
     (note,) = [note for note in dataset.notes if "error codes" in note]
-    assert note.endswith("error codes are left out, in 3 rows (-9999 in target, 4321.5 in a)")
+    assert note.endswith("error codes are left out, in 3 rows (4321.5 in a, -9999 in target)")
     assert "4321" not in with_unsealed_form(note).unsealed
 
 

@@ -115,6 +115,9 @@ def test_boxes_in_class_folders_are_for_a_detector_only(tmp_path, labels, format
 READ = {
     "a camera's log": (FLAT | {"../log.csv": listed("file,exposure", "p{n}.png,{n}.5")}, "anomalies"),
     "a table that repeats the folders": (CLASSES | {"a.csv": listed("file,label,ms", "p{n}.png,left,{n}")}, "classes"),
+    "circumstances": (FLAT | {"../log.csv": listed("file,camera,flash", "p{n}.png,{word},{bit}")}, "anomalies"),
+    "a README": (CLASSES | {"README.txt": "The defects, by class, such as\np1.png\n"}, "classes"),
+    "files that repeat the folder": (CLASSES | {"left/p#.json": '{"label": "left", "target_lux": 90}'}, "classes"),
     "labels of other photos": (FLAT | {"../labels/z#.txt": YOLO, "../a.json": COCO.replace('"p', '"z')}, "anomalies"),
     "numbered rows nearby": ({"#.png": "", "../pump.csv": listed("id,label", "{n},{word}")}, "anomalies"),
     "another data set nearby": (FLAT | {"../labelled_pumps/p#.json": LABELME}, "anomalies"),
