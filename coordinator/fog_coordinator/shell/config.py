@@ -40,7 +40,7 @@ from fog_coordinator.state.timeouts import Rules
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
 MAX_ADDRESSES: Final = 20
 """Each takes up to three threads, and systemd allows the service 128."""
-RESTRICTING_KEYS: Final = ("nodes", "nodes.*.rights", "operators", "identity", "metrics.host")
+RESTRICTING_KEYS: Final = ("nodes.*.rights", "operators", "identity", "metrics.host")
 """The keys that would open access if they could be written without a value."""
 
 
@@ -173,7 +173,8 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     without a record is shown but gets no tasks. `fogctl node set` adds and changes records while the coordinator runs,
     and its changes override this file.
 
-    Without this key the fleet is open: every node is admitted with the tier and site that it announces.
+    Without a value it lists no node. Without this key the fleet is open: every node is admitted with the tier and site
+    that it announces.
     """
     operators: dict[Id, OperatorRole] | None = None
     """The role of each operator, by user name at the broker. `read` may see everything except nodes' logs, including
@@ -237,6 +238,8 @@ def load_config(path: str | Path) -> CoordinatorConfig:
     if config.store is not None:
         tls_ca = resolve_config_path(Path(path).parent, config.store.tls_ca)
         config = replace(config, store=replace(config.store, tls_ca=tls_ca))
+    if "nodes" in document.root and config.nodes is None:  # as `fogctl broker init` writes it before the first node
+        config = replace(config, nodes={})
     return replace(config, ca_key=resolve_config_path(Path(path).parent, config.ca_key))
 
 

@@ -76,7 +76,7 @@ def formula(history: tuple[RoundRecord, ...], period: int, momentum: float = 0.0
     tiered_cases(
         [
             ({"period": 2}, {}),
-            ({"period": 2, "server_optimizer": "momentum", "beta1": 0.5}, {}),
+            ({"period": 2, "server_optimizer": "momentum", "beta1": 0.5, "server_lr": 1.0}, {}),
             ({"period": 2, "compressed": "root"}, {"compression": {"up": {"topk": 1.0}, "down": "none"}}),
         ],
         0,

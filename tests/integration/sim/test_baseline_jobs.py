@@ -70,7 +70,7 @@ def test_a_stored_job_is_read_as_it_was_written():
 
 @pytest.mark.parametrize(
     ("sections", "error"),
-    [({"data": {"name": "hall"}}, "watches a time series"), ({"evaluation": {"false_alarms": 0.1}}, "or use kmeans")],
+    [({"data": {"name": "hall"}}, "watches a time series"), ({"evaluation": {"false_alarms": 0.1}}, "use kmeans")],
 )
 def test_a_key_that_would_have_no_effect_is_refused(sections, error):
     with pytest.raises(ConfigError, match=error):

@@ -56,7 +56,7 @@ PROGRAMS = [
 def test_every_restriction_that_has_no_value_is_refused(tmp_path: Path, struct: Any, load: Any, start: str, value: str):
     keys = {key for key in nullable(kinds.type_info(struct)) if not key.startswith(CLOSED_OR_HARMLESS)}
     assert "identity" in keys
-    for key in keys:
+    for key in keys - {"nodes"}:
         (path := tmp_path / "file.yaml").write_text(text := start + written_as(key, value))
         with pytest.raises(ConfigError) as error:
             load(path)
@@ -81,6 +81,12 @@ def test_an_empty_list_allows_nobody(tmp_path: Path, key: str):
 
 def test_an_empty_list_of_operators_has_no_admin(tmp_path: Path):
     assert Operators(coordinator.load_config(written(tmp_path, "operators: {}\n")).operators).role("ada") == ""
+
+
+@pytest.mark.parametrize("value", ["# pi-1: {tier: edge}", "null"])
+def test_a_list_of_nodes_without_a_value_admits_none(tmp_path: Path, value: str):
+    assert coordinator.load_config(written(tmp_path, f"nodes: {value}\n")).nodes == {}
+    assert coordinator.load_config(written(tmp_path, "")).nodes is None
 
 
 def test_no_unit_and_no_script_of_a_package_runs_check():
