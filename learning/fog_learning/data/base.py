@@ -89,6 +89,8 @@ class LoadOptions:
     """Whether the rows must stay on the node. Column names do leave it, so a table whose header may really be a data
     row is refused unless `features` names the columns.
     """
+    splits_by_id: bool = field(default=False, kw_only=True)
+    """Whether only a row's id may decide if it is held out, as with views, whose nodes must all choose the same."""
     conventions: TableConventions | None = field(default=None, kw_only=True)
     """What a trained model remembers of its training tables, or None when reading for training."""
 
@@ -164,6 +166,8 @@ class Dataset:
     """How the WAV files became clips, or None for other data."""
     files: tuple[tuple[str, ...], tuple[str, ...]] = field(default=((), ()), kw_only=True)
     """For photos without labels, the paths within the training and the test part, in the order in which they were read."""
+    counters: tuple[str, ...] = field(default=(), kw_only=True)
+    """The features that only count rows, time or a total."""
     input_shape: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:

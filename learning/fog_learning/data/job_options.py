@@ -43,4 +43,5 @@ def load_options(job: JobFile, data: Data) -> LoadOptions:
         read_mode="whole" if is_live else "lazy",
         hold_out_test=not job.uses_all_local_rows,
         private=bool(job.privacy.dp),
+        splits_by_id=bool(job.data.views or job.privacy.dp),
     )

@@ -180,12 +180,14 @@ def assemble_dataset(
     features: tuple[str, ...] = (),
     notes: tuple[str, ...] = (),
     hold_out_test: bool = True,
+    splits_by_id: bool = False,
 ) -> Dataset:
     """Build a `Dataset` from a training part and an optional test part.
 
     Without a test part, rows are held out if `hold_out_test` is set. If the rows have groups, entire groups are held
     out, because one person's sliding windows overlap. Otherwise a fifth of each class is held out. It is chosen by id
-    where possible, so that nodes with the same examples hold out the same ones.
+    where possible, so that nodes with the same examples hold out the same ones. A log with drifting targets is held out
+    in stretches, unless it has ids and `splits_by_id` is set.
     """
     part_labels = [part.y for part in (train, test) if part is not None and part.y is not None]
     if not part_labels:
@@ -202,7 +204,7 @@ def assemble_dataset(
     ids, groups = train.ids, train.groups
     test_ids = None if test is None else test.ids
     if test is None:
-        if features and ids is None and train_y.dtype.kind == "f":
+        if features and (ids is None or not splits_by_id) and train_y.dtype.kind == "f":
             groups = _stretches(train, train_y)
         if hold_out_test:
             rows, held_out = split_train_test(name, train_y, groups, ids)
@@ -274,6 +276,14 @@ def split_for_evaluation(dataset: Dataset, fraction: float) -> tuple[Array, Arra
     count = min(len(classes) - 1, max(1, round(fraction * len(classes))))
     rows = np.argsort(position_in_class, kind="stable")
     return np.sort(rows[count:]), np.sort(rows[:count])
+
+
+def split_slot_by_group(dataset: Dataset, rows: Array, fraction: float) -> tuple[Array, Array] | None:
+    """Divide a slot's rows of a regression so that all slots hold out the same groups. None if a part would be empty."""
+    if dataset.train_y.dtype.kind != "f" or not (parts := _split_by_group(dataset.name, dataset.groups, fraction)):
+        return None
+    train, held_out = (np.intersect1d(rows, part) for part in parts)
+    return (train, held_out) if len(train) and len(held_out) else None
 
 
 def split_train_test(name: str, y: Array, groups: Array | None, ids: Array | None) -> tuple[Array, Array]:

@@ -45,7 +45,7 @@ from fog_learning.data.tables.column_roles import (
     format_column_names,
     named_column_positions,
 )
-from fog_learning.data.tables.column_warnings import column_warnings
+from fog_learning.data.tables.counters import counting_features
 from fog_learning.data.tables.dataset import check_numeric_column
 from fog_learning.data.tables.error_codes import error_code_notes, find_error_codes
 from fog_learning.data.tables.fault_marks import marked_rows, merge_marks, read_marks
@@ -73,6 +73,7 @@ class SeriesColumns:
     warnings: tuple[str, ...]
     """The notes about what may make the model wrong."""
     notes: tuple[str, ...]
+    counters_before_resampling: tuple[str, ...]
 
 
 def read_series(files: Sequence[Path], options: LoadOptions, windowing: Windowing, purpose: Purpose) -> SeriesColumns:
@@ -118,6 +119,7 @@ class _SeriesReader:
         self.location = files[0] if len(files) == 1 else files[0].parent
         self.warnings: list[str] = []
         self.notes: list[str] = []
+        self.counters: list[str] = []
         expected_names = _expected_names(options, windowing)
         names = self.source.names
         if not any(names) and (not options.labelled or {*expected_names} & {*all_column_positions(names)}):
@@ -471,7 +473,7 @@ class _SeriesReader:
             lost_rows = [] if self.keeps_missing else lost_row_warnings(self.location, resampled.columns)
             self.warnings += [*resampled.warnings, *lost_rows]
             for columns in _by_length(readings):  # counters are hard to find among averages
-                self.warnings += column_warnings(self.location, columns, self.windowing.label)
+                self.counters += counting_features(columns, self.windowing.label)
         self.notes += resampled.notes
         new_table = Table(
             len(resampled.time.values),
@@ -526,6 +528,7 @@ class _SeriesReader:
             windowing.with_period(series.period),
             tuple(self.warnings),
             (*self.notes, *series.notes),
+            tuple(self.counters),
         )
 
     def _missing_rows(self, table: Table, name: str, column: Column, left_out: Array) -> Array:

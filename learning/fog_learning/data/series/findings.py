@@ -18,7 +18,7 @@ from fog_learning.data.labels import merged_labels_note
 from fog_learning.data.series.columns import SeriesColumns
 from fog_learning.data.series.timeline import DOCS_HINT, format_duration, round_period
 from fog_learning.data.tables.column_roles import format_column_names
-from fog_learning.data.tables.column_warnings import column_warnings
+from fog_learning.data.tables.counters import counting_features
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 
 _MAX_LOST_SHARE: Final = 0.2
@@ -29,20 +29,21 @@ _MAX_SPREAD_RATIO: Final = 5
 
 def series_warnings(columns: SeriesColumns, width: int, shares_scale: bool = True) -> list[str]:
     """Return the warnings about a training table, for windows of `width` rows."""
-    ordered = (
-        {}
-        if columns.windowing.resampled
-        else {
-            name: replace(found, values=found.values[columns.series.rows]) for name, found in columns.features.items()
-        }
-    )
     return [
         *(_mixed_quantity_warnings(columns) if shares_scale else ()),
         *_lost_row_warnings(columns, width),
         *columns.warnings,
         *merged_labels_note(columns.location, columns.label.words if columns.label else ()),
-        *column_warnings(columns.location, ordered, columns.windowing.label),
     ]
+
+
+def series_counters(columns: SeriesColumns) -> tuple[str, ...]:
+    """Return the features that only count."""
+    if columns.windowing.resampled:
+        return columns.counters_before_resampling
+    rows = columns.series.rows
+    ordered = {name: replace(found, values=found.values[rows]) for name, found in columns.features.items()}
+    return counting_features(ordered, columns.windowing.label)
 
 
 def summarise_windows(columns: SeriesColumns, windows: int, width: int) -> str:

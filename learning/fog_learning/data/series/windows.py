@@ -28,7 +28,7 @@ from fog_learning.data.arrays import check_fits_in_memory, smallest_float_dtype
 from fog_learning.data.base import DataError, Dataset, LoadOptions
 from fog_learning.data.labels import Labels, encode_labels, normalise_label
 from fog_learning.data.series.columns import SeriesColumns, read_series
-from fog_learning.data.series.findings import series_warnings, summarise_windows
+from fog_learning.data.series.findings import series_counters, series_warnings, summarise_windows
 from fog_learning.data.series.holdout import split_by_time
 from fog_learning.data.series.machines import machine_numbers
 from fog_learning.data.series.timeline import Series, format_time
@@ -143,6 +143,7 @@ def load_windows(name: str, path: Path, options: LoadOptions) -> Dataset:
         notes=(*series_warnings(series_columns, width), *files.notes, *notes),
         conventions=conventions,
         no_ids_reason=NO_IDS_REASON,
+        counters=series_counters(series_columns),
     )
 
 

@@ -14,7 +14,7 @@ from fog_common.wire.data.table_patterns import ColumnRole, TablePatterns
 from fog_learning.data.stats.series_pattern import find_series
 from fog_learning.data.stats.source import DatasetColumns
 from fog_learning.data.tables.column_roles import LABEL_COLUMNS
-from fog_learning.data.tables.counters import find_counters
+from fog_learning.data.tables.counters import find_counters, sinks
 from fog_learning.data.tables.reader import Column
 
 Array = np.ndarray[Any, Any]
@@ -38,7 +38,7 @@ def find_patterns(source: DatasetColumns, withhold_classes: bool = False) -> Tab
     numbers = {name: column.values for name, column in source.columns.items() if column.kind == "number"}
     counters = set(find_counters({name: values for name, values in numbers.items() if name != source.label}))
     if times := [column.values for column in source.columns.values() if column.kind == "time"]:
-        counters = {name for name in counters if not _sinks(numbers[name], times[0])}
+        counters = {name for name in counters if not sinks(numbers[name], times[0])}
     roles = {
         name: _label_role(name, column) if name == source.label else _role(name, column, name in counters)
         for name, column in source.columns.items()
@@ -47,13 +47,6 @@ def find_patterns(source: DatasetColumns, withhold_classes: bool = False) -> Tab
     if series is not None and withhold_classes:  # where each class is one run, its length would hint at the count
         series = replace(series, steady_rows=min(series.steady_rows, MAX_WITHHELD_STEADY_ROWS))
     return TablePatterns(roles=roles, leaks=_find_leaks(source, roles), series=series)
-
-
-def _sinks(values: Array, times: Array) -> bool:
-    """Whether values fall unevenly as time goes on. Without the times, they would pass for a total in reverse order."""
-    with np.errstate(all="ignore"):
-        steps = np.diff(values[:SAMPLE_ROWS]) * np.sign(np.diff(times[:SAMPLE_ROWS]))
-    return bool((steps < 0).mean() > 0.9) and len(np.unique(steps)) > MAX_NUMBERED_CATEGORIES
 
 
 def _sample(values: Array) -> Array:

@@ -13,6 +13,7 @@ from typing import Any, Final
 import numpy as np
 
 from fog_common.wire.data.name_words import split_words, suggests_measurement
+from fog_learning.data.tables.reader.table import Column
 
 Array = np.ndarray[Any, Any]
 
@@ -20,6 +21,7 @@ _MIN_ROWS: Final = 12
 _SCREENED_ROWS: Final = 128
 _EXAMINED_ROWS: Final = 4096
 _MAX_DRIFT: Final = 0.05
+_MAX_EVEN_STEPS: Final = 20
 _COLUMNS_AT_ONCE: Final = 512
 _MAX_DEVICES: Final = 16
 """How many devices may take turns in writing rows, each with its own counter."""
@@ -53,8 +55,21 @@ def find_counters(columns: Mapping[str, Array]) -> list[str]:
     return counters
 
 
-def is_named_as_counter(name: str) -> bool:
-    return _COUNTER_NAME.fullmatch(split_words(name)) is not None
+def counting_features(columns: Mapping[str, Column], label: str | None = None) -> tuple[str, ...]:
+    """Return the counters among a model's columns, whose rows are taken to be in the order of time if none has times.
+
+    The `label` may count, as a remaining life does.
+    """
+    numbers = {name: column.values for name, column in columns.items() if column.kind == "number" and name != label}
+    times = next((column.values for column in columns.values() if column.kind == "time"), None)
+    return tuple(name for name in find_counters(numbers) if not sinks(numbers[name], times))
+
+
+def sinks(values: Array, times: Array | None) -> bool:
+    """Whether values fall unevenly as time goes on, as a tank's level does. `find_counters` takes them for a total."""
+    with np.errstate(all="ignore"):
+        steps = np.diff(values[:_EXAMINED_ROWS]) * (1 if times is None else np.sign(np.diff(times[:_EXAMINED_ROWS])))
+    return bool((steps < 0).mean() > 0.9) and len(np.unique(steps)) > _MAX_EVEN_STEPS
 
 
 def _middle(values: Array, rows: int) -> Array:

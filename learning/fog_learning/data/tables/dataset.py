@@ -37,7 +37,7 @@ from fog_learning.data.tables.column_roles import (
     named_column_positions,
     select_columns,
 )
-from fog_learning.data.tables.column_warnings import column_warnings
+from fog_learning.data.tables.counters import counting_features
 from fog_learning.data.tables.error_codes import error_code_notes, find_error_codes
 from fog_learning.data.tables.fault_marks import merge_marks, read_marks
 from fog_learning.data.tables.files import find_table_files
@@ -196,6 +196,7 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
         )
     table = _read_complete_rows(source, selection, options)
     warnings = _training_warnings(source, table, selection)
+    counters = counting_features({column: table.columns[position] for column, position in selection.features.items()})
     conventions = table_conventions(table.columns.values(), options)
     train = _to_part(source, table, selection, options)
     test = None
@@ -223,8 +224,11 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
         features=tuple(selection.features),
         notes=tuple(notes),
         hold_out_test=options.hold_out_test,
+        splits_by_id=options.splits_by_id,
     )
-    return replace(dataset, conventions=conventions) if conventions != dataset.conventions else dataset
+    if counters or conventions != dataset.conventions:
+        return replace(dataset, conventions=conventions, counters=counters)
+    return dataset
 
 
 def table_conventions(columns: Iterable[Column], options: LoadOptions) -> TableConventions:
@@ -249,12 +253,9 @@ def _training_warnings(source: TableFiles, table: Table, selection: ColumnSelect
             f"{location}: if column {numbers[0]} holds the different quantities that {names[0]} names, their one scale "
             "hides changes in the smaller; to give each its own column, set data.windows with `time` and `length`"
         )
-    label = None
     if selection.label is not None:
-        label = source.names[selection.label]
-        columns[label] = table.columns[selection.label]
-        warnings += merged_labels_note(location, columns[label].words)
-    return [*warnings, *column_warnings(location, columns, label)]
+        warnings += merged_labels_note(location, table.columns[selection.label].words)
+    return warnings
 
 
 def _open_with_header(files: Sequence[Path], options: LoadOptions) -> tuple[TableFiles, tuple[str, ...]]:

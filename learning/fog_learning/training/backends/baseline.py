@@ -18,6 +18,7 @@ from fog_learning.models.baseline import BASELINES_TENSOR, FleetBaselines, Machi
 from fog_learning.sums.baseline.fleet import BIN_COUNT, FleetSums, Offer, histograms_of
 from fog_learning.training.backends.baseline_machines import NodeMachines
 from fog_learning.training.backends.baseline_rounds import BaselineRounds
+from fog_learning.training.backends.data_checks import counter_problems
 
 
 class BaselineBackend(BaselineRounds[Offer]):
@@ -40,7 +41,7 @@ class BaselineBackend(BaselineRounds[Offer]):
         self.examples = machines.summary({slot: self.count_rows(slot) for slot in slots}, self.job.data.min_rows)
         self.notes = dict.fromkeys(slots, tuple(machines.notes))
         self.warnings = {text: {slots[0]} for text in machines.warnings()}
-        return []
+        return counter_problems(self.job, machines.counters)
 
     def count_rows(self, slot: int) -> int:
         return max(1, sum(self._machines.fits[name].rows for name in self._names_in(slot)))

@@ -18,7 +18,7 @@ from fog_common.wire.text import format_list, printable
 from fog_learning.data import DataError, dataset_search_paths
 from fog_learning.data.job_options import load_options
 from fog_learning.data.loading import load_dataset
-from fog_learning.data.series.findings import series_warnings, summarise_windows
+from fog_learning.data.series.findings import series_counters, series_warnings, summarise_windows
 from fog_learning.data.series.machines import MachineReader
 from fog_learning.data.series.timeline import format_time
 from fog_learning.data.series.windows import find_series_files
@@ -57,6 +57,7 @@ class NodeMachines:
                     f"baseline watches up to {MAX_QUANTITIES} quantities; choose some with data.features, or use kmeans"
                 )
             )
+        self.counters = series_counters(first)
         self.notes = [*series_warnings(first, self._windowing.length, shares_scale=False), *files.notes, *first.notes]
         if files.test:
             self.notes.append(f"the test part of {name} is not used; try the model on it with `fogctl predict`")

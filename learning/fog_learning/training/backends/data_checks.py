@@ -26,7 +26,6 @@ from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
 from fog_learning.data.box_targets import are_boxes, label_classes
 from fog_learning.data.splits.public import public_digest
 from fog_learning.data.tables.columns import UNSCALED_KINDS, vocabulary_size_problem
-from fog_learning.data.tables.counters import find_counters, is_named_as_counter
 from fog_learning.features.differential_privacy import MEASURED_SCALE_REASON
 from fog_learning.job.label_hints import MSE_HINT, measurement_hint
 from fog_learning.job.sections import Data, FixedScale, JobFile
@@ -170,7 +169,7 @@ def check_dataset(
         return [public(leak_problem)]
     if dataset.columns and (column_errors := column_problems(job, dataset, rows.examples())):
         return column_errors
-    problems = [] if job.data.features or job.retrain or job.privacy.dp else _counter_problems(dataset)
+    problems = counter_problems(job, dataset.counters)
     # With `data.views`, each slot sees other features of the same examples. Their shapes may differ only in a method
     # with `branches`, which gives each slot its own first layers.
     if branch_shape is None and (shapes := describe_shape_mismatch(job.data.resolved_views, dataset.input_shape)):
@@ -249,14 +248,13 @@ def check_dataset(
     return problems
 
 
-def _counter_problems(dataset: Dataset) -> list[str]:
-    """Refuse a record number or an uptime, which would put every later row outside what the model has seen."""
-    others = {column.name for column in dataset.columns if column.kind != "number"}
-    named = {name: at for at, name in enumerate(dataset.features) if is_named_as_counter(name) and name not in others}
-    x = dataset.train_x[:, :, 0] if named and dataset.windows else dataset.train_x
-    counters = format_list(find_counters({name: x[:, at] for name, at in named.items()}))
-    text = f"{counters} only counts rows or time; list it in data.ignore, or in data.features to learn from it"
-    return [Problem(text, unsealed=text)] if counters else []
+def counter_problems(job: JobFile, counters: tuple[str, ...]) -> list[str]:
+    """Refuse counters that the job has not asked for. They would put every later row outside what the model has seen."""
+    if not counters or job.data.features or job.data.columns or job.retrain or job.privacy.dp:
+        return []
+    names = format_list(counters)
+    text = f"{names} only counts rows, time or a total; list it in data.ignore, or in data.features to learn from it"
+    return [Problem(text, unsealed=text)]
 
 
 def _too_few_outputs_problem(job: JobFile, dataset: Dataset, max_label: int, outputs: int) -> Problem:

@@ -30,7 +30,7 @@ from fog_learning.data.series.holdout import split_slot_by_time
 from fog_learning.data.splits.views import apply_view
 from fog_learning.data.tables.encoding import dry_run_rows, encode_raw_rows
 from fog_learning.data.tables.file_order import file_order
-from fog_learning.data.train_test import split_for_evaluation
+from fog_learning.data.train_test import split_for_evaluation, split_slot_by_group
 from fog_learning.job.sections import JobFile
 from fog_learning.job.views import describe_shape_mismatch
 from fog_learning.models.layers import Shape
@@ -336,6 +336,8 @@ class FileRows(ABC, Generic[Rows]):
             return rows[holdout_count:], rows[:holdout_count]
         if (by_recording := split_by_recording(dataset, rows, self._job.evaluation.holdout)) is not None:
             return by_recording
+        if not self._job.privacy.dp and (by_group := split_slot_by_group(dataset, rows, self._job.evaluation.holdout)):
+            return by_group
         shuffled = stream("holdout", self._job.seed, slot).permutation(rows)
         return np.sort(shuffled[holdout_count:]), np.sort(shuffled[:holdout_count])
 

@@ -143,9 +143,9 @@ def test_an_error_code_and_a_counter_are_named_in_windows_too(tmp_path: Path):
     file = tmp_path / "log.csv"
     rows = [f"{10 * row},{row},{-9999 if row == 50 else 20 + row * 7 % 5}" for row in range(100)]
     file.write_text("\n".join(["at,RECORD,temp", *rows]) + "\n")
-    code, counter, *_ = load(file).notes
-    assert "data.ignore: [RECORD]" in counter
-    assert "-9999 in temp" in code
+    dataset = load(file)
+    assert dataset.counters == ("RECORD",)
+    assert "-9999 in temp" in dataset.notes[0]
 
 
 def test_codes_with_underscores_are_words(tmp_path: Path):

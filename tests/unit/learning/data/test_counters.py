@@ -4,14 +4,13 @@ import numpy as np
 import pytest
 from sklearn import datasets
 
-from fog_common.wire.data.notes import MAX_NOTE_CHARS
-from fog_learning.data.tables.column_warnings import column_warnings
+from fog_learning.data.tables.counters import counting_features
 from fog_learning.data.tables.error_codes import find_error_codes
 from fog_learning.data.tables.reader import Column
 
 
-def notes_for(values, name="x", **options):
-    return column_warnings("log.csv", {name: Column("number", np.asarray(values, np.float64))}, **options)
+def counters_in(values, name="x", **options):
+    return counting_features({name: Column("number", np.asarray(values, np.float64))}, **options)
 
 
 def with_code(values, code, share):
@@ -73,40 +72,38 @@ MEASUREMENTS = {
 @pytest.mark.parametrize("kind", COUNTERS)
 def test_a_counter_is_named(kind, rows):
     name, make = COUNTERS[kind]
-    (note,) = notes_for(make(np.random.default_rng(0), rows), name)
-    assert note.endswith(f"data.ignore: [{name}]")
+    assert counters_in(make(np.random.default_rng(0), rows), name) == (name,)
 
 
 @pytest.mark.parametrize("rows", [2, 120, 20_000])
 @pytest.mark.parametrize("kind", MEASUREMENTS)
 def test_a_measurement_is_not_named(kind, rows):
     values = np.asarray(MEASUREMENTS[kind](np.random.default_rng(0), rows), np.float64)
-    assert notes_for(values) == []
+    assert counters_in(values) == ()
     assert find_error_codes({"x": Column("number", values)}, None) == {}
 
 
 @pytest.mark.parametrize("load", ["load_iris", "load_wine", "load_breast_cancer", "load_diabetes", "load_digits"])
-def test_the_bundled_sets_get_no_note(load):
+def test_the_bundled_sets_have_no_counter(load):
     x = getattr(datasets, load)().data
     columns = {f"x{index}": Column("number", values) for index, values in enumerate(x.T)}
-    assert column_warnings("a", columns) == []
+    assert counting_features(columns) == ()
     assert find_error_codes(columns, None) == {}
 
 
-def test_a_table_without_rows_gets_no_note():
-    assert notes_for([]) == []
+def test_a_table_without_rows_has_no_counter():
+    assert counters_in([]) == ()
 
 
 def test_a_measurement_may_be_ramped_in_even_steps():
-    assert notes_for(np.arange(1000, 3000, 10), "MotorSpeed") == []
+    assert counters_in(np.arange(1000, 3000, 10), "MotorSpeed") == ()
 
 
 def test_a_label_may_count():
-    assert notes_for(np.arange(200)[::-1], "remaining", label="remaining") == []
+    assert counters_in(np.arange(200)[::-1], "remaining", label="remaining") == ()
 
 
-def test_a_long_note_still_ends_in_its_remedy():
-    columns = {f"a long name, {'x' * 20} {index}": Column("number", np.arange(300.0)) for index in range(600)}
-    (note,) = column_warnings("/folder" * 8, columns)
-    assert len(note) <= MAX_NOTE_CHARS
-    assert f'data.ignore: ["a long name, {"x" * 20} 0"' in note
+def test_a_falling_level_is_a_total_only_if_the_times_run_backwards():
+    level = Column("number", 900 - np.random.default_rng(0).uniform(0.2, 1, 300).cumsum())
+    assert counting_features({"x": level}) == ()
+    assert counting_features({"x": level, "at": Column("time", 1.8e9 - np.arange(300.0))}) == ("x",)
