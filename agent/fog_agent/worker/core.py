@@ -387,6 +387,8 @@ class WorkerCore:
     def on_op_failed(self, now: float, compute: Compute, reason: str) -> None:
         """Pass an op's error to the host, without the details that may not leave the node."""
         self.metrics.pending_ops -= 1
+        if (op := self._ops_by_name.get(compute.op)) and op.family == "infer":
+            reason = as_problem(reason).unsealed  # it reaches every client of the batch, and a source's health
         self._opened_host.on_op_failed(now, compute, self._redact_error(reason))
 
     def on_op_withdrawn(self, compute: Compute) -> None:

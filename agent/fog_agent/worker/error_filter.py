@@ -68,7 +68,7 @@ class ErrorFilter:
         # RUN_CHECK_HINT tells the user to run `fog-agent check` on the node for the details.
         if is_private(job, self._privacy_budgets):
             return full_text if problem.public == full_text else f"{problem.public}; {self._private_hint}"
-        # A serving job withholds nothing, because a client needs to know why its request has failed.
+        # A serving job withholds nothing, because it has no rows. The errors of requests are redacted before.
         if self._simulated or job.deployment is not None or problem.unsealed == full_text:
             return full_text
         if keys is None or job.grant is None:  # only a sealed job has a grant, the coordinator's message with its key

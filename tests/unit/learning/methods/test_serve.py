@@ -12,6 +12,8 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.bus.base import Disconnected
+from fog_common.disclosure import problem_of
+from fog_common.errors import OpError
 from fog_common.runtime.machine import Delivered, Send
 from fog_common.wire.serving.deployment import Deployment, TensorSpec
 from fog_learning.methods.serve.backlog import Caller
@@ -198,6 +200,18 @@ def test_a_task_that_comes_back_loads_again_and_its_counters_go_on():
         and is_correct(worker.reply_to(request()), request())
         and worker.host.counters["requests"] == 2
     )
+
+
+def test_the_error_of_a_failed_batch_quotes_no_input():
+    worker = serving()
+    request_id = worker.send_request(request())
+    (compute,) = worker.pending_ops
+    worker.backend.run = lambda *arguments: float("a secret")
+    with pytest.raises(OpError, match="a secret") as failure:
+        worker.run_op()
+    worker.core.on_op_failed(worker.now, compute, problem_of(failure.value))
+    worker.perform_effects()
+    assert worker.replies[request_id] == InferRefusal("failed", "infer: ValueError")
 
 
 def test_answers_go_on_without_the_broker_and_after_an_error_of_the_machine():
