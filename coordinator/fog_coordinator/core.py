@@ -173,7 +173,7 @@ class Core:
         fleet_state = self._fleet_state = FleetState(
             nonce, readable_tables, rules, self.check_job, secret, nodes, credentials
         )
-        self.operators = Operators(operators, fleet_state.revocations.revoked_operators)
+        self.operators = fleet_state.operators = Operators(operators, fleet_state.revocations.revoked_operators)
         self.node_table = fleet_state.node_table
         self.job_table = fleet_state.job_table
         self.ending_jobs = fleet_state.ending_jobs

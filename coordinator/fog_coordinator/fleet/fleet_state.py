@@ -26,6 +26,7 @@ from fog_coordinator.registry.registry import ModelRegistry
 from fog_coordinator.registry.set_aside import mark_untested
 from fog_coordinator.security.broker_users import BrokerUsers
 from fog_coordinator.security.job_keys import JobKeys
+from fog_coordinator.security.operators import Operators
 from fog_coordinator.security.revocations import Revocations
 from fog_coordinator.security.table_mac import TableMac
 from fog_coordinator.security.user_directories import ManagementApi
@@ -76,6 +77,9 @@ class FleetState:
     **After a crash** the constructor rebuilds the tables from the journal. Schedules and deferred writes are lost, so
     the core schedules all placed jobs at its first event.
     """
+
+    operators: Operators
+    """The core sets it."""
 
     def __init__(
         self,
@@ -332,6 +336,11 @@ class FleetState:
             if entry.job.serves:
                 self.schedule_reconcile(now, entry.job)
 
+    def may_mark_versions(self, job: Job) -> bool:
+        """Whether a job's rollouts may change what the name of the model that it serves means."""
+        owner = self.models.owner(job.serving.model) if job.serving else ""
+        return not owner or self.operators.may_change(job.user, owner)
+
     def end_job(self, now: float, job: Job, state: str, reason: str = "") -> None:
         """End a job, which stops its workers and frees its nodes. `state` is one of `ENDED_STATES`."""
         reason = truncate_text(reason)
@@ -339,7 +348,8 @@ class FleetState:
         job.since = now
         job.ended_at = now
         job.reason = reason
-        mark_untested(self.models, job)
+        if self.may_mark_versions(job):
+            mark_untested(self.models, job)
         self.log(now, job, f"{state}: {reason}" if reason else state)
         self.write_job(job)
         self._reconcile_at.pop(job.id, None)

@@ -179,8 +179,10 @@ class RolloutController:
         if rollout.stable_version != old_stable_version:
             # Send every node the new view, so that a coordinator with an outdated journal can be detected.
             fleet_state.desired_state.forget_tables(job)
-            mark_switch(fleet_state.models, serving.model, old_stable_version, rollout.stable_version)
-        if rollout.phase in ("rolling_back", "rolled_back") and old_phase in (*FORWARD_PHASES, "done"):
+            if fleet_state.may_mark_versions(job):
+                mark_switch(fleet_state.models, serving.model, old_stable_version, rollout.stable_version)
+        goes_back = rollout.phase in ("rolling_back", "rolled_back") and old_phase in (*FORWARD_PHASES, "done")
+        if goes_back and fleet_state.may_mark_versions(job):
             mark_rollback(fleet_state.models, serving.model, rollout)
         if (rollout.phase, rollout.attempt, rollout.label_gate_passed) != old_stage:
             fleet_state.raise_view(now, job, rollout_line(serving.model, rollout))
@@ -214,7 +216,7 @@ class RolloutController:
                     job.stale_incarnations[name] = worker.incarnation
                     fleet_state.desired_state.mark_changed(name, force=True)
             if tests_faults:
-                self.faults.hold_back(now, serving, rollout)
+                self.faults.hold_back(now, serving, rollout, fleet_state.may_mark_versions(job))
 
     def _check_export(self, job: Job) -> None:
         """End the exporting phase once the export exists, or roll back if the version is refused."""

@@ -34,12 +34,14 @@ class FaultKeeper:
         self._unshared: dict[str, tuple[object, ModelVersion]] = {}
         """By model, what a copy was made of, and the copy. It waits until a standby coordinator has its file too."""
 
-    def hold_back(self, now: float, serving: ServingJobState, rollout: Rollout) -> None:
+    def hold_back(self, now: float, serving: ServingJobState, rollout: Rollout, may_add_version: bool) -> None:
         """Let the rollout go on with a copy of its version, if that has lost faults."""
         gate = rollout.fault_gate
         if rollout.phase != "canary" or not gate or not gate.lost or gate.holding_problem:
             return
         try:
+            if not may_add_version:
+                raise Refused(f"the name {serving.model} belongs to {self._models.owner(serving.model)}")
             if {each.test.alarm for each in gate.lost} & {each.test.alarm for each in gate.held}:
                 raise Refused("it misses the fault with the earlier baseline too")
             copy = self._copy(serving, rollout, gate.lost)

@@ -111,6 +111,30 @@ def test_serving_again_does_not_skip_the_gates_of_a_rollout():
     assert world.serve("m", "again").answering_versions("again") == {"node-1": 1}
 
 
+@pytest.mark.parametrize("role", ["submit", "admin"])
+def test_only_the_owners_and_admins_rollouts_change_what_a_name_means(role):
+    world = ServingWorld(1).serve()
+    core = world.coordinator.core
+    core.models.owner = lambda name: "ada"
+    vars(core.operators).update(vars(Operators({"operator": role, "ada": "submit"})))
+
+    def roll_out(reference):
+        world.request("rollout.start", job="s", model=reference, policy={"canary": 0})
+        world.wait_until(lambda: core.job_table["s"].job.serving.rollout.settled)
+
+    for reference in (world.add_model(b"standin 2"), world.add_model(b"standin 3")):
+        core.models.set_aside("m", int(reference[2:]), None if reference == "m:2" else "a trial")
+    roll_out("m:3")
+    assert meaning(world) == ("m:3" if role == "admin" else "m:2")
+    roll_out("m:2")
+    roll_out("m:1")
+    assert meaning(world) == ("m:1" if role == "admin" else "m:2")
+    core.models.set_aside("m", int(world.add_model(b"standin:contrary")[2:]), None)
+    world.request("rollout.start", job="s", model="m:4")
+    world.request("job.stop", job="s")
+    assert meaning(world) == ("m:1" if role == "admin" else "m:4")
+
+
 def test_a_loop_does_not_promote_a_version_that_lacks_a_class(monkeypatch):
     world = LoopWorld(monkeypatch)
     models, version_of = world.coordinator.core.models, registrar._version_from_result
