@@ -245,6 +245,7 @@ class AgentCore:
         self._requested_tables: set[str] = set()
         """The jobs whose tables the coordinator has asked for. The next announcement carries them."""
         self._warnings: dict[str, str] = {}
+        self.enforcer = self._supervisor.enforcer
         self.link = LinkMonitor(limits.policy)
         self._coordinator_link_kind: LinkKind = "normal"
         self._connected_at = self._rate_announced_at = now
@@ -458,7 +459,7 @@ class AgentCore:
     def on_file_frame(self, payload: bytes, now: float) -> None:
         """Handle a frame of a file download from the coordinator. Raises WireError if it is malformed."""
         if (file_cache := self._active_file_cache) is not None:
-            self._supervisor.enforcer.on_fetched(now, len(payload))
+            self.enforcer.on_fetched(now, len(payload))
             if file_cache.download is not None:
                 supervised = self._supervisor.first_job_needing(file_cache.download.file)
                 if supervised is not None:
@@ -497,7 +498,7 @@ class AgentCore:
 
     def on_sample(self, sample: NodeSample) -> None:
         self.sample = sample
-        self._supervisor.enforcer.on_energy(sum(sample.energy_j.values()))
+        self.enforcer.on_energy(sum(sample.energy_j.values()))
 
     def on_profile(self, profile: Profile) -> None:
         """Replace the profile for the next announcement, keeping the measurements that the new one lacks."""
@@ -557,7 +558,7 @@ class AgentCore:
     def on_policy(self, policy: Policy) -> None:
         """Replace the policy with one that has other privacy budgets, because recorded data sets inherit them."""
         self._supervisor.limits = replace(self._supervisor.limits, policy=policy)
-        self._supervisor.enforcer.policy = policy
+        self.enforcer.policy = policy
 
     def on_dataset_contents(self, contents: tuple[DatasetContents, ...], now: float) -> None:
         """Announce what the node's data sets contain, except for what its policy keeps private."""
@@ -659,7 +660,7 @@ class AgentCore:
     def _active_file_cache(self) -> FileCache | None:
         """The file cache, or None if there is none yet or a daily limit forbids downloads."""
         file_cache = self._supervisor.file_cache
-        if file_cache is None or self._supervisor.enforcer.daily_limit_refusal():
+        if file_cache is None or self.enforcer.daily_limit_refusal():
             return None
         return file_cache
 
@@ -855,7 +856,7 @@ class AgentCore:
         return (
             self.revoked_operators.refusal(query.user)
             or limits.policy.stats_refusal(query.user, query.request.data)
-            or self._supervisor.enforcer.daily_limit_refusal()
+            or self.enforcer.daily_limit_refusal()
         )
 
     def _validate_job(self, job: DesiredJob) -> bool:

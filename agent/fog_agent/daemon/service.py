@@ -135,6 +135,7 @@ class Daemon:
         """Reads how much of each data set's differential privacy budget is spent."""
         self._traffic_file = TrafficFile(state_dir.folder)
         core.link.traffic_counter.traffic = self._traffic_file.traffic
+        core.enforcer.resume(time.monotonic(), time.time(), self._traffic_file.usage)
         core.link.absence_reason = self._traffic_file.absence_reason
         self._log_sender = LogSender(config, state_dir.folder, inbox.put)
         self._link_limits = LinkLimits()
@@ -407,6 +408,7 @@ class Daemon:
         stats = self._bus.stats
         today = time.localtime()
         self._core.on_link_stats(stats, Date(today.tm_year, today.tm_mon, today.tm_mday), now)
+        self._traffic_file.usage = self._core.enforcer.usage(now, time.time())
         self._traffic_file.save_if_due(now, self._core.link.traffic_counter.traffic)
 
     def _measure_node(self, now: float, rss_by_job: dict[str, int], recorders_rss_bytes: int) -> None:

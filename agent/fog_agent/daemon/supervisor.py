@@ -27,6 +27,7 @@ from fog_agent.daemon.supervised_job import (
     worker_state,
 )
 from fog_agent.shared.policy import Policy, with_needed_files
+from fog_agent.shared.traffic_budget import DayUsage
 from fog_common.wire.control.messages import DesiredJob, WorkerState
 from fog_common.wire.serving.deployment import FileState, StoredFile
 
@@ -54,6 +55,15 @@ class PolicyEnforcer:
         """The time up to which the hours have been counted, or None while no worker runs."""
         self._last_bytes_by_worker: dict[tuple[str, int], int] = {}
         self._last_joules: float | None = None
+
+    def usage(self, now: float, unix_time: float) -> DayUsage:
+        return DayUsage(dict(self._daily_usage), unix_time + self._day_ends_at - now if self._day_ends_at else 0.0)
+
+    def resume(self, now: float, unix_time: float, usage: DayUsage) -> None:
+        """Go on with the day of an earlier process. A clock that has jumped back adds no more than a day to it."""
+        if usage.ends_at > unix_time:
+            self._daily_usage = {name: usage.used.get(name, 0.0) for name in self._daily_usage}
+            self._day_ends_at = now + min(DAY_S, usage.ends_at - unix_time)
 
     def refusal(self, job: DesiredJob) -> str | None:
         return self.policy.refusal(self._node, job)

@@ -117,8 +117,8 @@ class Policy(RowPolicies, frozen=True, forbid_unknown_fields=True, kw_only=True)
     reveal which classes it was trained on.
     """
     day: DayLimits = DayLimits()
-    """Limits on what the workers may use in 24 hours. The day begins when the first worker starts, and restarting the
-    agent begins a new one.
+    """Limits on what the workers may use in 24 hours. The day begins when the first worker starts, and goes on if the
+    agent restarts.
 
     At a limit, all workers stop and the node refuses jobs. Tasks that can move do so, rounds continue without the
     others, and a job that has not started fails. On the next day the workers resume from their last checkpoints.

@@ -54,6 +54,13 @@ class Traffic(Struct, frozen=True):
     """The date from which the clock has jumped back into an earlier month. `name` is its key when serialised."""
 
 
+class DayUsage(Struct, frozen=True):
+    """What the workers have used of `policy.day`, in a day that ends at the Unix time `ends_at`."""
+
+    used: dict[str, Annotated[float, Meta(ge=0)]] = {}
+    ends_at: float = 0.0
+
+
 class TrafficCounter:
     """Adds up the node's traffic, and resets the counts when a new day or billing month begins."""
 

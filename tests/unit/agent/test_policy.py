@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from fog_agent.daemon.effects import AssignWorker, Effect, StartWorker, StopWorker
+from fog_agent.daemon.node.traffic_file import TrafficFile
 from fog_agent.daemon.supervisor import DAY_S, AgentLimits, Supervisor
 from fog_agent.shared.policy import DayLimits, Policy
 from fog_common.runtime.machine import Peer
@@ -166,6 +167,19 @@ def test_workers_stop_when_the_days_bytes_are_used_and_go_on_the_next_day():
     assert node.supervisor.next_timer(True) == DAY_S
     node.supervisor.on_timer(DAY_S, True)
     assert StartWorker("gait-1", 2) in node.take()
+
+
+@pytest.mark.parametrize(("off_s", "rest_s"), [(400.0, DAY_S - 420), (-9e6, DAY_S), (DAY_S, None)])
+def test_a_restarted_agent_goes_on_with_its_day(tmp_path, off_s, rest_s):
+    before, after = (Node(Policy(day=DayLimits(bytes=1000))) for _ in range(2))
+    before.want(0.0, job())
+    before.supervisor.on_worker_state("gait-1", sent(1000), False, 20.0)
+    file = TrafficFile(tmp_path)
+    file.usage = before.supervisor.enforcer.usage(20.0, 1.8e9)
+    file.save(file.traffic)
+    after.supervisor.enforcer.resume(5.0, 1.8e9 + off_s, TrafficFile(tmp_path).usage)
+    assert (StartWorker("gait-1", 1) in after.want(5.0, job())) == (rest_s is None)
+    assert rest_s is None or after.supervisor.next_timer(True) == 5.0 + rest_s
 
 
 def test_daily_hours_stop_a_worker_and_joules_count_only_while_one_runs():

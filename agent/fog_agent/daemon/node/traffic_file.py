@@ -1,4 +1,4 @@
-"""Stores a node's daily and monthly byte counts, so that its traffic limit holds across restarts of its agent.
+"""Stores a node's byte counts and daily usage, so that its limits hold across restarts of its agent.
 
 The file also holds the kernel's boot id, from which the agent can tell a reboot from a restart of its own.
 """
@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import Struct
 
 from fog_agent.shared.state_files import encode_state, read_state
-from fog_agent.shared.traffic_budget import Traffic
+from fog_agent.shared.traffic_budget import DayUsage, Traffic
 from fog_common.system.durable_files import write_durably
 
 FILE_NAME: Final = "traffic.json"
@@ -29,6 +29,7 @@ class _StoredTraffic(Struct, frozen=True):
     boot_id: str = ""
     stopped: bool = False
     """Whether the agent shut down cleanly."""
+    usage: DayUsage = DayUsage()
 
 
 class TrafficFile:
@@ -45,6 +46,8 @@ class TrafficFile:
         stored = read_state(self._path, _StoredTraffic)
         self.traffic = stored.traffic if stored else Traffic()
         """The counts that are currently in the file."""
+        self.usage = stored.usage if stored else DayUsage()
+        """The usage of `policy.day`, which is written along with the counts."""
         self.absence_reason = _absence_reason(stored, self._boot_id) if stored else ""
         """Why the node was offline before this process started. It is empty at the very first start."""
         self._last_save_attempt_at: float | None = None
@@ -59,7 +62,7 @@ class TrafficFile:
 
     def save(self, traffic: Traffic, clean_shutdown: bool = False) -> None:
         with suppress(OSError):  # the agent warns of a full disk
-            write_durably(self._path, encode_state(_StoredTraffic(traffic, self._boot_id, clean_shutdown)))
+            write_durably(self._path, encode_state(_StoredTraffic(traffic, self._boot_id, clean_shutdown, self.usage)))
             self.traffic = traffic
 
 
