@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -24,6 +25,8 @@ from fog_common.identity.config import IdentityConfig
 from fog_common.identity.pem_files import resolve_pem_paths
 from fog_common.ids import Id, validate_id
 from fog_common.system.bounded_reads import MAX_SECRET_BYTES, read_text
+
+RESTRICTING_KEYS: Final = ("identity",)
 
 
 class Settings(Struct, frozen=True, forbid_unknown_fields=True):
@@ -64,7 +67,7 @@ def load_settings(
     """
     file = Path(path).expanduser() if path else config_home() / "fogctl.yaml"
     document = config.read(file) if path or file.exists() else config.Document({}, str(file))
-    refuse_empty_keys(document, ("identity",))
+    refuse_empty_keys(document, RESTRICTING_KEYS)
     file_settings = resolve_pem_paths(document.to(Settings), file)
     broker_config = file_settings.broker
     if broker is not None:

@@ -6,18 +6,19 @@ Each file is parsed into a msgspec struct, from whose fields the table of its ke
 from __future__ import annotations
 
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 from typing import Final
 
 from msgspec import Struct
 
-from fog_agent.shared.config import AgentConfig
+from fog_agent.shared import config as agent
 from fog_common.wire.api.retraining import LoopFile
-from fog_coordinator.shell.config import CoordinatorConfig
+from fog_coordinator.shell import config as coordinator
 from fog_sim.faults import Schedule
 from fog_sim.links import Fleet
 from fog_sim.shape import Shape
-from foglearn.settings import Settings
-from tools.reference.keys import key_table, walk_keys
+from foglearn import settings
+from tools.reference.keys import Key, key_table, walk_keys
 
 INTRODUCTION: Final = """# Configuration
 
@@ -26,18 +27,18 @@ tables read the same way."""
 
 FILES: Final[dict[str, tuple[type[Struct], str]]] = {
     "agent": (
-        AgentConfig,
+        agent.AgentConfig,
         "`/etc/foglearn/agent.yaml`, or the file of `fog-agent --config`. See [the guide](../how-to/agent.md).",
     ),
     "coordinator": (
-        CoordinatorConfig,
+        coordinator.CoordinatorConfig,
         (
             "`/etc/foglearn/coordinator.yaml`, or the file of `fog-coordinator --config`. "
             "See [the guide](../how-to/coordinator.md)."
         ),
     ),
     "fogctl": (
-        Settings,
+        settings.Settings,
         "`~/.config/foglearn/fogctl.yaml`, or the file of `fogctl --config`. `foglearn.connect` reads it too.",
     ),
     "loop": (LoopFile, "The file of `fogctl loop start`. See [the guide](../how-to/loop.md)."),
@@ -49,9 +50,21 @@ FILES: Final[dict[str, tuple[type[Struct], str]]] = {
     "faults": (Schedule, "The file of `fogctl sim --faults`: faults that the simulator injects."),
 }
 """The struct and the introduction of each file, by the title of its section. A "loop" retrains a served model."""
+RESTRICTING_KEYS: Final = {
+    "agent": agent.RESTRICTING_KEYS,
+    "coordinator": coordinator.RESTRICTING_KEYS,
+    "fogctl": settings.RESTRICTING_KEYS,
+}
 
 
 def page() -> Iterator[str]:
     yield INTRODUCTION
     for name, (struct, description) in FILES.items():
-        yield from (f"## {name}", description, key_table(walk_keys(struct)))
+        keys = (_without_refused_null(key, RESTRICTING_KEYS.get(name, ())) for key in walk_keys(struct))
+        yield from (f"## {name}", description, key_table(keys))
+
+
+def _without_refused_null(key: Key, patterns: tuple[str, ...]) -> Key:
+    if not any(fnmatchcase(key.path, pattern) for pattern in patterns):
+        return key
+    return key._replace(type_text=key.type_text.removesuffix(" or null"), default=key.default.replace("`null`", ""))

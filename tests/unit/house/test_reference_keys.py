@@ -6,6 +6,7 @@ from typing import Annotated
 
 import pytest
 from msgspec import Meta, Struct
+from tools.reference import configuration
 from tools.reference.keys import Key, key_table, walk_keys
 
 
@@ -52,3 +53,10 @@ def test_a_description_stays_text_in_its_cell() -> None:
 def test_a_key_without_a_description_is_named() -> None:
     with pytest.raises(ValueError, match=r"Bare\.size needs a docstring"):
         list(walk_keys(Bare))
+
+
+def test_a_key_that_refuses_null_does_not_offer_it() -> None:
+    rows = "\n".join(configuration.page()).splitlines()
+    for path in ("identity", "policy.operators", "policy.day.bytes", "nodes.NAME.rights", "operators"):
+        assert {"null" in row for row in rows if row.startswith(f"| `{path}` ")} == {False}
+    assert any(row.startswith("| `sources.NAME.region` | `null`") for row in rows)
