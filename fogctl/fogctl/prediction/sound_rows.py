@@ -1,7 +1,4 @@
-"""Finds and checks the recordings that `fogctl predict` and `fogctl infer` pass to a model that takes WAV files.
-
-The model takes a fixed number of audio samples (`SoundInput.length`), so the user gets a note about shorter recordings.
-"""
+"""Finds and checks the recordings that `fogctl predict` and `fogctl infer` pass to a model that takes WAV files."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from fog_common.wire.data.media import SoundInput
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.requests.prediction_inputs import PredictionInputs
 from fog_learning.data.sound import SOUND_SUFFIXES as SOUND_SUFFIXES  # noqa: PLC0414
-from fog_learning.data.sound import BadSound, read_wav
+from fog_learning.data.sound import BadSound, read_recording
 from fog_learning.data.train_test import list_visible
 from fog_learning.serving.inference.media import read_sound_file
 
@@ -45,25 +42,9 @@ def _sounds_in(folder: Path) -> list[Path]:
 
 
 def _sound_samples(files: dict[str, Path], labels: tuple[str, ...], sound: SoundInput) -> PredictionInputs:
-    seconds = sound.length / sound.rate
-    durations_s = {name: _wav_duration_s(file) for name, file in files.items()}
-    # A recording may be off by one audio sample, which lasts 1 / rate seconds.
-    shorter = [name for name, duration_s in durations_s.items() if duration_s < (sound.length - 1) / sound.rate]
-    notes = []
-    if shorter:
-        notes.append(
-            f"the model takes {seconds:.3g} s, so silence was added at the end of {_first_and_others(shorter)}, "
-            "which can change the answer or look like an anomaly"
-        )
-    return PredictionInputs(np.array([*files.values()], object), tuple(files), labels, notes=tuple(notes))
-
-
-def _first_and_others(names: list[str]) -> str:
-    return f"{names[0]} and of {len(names) - 1} more" if len(names) > 1 else names[0]
-
-
-def _wav_duration_s(file: Path) -> float:
-    try:
-        return read_wav(BytesIO(read_sound_file(file))).seconds
-    except BadSound as error:
-        raise ConfigError(f"{file} {error}") from None
+    for file in files.values():
+        try:
+            read_recording(BytesIO(read_sound_file(file)), sound)
+        except BadSound as error:
+            raise ConfigError(f"{file} {error}") from None
+    return PredictionInputs(np.array([*files.values()], object), tuple(files), labels)

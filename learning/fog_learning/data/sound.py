@@ -96,16 +96,25 @@ def decode_sound(content: bytes, sound_input: SoundInput) -> Array:
         Float32 samples in -1..1, of shape (clips, `sound_input.length`). A short recording is padded with silence.
 
     Raises:
-        BadSound: The file is not a usable WAV file, or is too long.
+        BadSound: The file is not a usable WAV file, or is too long or too short.
     """
     file = BytesIO(content)
-    recording = read_wav(file)
+    recording = read_recording(file, sound_input)
     starts = clip_starts(recording, sound_input)
     if len(starts) * sound_input.length > MAX_SAMPLE_COUNT:
         raise BadSound(
             f"is too long for one answer; divide it into parts of {MAX_SAMPLE_COUNT // 2 // sound_input.rate} s"
         )
     return np.stack([decode_clip(file, recording, sound_input, start) for start in starts.tolist()])
+
+
+def read_recording(file: BinaryIO, sound_input: SoundInput) -> Recording:
+    """Return the header of a WAV file that a model is to answer. Raise BadSound if it is unusable or too short."""
+    recording = read_wav(file)
+    if sound_input.min_length and recording.seconds < sound_input.min_length / sound_input.rate:
+        needed_s = sound_input.length / sound_input.rate
+        raise BadSound(f"is too short: the model takes {needed_s:g} s; record that long, or train on shorter examples")
+    return recording
 
 
 def clip_starts(recording: Recording, sound_input: SoundInput) -> Array:

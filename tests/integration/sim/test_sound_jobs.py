@@ -56,7 +56,7 @@ def test_ridge_learns_from_recordings_and_answers_them(new, tmp_path, capsys):
     run = foglearn.simulate(job({"name": "ridge", "input_shape": SHAPE}), 2, local=True)
     assert run.metrics["accuracy"] == 1
     result = run.result().save(tmp_path / "out")
-    assert export_source(result.read_bytes()).export.signature.sound == SoundInput(16_000, 4000)
+    assert export_source(result.read_bytes()).export.signature.sound == SoundInput(16_000, 4000, min_length=3980)
     assert predict(capsys, result, new)["accuracy"] == 1
     scores = foglearn.load(result)([new / f"{kind}/{kind}-0.wav" for kind in KINDS])
     assert scores.argmax(1).tolist() == [0, 1, 2]

@@ -85,6 +85,23 @@ def test_every_way_of_asking_hears_the_end_of_a_recording(tmp_path, capsys, name
         assert found["score"] == pytest.approx(on_node[1], rel=1e-3)
 
 
+@pytest.mark.parametrize("trained_quarters", [2, 4])
+def test_a_short_recording_is_answered_only_by_a_model_that_has_learned_such(tmp_path, capsys, trained_quarters):
+    rng = np.random.default_rng(0)
+    (tmp_path / "set").mkdir()
+    for number in range(60):
+        (tmp_path / "set" / f"{number}.wav").write_bytes(recording(rng, [0] * trained_quarters))
+    result = train(tmp_path, {"name": "kmeans"})
+    assert sum(row["anomaly"] for row in predict(capsys, result, tmp_path / "set")["answers"]) <= 3
+    (file := tmp_path / "short.wav").write_bytes(short := recording(rng, [0] * (trained_quarters - 1)))
+    assert "short.wav is too short: the model takes 1 s" in predict_error(capsys, result, file)
+    served = LocalModel("m", export_source(result.read_bytes()))
+    with pytest.raises(ConfigError, match="is too short"):
+        served.infer([InferTensor(served.signature.inputs[0].name, "BYTES", (1,), pack_bytes([short]))])
+    with pytest.raises(ValueError, match="is too short"):
+        foglearn.load(result)([short])
+
+
 def test_a_model_whose_answers_cannot_be_joined_refuses_a_long_recording():
     inputs = Inputs((1, 4000), (0.0,), (0.1,), (0.0,) * 3, (1.0,) * 3, sound=SoundInput(16_000, 4000))
     served = LocalModel("m", export_source(small_result(shape=inputs.shape, inputs=inputs, loss="mse")))
@@ -120,6 +137,20 @@ def test_windows_have_the_order_of_the_training_file(tmp_path, name):
     write_table(tmp_path / "set" / "log.csv", "time", "top", "bottom")
     result = train(tmp_path, {"name": name}, windows={"length": 4, "time": "time"})
     assert export_source(result.read_bytes()).export.signature.features == ("top", "bottom")
+
+
+@pytest.mark.parametrize(
+    ("name", "left_out"), [("ridge", "column id is taken as"), ("kmeans", "column label is left out")]
+)
+def test_what_is_left_out_is_named_although_the_columns_were_filled_in(tmp_path, name, left_out):
+    write_table(file := tmp_path / "set" / "all.csv", "time", "top", "bottom", "label")
+    file.write_text(file.read_text().replace("time", "id"))
+    world = OperatedFleet(2, torch_backend)
+    spec = {"name": "a", "method": {"name": "fedavg"}, "model": {"name": name}, "data": {"name": "set"}}
+    world.submit(spec | {"nodes": {"count": 2}})
+    status = world.run_to_finish("a")
+    assert world.coordinator.core.job_table["a"].file.data.features == ["top", "bottom"]
+    assert any(left_out in note for note in status["notes"])
 
 
 def test_a_fixed_scale_keeps_the_order_of_the_names_and_so_needs_them(tmp_path, capsys):

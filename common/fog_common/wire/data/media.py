@@ -122,6 +122,8 @@ class SoundInput(Struct, frozen=True):
     length: SampleCount
     scale: tuple[Finite, Finite] = (-1.0, 1.0)
     """The range of a sample, which is -1 to 1 or that of 16-bit integers."""
+    min_length: SampleCount | UnsetType = UNSET
+    """A recording with fewer samples is refused, because the model has not learned to ignore so much added silence."""
 
     @property
     def value_range(self) -> tuple[float, float]:

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Final
 
 import numpy as np
 
@@ -22,6 +22,9 @@ from fog_learning.data.sound import BadSound, Recording, clip_starts, decode_cli
 
 log = logging.getLogger(__name__)
 Array = np.ndarray[Any, Any]
+
+WHOLE_SHARE: Final = 0.995
+"""A clip that is filled this far counts as whole. With 1 % of silence, a clean hum is already an anomaly."""
 
 
 class ClipReader:
@@ -56,6 +59,15 @@ class ClipReader:
         self.clip_counts = {file: len(self._starts(header)) for file, header in self._headers.items()}
         """The number of rows that each readable file gives."""
         self._first_rows = np.cumsum([0, *self.clip_counts.values()])
+
+    @property
+    def min_length(self) -> int:
+        """The fewest samples that the model can answer. It learns to ignore silence only if a tenth of its clips have it."""
+        length = self._sound.length
+        shares = [header.seconds * self._sound.rate / length for header in self._headers.values()]
+        has_learned_silence = 10 * sum(share < WHOLE_SHARE for share in shares) >= self._first_rows[-1]
+        # Whole tenths do not tell the length of a recording.
+        return max(1, int(length * (int(10 * min(shares)) / 10 if has_learned_silence else WHOLE_SHARE)))
 
     @property
     def notes(self) -> list[str]:

@@ -85,6 +85,8 @@ def load_sound_folders(name: str, path: Path, options: LoadOptions) -> Dataset:
     roots = roots[: len(classes_by_part)]
     files = [file for classes in classes_by_part for class_files in classes.values() for file in class_files]
     reader = ClipReader(path if path.is_dir() else path.parent, files, sound, options)
+    if not options.private:
+        sound = SoundInput(sound.rate, sound.length, min_length=reader.min_length)
     parts = []
     remaining_rows = lazy_rows(reader, sum(reader.clip_counts.values()))
     for root, classes in zip(roots, classes_by_part, strict=True):

@@ -91,8 +91,8 @@ def write_media_declaration(proto: ModelProto, image: Any, sound: Any) -> Declar
 
 def write_sound_declaration(proto: ModelProto, sound: SoundInput) -> None:
     """Declare the input of a model that was trained on WAV files, as its author would for any other model."""
-    keys = json.dumps({"rate": sound.rate, "length": sound.length})
-    proto.metadata_props.add(key=f"{METADATA_PREFIX}sound", value=keys)
+    keys = {"rate": sound.rate, "length": sound.length} | ({"min_length": sound.min_length} if sound.min_length else {})
+    proto.metadata_props.add(key=f"{METADATA_PREFIX}sound", value=json.dumps(keys))
 
 
 def write_boxes_declaration(proto: ModelProto, boxes: Any) -> None:

@@ -13,7 +13,7 @@ from math import prod
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
-from msgspec import UNSET, Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from fog_common.config import convert
@@ -68,6 +68,7 @@ class SoundKeys(Struct, frozen=True, forbid_unknown_fields=True):
     rate: SampleRate
     length: SampleCount | None = None
     scale: tuple[Finite, Finite] | None = None
+    min_length: SampleCount | UnsetType = UNSET
 
 
 def declared_input(
@@ -277,7 +278,9 @@ def _declare_sound(raw_keys: Any, spec: TensorSpec) -> tuple[SoundInput, tuple[i
     if scale != INT16_RANGE and not is_unit_range_of_floats:
         raise ConfigError("sound.scale: expected [-32768, 32767], or for an input of floats also [-1, 1]")
     length = keys.length or lengths_other_than_1[0]
-    return SoundInput(keys.rate, length, scale), tuple(1 if size == 1 else length for size in row_shape)
+    return SoundInput(keys.rate, length, scale, keys.min_length), tuple(
+        1 if size == 1 else length for size in row_shape
+    )
 
 
 def _describe_input(spec: TensorSpec) -> str:

@@ -53,7 +53,7 @@ def test_a_clip_is_what_the_served_model_makes_of_its_file(tmp_path, read_mode):
     short = wav(tone(300, 8000, 0.2), 8000, 32, floats=True)
     write(tmp_path, {"s/hum/a.WAV": stereo, "s/tick/deep/b.wav": short})
     dataset = load(tmp_path, input_shape=(), read_mode=read_mode)
-    assert (dataset.sound, dataset.class_names) == (SoundInput(16_000, 16_000), ("hum", "tick"))
+    assert (dataset.sound, dataset.class_names) == (SoundInput(16_000, 16_000, min_length=3200), ("hum", "tick"))
     assert isinstance(dataset.train_x, np.ndarray) == (read_mode == "whole")
     expected = [decode_sound(content, dataset.sound)[0] for content in (stereo, short)]
     assert np.array_equal(np.asarray(dataset.train_x)[:, 0], expected)
