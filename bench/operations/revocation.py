@@ -87,7 +87,7 @@ def running_fleet(broker: str) -> Iterator[TlsFleet]:
 def serve_model(fleet: TlsFleet, admin: Client) -> None:
     """Start a node that has a data set, serves the model `m`, and lets ben label its examples."""
     (data := fleet.folder / "readings").mkdir()
-    (data / "train.csv").write_text("x,label\n" + "".join(f"{row / 7},{row % 2}\n" for row in range(200)))
+    (data / "train.csv").write_text("x,label\n" + "".join(f"{row * 7 % 31 / 10},{row % 2}\n" for row in range(200)))
     policy = {"capture": {"models": ["m"], "labellers": [BEN.name]}}
     fleet.start_agent(NODE, backend="torch", policy=policy, datasets={"readings": str(data)})
     ends = [helper.make_tensor_value_info(name, TensorProto.FLOAT, ["rows", 3]) for name in ("input", "output")]

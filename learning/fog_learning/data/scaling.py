@@ -60,8 +60,9 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary], must_sha
     # Take the longest list, since a node may lack the highest numbered classes.
     classes = max((summary.classes for summary in summaries), key=len)
     inputs = Inputs(first.shape, scale.shift, scale.divide, targets.shift, targets.divide, first.features, classes)
+    sound = min((summary.sound for summary in summaries), key=lambda sound: (sound.min_length or 0) if sound else 0)
     # These say how a time series, an image file, a text or a WAV file is turned into examples.
-    inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text, sound=first.sound)
+    inputs = replace(inputs, windows=first.windows, image=first.image, text=first.text, sound=sound)
     conventions = common_conventions(summary.conventions for summary in summaries if summary.conventions)
     needs_names = any(summary.file_order for summary in summaries)
     inputs = replace(inputs, conventions=conventions or UNSET, needs_names=needs_names or UNSET)

@@ -7,15 +7,18 @@ import numpy as np
 import pytest
 
 from fog_common.disclosure import problem_of
+from fog_common.wire.data.inputs import ExampleSummary
 from fog_common.wire.data.media import SoundInput
 from fog_common.wire.data.notes import with_unsealed_form
 from fog_learning.data import DataError, LoadOptions
 from fog_learning.data.contents import describe_dataset
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.moments import compute_moments
+from fog_learning.data.scaling import derive_model_inputs
 from fog_learning.data.sound import decode_sound
 from fog_learning.data.stats.source import read_dataset_columns
 from fog_learning.data.train_test import split_for_evaluation
+from fog_learning.job.sections import Data
 from fog_learning.job.table_format import TableFormat
 from support.wav import tone, wav
 
@@ -242,3 +245,8 @@ def test_a_table_that_fits_the_model_is_read_in_place_of_the_recordings_beside_i
     (tmp_path / "rows.csv").write_text("heat,label\n" + "".join(f"{row * row},{row % 2}\n" for row in range(20)))
     dataset = load(tmp_path, input_shape=(1,))
     assert (dataset.features, len(dataset.train_y) + len(dataset.test_y)) == (("heat",), 20)
+
+
+def test_a_model_takes_recordings_as_short_as_those_of_any_node():
+    summaries = [ExampleSummary((1, 100), sound=SoundInput(100, 100, min_length=length)) for length in (99, 50, 99)]
+    assert derive_model_inputs(Data("hall", scale="none"), summaries).sound.min_length == 50

@@ -135,7 +135,7 @@ def test_preflight_reports_precision_loss_and_overflow_from_data_scale(
 
 def test_a_table_with_other_columns_than_the_model_takes_is_refused_with_their_names(tmp_path: Path):
     (tmp_path / "log.csv").write_text(
-        "a,b,nr,label\n" + "".join(f"{row},{row % 3},{row},{row % 2}\n" for row in range(20))
+        "a,b,nr,label\n" + "".join(f"{row % 7},{row % 3},{row % 5},{row % 2}\n" for row in range(20))
     )
     job = msgspec.structs.replace(
         JOB, data=Data(name="log", local=True), model={"name": "mlp", "classes": 2, "input_shape": [2]}
