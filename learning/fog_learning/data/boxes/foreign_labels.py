@@ -50,6 +50,8 @@ _MARKS: Final = re.compile(
 )
 """What a camera writes beside its photos, such as their exposure, has none of these words."""
 _CIRCUMSTANCE: Final = re.compile(r"(?i)\s*(split|(sub)?set|fold|cam(era)?|flash|shift|operator|line|station)\s*")
+_NUMBERS_FILES: Final = re.compile(r"(?i)^\W*\d*$|id\b|index|file|name|ima?g|photo|pic|bild|clip|sample|\bn[or]\b|num")
+"""The title of a column in which a bare number may name a file. It is a number itself if the table has no header."""
 _LABEL_FOLDER: Final = re.compile(
     r"(?i)^([a-z]+[_ -]?)?(labels?(me)?|annotations?|masks?|ground.?truth)([_ -][a-z\d]+)?$"
     r"|^(gt|anns?|meta(data)?|xmls?|jsons?|coco|voc|yolo|segmentation[a-z]*)$"
@@ -168,7 +170,9 @@ def _has_label_column(file: Path, start: str, examples: Mapping[str, Sequence[Pa
     rows_by_folder = defaultdict[Path, list[list[str]]](list)
     for row in rows:
         paths = [path_names(cell) or ("",) for cell in row]
-        if path := next((path for path in paths if path[-1] in examples), None):
+        titled = zip(paths, chain(rows[0], repeat("")), strict=False)
+        names = (path for path, title in titled if not "".join(path).isdecimal() or _NUMBERS_FILES.search(title))
+        if path := next((path for path in names if path[-1] in examples), None):
             example = max(examples[path[-1]], key=lambda example: example.parent.name in (*path, *row))
             rows_by_folder[example.parent].append(
                 [example.parent.name if each == path and row[1:] else "/".join(each) for each in paths]

@@ -139,15 +139,14 @@ def test_an_agent_announces_photos_and_boxes(tmp_path: Path, format: str):
     assert contents.text.startswith("shapes: 30 training and 10 test photos with boxes, 3 classes (boxes of ball: ")
 
 
-def test_bad_boxes_are_announced_unless_the_folders_are_classes(tmp_path: Path):
+def test_bad_boxes_are_announced_also_in_folders_of_classes(tmp_path: Path):
     for folder, photo in zip(("train", "test"), PHOTOS, strict=False):
         write_text(tmp_path / folder / "a.txt", "0 20 25 20 30")
         photo.image.save(tmp_path / folder / "a.png")
     assert "seems to hold pixels" in describe_dataset("shapes", str(tmp_path), headers_only=True).problem
     (tmp_path / "train").rename(tmp_path / "good")
     (tmp_path / "test").rename(tmp_path / "bad")
-    contents = describe_dataset("shapes", str(tmp_path), headers_only=True)
-    assert contents.counts == {"bad": 1, "good": 1} and b"has_boxes" not in msgspec.json.encode(contents)
+    assert "seems to hold pixels" in describe_dataset("shapes", str(tmp_path), headers_only=True).problem
 
 
 def test_statistics_give_photos_and_boxes_of_the_classes_that_ten_photos_show(tmp_path: Path):

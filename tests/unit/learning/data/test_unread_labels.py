@@ -78,6 +78,7 @@ REFUSED = {
     "a table across folders": (CLASSES | {"list.csv": TABLE}, "", "CSV"),
     "a table without header": (IMAGES | {"list.txt": listed("", "images/p{n}.png {bit}")}, "", "TXT"),
     "a table of stems": (IMAGES | {"train.csv": listed("id;Befund", "p{n};{word}")}, "", "CSV"),
+    "a table of numbers": ({"images/#.png": "", "train.csv": listed("image_id,label", "{n},{bit}")}, "", "CSV"),
     "Roboflow's classes": (PARTS | {"train/_classes.csv": listed("filename, a", "p{n}.png, {bit}")}, "", "CSV"),
     "a list of the defects": (FLAT | {"defects.txt": "p3.png\np7.png\n"}, "", "TXT"),
     "a workbook": (FLAT | {"labels.xlsx": "PK"}, "", "XLSX"),
