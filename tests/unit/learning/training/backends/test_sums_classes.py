@@ -31,7 +31,7 @@ def checked(folder, slot=0, inherited=None, **sections):
 
 def table(folder, labels, row_count=30):
     folder.mkdir()
-    rows = [f"{row},{row % 7},{label}" for label in labels.split() for row in range(row_count)]
+    rows = [f"{row * 7 % 31 / 10},{row % 7},{label}" for label in labels.split() for row in range(row_count)]
     (folder / "rows.csv").write_text("\n".join(["a,b,label", *rows, ""]))
     return folder
 
