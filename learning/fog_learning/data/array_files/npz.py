@@ -88,7 +88,7 @@ def load_npz(name: str, path: Path, options: LoadOptions) -> Dataset | None:
     if test_file is not None or test_name == "test":
         validation_arrays = {f"x_{part_name}" for part_name in VALIDATION_NAMES}
         unused += [array for array in _array_names(train_file) if array.lower() in validation_arrays]
-    notes = (unused_validation_note(path, ", ".join(unused)),) if unused else ()
+    notes: tuple[str, ...] = (unused_validation_note(path, ", ".join(unused)),) if unused else ()
     if not options.private:
         train, notes = _without_error_codes(train, notes)
         test, notes = (None, notes) if test is None else _without_error_codes(test, notes)
