@@ -170,8 +170,8 @@ class Reconciler:
             try:
                 # A job written for the Flower framework takes on the aggregation strategy of its app.
                 for amend in (apply_flower_strategy, apply_file_order):
-                    if log_line := amend(entry, fleet_state.node_table):
-                        fleet_state.raise_view(now, job, log_line)
+                    if amendment := amend(entry, fleet_state.node_table):
+                        fleet_state.raise_view(now, job, amendment)
                         return True
                 job.inputs = job.inputs or encoded_inputs(job, fleet_state.node_table, fleet_state.credentials.keys)
             except ConfigError as error:

@@ -179,9 +179,10 @@ class SumsBackend(NumpyModelBackend):
 
         # The guard reads each example a few times, and a spectrum takes longer to compute than to keep.
         (width,) = read(np.arange(1))[0].shape
-        kept = read_all(read, len(rows), width) if len(rows) * width <= KEPT_VALUES else None
         targets = self.rows.train(slot).scaled_targets(rows)
-        return self._model.summarise(weights, read if kept is None else kept.__getitem__, targets)
+        if len(rows) * width > KEPT_VALUES:
+            return self._model.summarise(weights, read, targets)
+        return self._model.summarise(weights, read_all(read, len(rows), width).__getitem__, targets)
 
     def _batches_of(self, slot: int, rows: Array) -> Iterator[tuple[Array, Array]]:
         examples, spec = self.rows.train(slot), self.spec
