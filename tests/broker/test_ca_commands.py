@@ -60,7 +60,18 @@ class Server:
         monkeypatch.setattr(ca_change, "START_TIMEOUT_S", 0.0)  # here a service is ready when its start returns
         monkeypatch.setattr(services, "is_installed", lambda unit, folder: self.is_installed)
         monkeypatch.setattr(SystemdUnit, "start", lambda unit: self.restart(unit.name))
-        self.init("--operator", "ada:admin", "--operator", "ben:admin", "--operator", "eve:admin", "--node", "pi-1", "--node", "pi-lost")
+        self.init(
+            "--operator",
+            "ada:admin",
+            "--operator",
+            "ben:admin",
+            "--operator",
+            "eve:admin",
+            "--node",
+            "pi-1",
+            "--node",
+            "pi-lost",
+        )
         self.old = self.authority()
         self.restart("fog-broker", "fog-coordinator")
         self.restarts.clear()

@@ -128,7 +128,12 @@ class ClusterFleet(StandbyFleet):
         super().__init__(folder, agents, **options)
         self.hosts = engines.loopback_hosts(3)
         nodes = [Member(node, "node", *tier_and_site) for node, tier_and_site in self.tiers_and_sites().items()]
-        all_members = [Member(COORDINATOR, "coordinator"), Member("operator", "operator", role="admin"), *nodes, *members]
+        all_members = [
+            Member(COORDINATOR, "coordinator"),
+            Member("operator", "operator", role="admin"),
+            *nodes,
+            *members,
+        ]
         summary = broker_folder.write_fleet_folder(
             self.broker_dir, self.hosts[0], self.fleet, all_members, hosts=self.hosts
         )

@@ -20,7 +20,11 @@ def test_moving_to_rabbitmq_keeps_keys_and_ports_and_a_later_run_keeps_secrets(t
         tmp_path,
         "10.0.0.1:9000",
         "main",
-        [Member("coordinator", "coordinator"), Member("ada", "operator", role="admin"), Member("cam", "device", "thing", "home")],
+        [
+            Member("coordinator", "coordinator"),
+            Member("ada", "operator", role="admin"),
+            Member("cam", "device", "thing", "home"),
+        ],
     )
     keys, init = {path: path.read_text() for path in tmp_path.glob("*.key")}, ("broker", "init", "--out", str(tmp_path))
     code, out, _ = cli.run(capsys, *init, "--rabbitmq", ",".join(HOSTS))

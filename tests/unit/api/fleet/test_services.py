@@ -15,7 +15,9 @@ from foglearn.settings import load_settings
 
 
 def operator_file(folder: Path) -> Path:
-    write_fleet_folder(folder, "127.0.0.1", "main", [Member("coordinator", "coordinator"), Member("ada", "operator", role="admin")])
+    write_fleet_folder(
+        folder, "127.0.0.1", "main", [Member("coordinator", "coordinator"), Member("ada", "operator", role="admin")]
+    )
     return folder / "fogctl-ada.yaml"
 
 

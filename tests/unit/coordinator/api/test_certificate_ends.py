@@ -54,7 +54,11 @@ def test_brokers_and_present_operators_are_watched_until_their_certificates_are_
 
 
 def test_broker_init_renews_the_certificates_that_are_past_half_of_their_life(tmp_path: Path):
-    members = [Member("coordinator", "coordinator"), Member("ada", "operator", role="admin"), Member("bob", "operator", role="admin")]
+    members = [
+        Member("coordinator", "coordinator"),
+        Member("ada", "operator", role="admin"),
+        Member("bob", "operator", role="admin"),
+    ]
     assert write_fleet_folder(tmp_path, "127.0.0.1", "main", members)["renewed"] == []
     identities = Identities(tmp_path, "main")
     identities.issue("coordinator", "coordinator", valid_s=10 * DAY_S)
