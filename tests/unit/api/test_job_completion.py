@@ -302,7 +302,7 @@ def test_under_dp_no_node_is_asked_and_the_classes_are_the_declared_ones(fleet):
 
 def test_a_job_with_dp_must_say_whose_rows_it_protects(fleet):
     sections = {"privacy": {"dp": {"epsilon": 3}}, "evaluation": {"where": "none"}}
-    with pytest.raises(ConfigError, match="protects the rows only with `data.local: true`"):
+    with pytest.raises(ConfigError, match=r"protects the rows only with `data.local: true`"):
         complete(fleet, "mlp", {"scale": "none"}, **sections)
 
 
