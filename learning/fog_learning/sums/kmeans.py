@@ -46,10 +46,10 @@ class KMeans(SumsModel):
 
         For each centre, they are the `nodes` that send a sum for it, the `counts` of their examples, their groups'
         `distances` from the centre, and the examples' `sums`. For the covariance, `n` counts all examples, `x` adds up
-        their features, and `xx` the products of these.
+        their features, and `xx` the products of these. `examples` stays 0, and is part of stored checkpoints.
         """
         centre_count = len(weights[CENTRES])
-        sums = {name: np.zeros(centre_count) for name in ("nodes", "counts", "distances")}
+        sums = {name: np.zeros(centre_count) for name in ("nodes", "examples", "counts", "distances")}
         sums["sums"] = np.zeros((centre_count, self.width))
         return sums | {"n": np.zeros(1), "x": np.zeros(self.width), "xx": np.zeros(self.width * (self.width + 1) // 2)}
 

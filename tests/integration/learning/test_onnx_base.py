@@ -18,6 +18,7 @@ from msgspec.structs import replace
 import foglearn
 from fog_common.errors import ConfigError
 from fog_common.files.store import BadFile, MemoryFileStore
+from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.serving.deployment import ProviderState, Release
 from fog_learning.core.model_card import read_card
 from fog_learning.job.pretrained import frozen_base_of, pretrained_of
@@ -49,6 +50,7 @@ from support.pretrained import checkpoint, write_photos, write_texts
 from support.providers import InProcessProvider
 from support.serving import serving_job
 from support.shared_bases import assert_head_answers_as_whole_file, loaded, stored
+from support.sums_results import result_bytes, sums_card
 
 
 @pytest.fixture(scope="module")
@@ -408,9 +410,11 @@ def test_a_node_is_not_trusted_with_the_export(result):
 @pytest.fixture(scope="module")
 def exports(home, result, tmp_path_factory):
     """The first two have one base, of which they take different features."""
-    others = [job(home / "vit", "kmeans"), job(home / "bert")]
-    results = [foglearn.simulate(each, nodes=1).result().save(tmp_path_factory.mktemp("result")) for each in others]
-    return [export_source(each.read_bytes()) for each in (result, *results)]
+    section = pinned(home / "vit", "kmeans")  # as earlier releases have trained it
+    inputs = Inputs(section.base.feature_shape, (0.0,), (1.0,))
+    centres = result_bytes(sums_card("kmeans", inputs, source=section.source, base=msgspec.to_builtins(section.base)))
+    texts = foglearn.simulate(job(home / "bert"), nodes=1).result().save(tmp_path_factory.mktemp("result"))
+    return [export_source(each) for each in (result.read_bytes(), centres, texts.read_bytes())]
 
 
 @pytest.fixture
