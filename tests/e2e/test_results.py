@@ -28,7 +28,7 @@ JOB: Final[dict[str, Any]] = {
     "name": "rooms",
     "method": {"name": "fedavg", "local_steps": 20},
     "model": {"import": "support.own_models:Gait", "input_shape": [3], "classes": 2},
-    "data": {"name": "rooms", "local": True},
+    "data": {"name": "rooms", "local": True, "features": list(FEATURES)},
     "train": {"rounds": 12, "lr": 0.3, "momentum": 0.9},
 }
 SNIPPETS: Final = [

@@ -13,6 +13,7 @@ import torch
 from msgspec.structs import replace
 
 from fog_common.runtime.machine import Metrics
+from fog_learning.data.moments import compute_moments
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.vertical.ops.training import vertical_model_of
 from fog_learning.models.build import build_module
@@ -183,6 +184,6 @@ def test_a_regression_over_several_sources_is_evaluated_in_the_unit_of_its_targe
         }
     )
     assert len(ids) == 12
-    assert numbers["rmse"] == pytest.approx(
-        np.sqrt(np.mean((outputs.numpy() * y.std(0) + y.mean(0) - y[ids]) ** 2)), rel=1e-9
-    )
+    moments = compute_moments(None, y)
+    answers = outputs.numpy() * np.sqrt(np.divide(moments.target_m2, len(y))) + moments.target_mean
+    assert numbers["rmse"] == pytest.approx(np.sqrt(np.mean((answers - y[ids]) ** 2)), rel=1e-9)

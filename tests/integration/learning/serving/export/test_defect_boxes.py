@@ -33,10 +33,11 @@ from fogctl.prediction.video_answers import frame_answers, onnx_frame_model
 from fogctl.show.answers import answer_lines
 from fogctl.show.frames import _cells
 from foglearn.prediction import input_arrays, predict
+from foglearn.pretrained import with_pretrained_base
 from support import predicting
 from support.cameras import TIMEOUT_S, started_camera, write_clip
 from support.pretrained import checkpoint, write_photos, write_texts
-from support.sums_results import random_weights, result_bytes, sums_card
+from support.sums_results import random_weights, result_bytes, sums_card, write_sums_result
 
 DEFECT = (0.55, 0.25, 0.7, 0.5)
 """Where `photo` has its white spot."""
@@ -175,11 +176,14 @@ def train(folder, monkeypatch, name, kind, **data):
     return foglearn.simulate(job, 1, local=True).result().save(folder)
 
 
-def test_a_trained_detector_answers_alike_when_loaded_and_when_exported(tmp_path, monkeypatch, capsys):
+def test_stored_centres_of_patches_answer_alike_when_loaded_and_when_exported(tmp_path, monkeypatch, capsys):
     write_photos(tmp_path / "parts", 20)
     with pytest.raises(FogError, match="would show parts of single photos; use baseline"):
         train(tmp_path, monkeypatch, "kmeans", "vit")
-    result = train(tmp_path, monkeypatch, "baseline", "vit")
+    job = {"name": "j", "method": {"name": "fedavg"}, "model": {"name": "kmeans", "source": str(tmp_path / "vit")}}
+    section = with_pretrained_base(job | {"data": {"name": "parts"}})["model"]
+    card = sums_card("kmeans", Inputs((3,), (0.0,), (1.0,)), source=section["source"], base=section["base"])
+    result = write_sums_result(tmp_path, card)
     (file := tmp_path / "new.png").write_bytes(encoded(photo()))
     model = foglearn.load(result)
     located = model.locate([file])
