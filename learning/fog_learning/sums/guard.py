@@ -82,7 +82,7 @@ def guarded_sums(read: Reader, groups: Array, targets: int = 0, is_published: bo
         novelty = _novelty(x[:: max(1, count // MAX_SAMPLE)] * scale)
         noise = rng.normal(size=(len(counts) + targets, count)) @ x / np.sqrt(count)
         noise = np.sqrt(BLUR) * (noise + rng.normal(size=noise.shape) * spread * np.sqrt(novelty))
-        means = means + noise[targets:] / counts.clip(MIN_EXAMPLES)[:, None]
+        means = means + noise[targets:] / counts.clip(1)[:, None]
         if targets:
             x[:, :-targets] += x[:, -targets:] * scale[-targets:] @ noise[:targets, :-targets] / np.sqrt(count)
         else:
@@ -102,6 +102,11 @@ def guarded_sums(read: Reader, groups: Array, targets: int = 0, is_published: bo
     for rows in batches_of(len(mixed), width):
         part = read_residuals(mixed[rows])
         scatter -= part.T @ part
+    if not is_wide(freedom, width) and (is_small := (counts > 0) & (counts < MIN_EXAMPLES)).any():
+        # Under a mask a class may have a single example here, which no weight can hide.
+        x = residuals(rng.permutation(count)[:MAX_SAMPLE])
+        noise = rng.normal(size=(is_small.sum(), len(x))) @ x * np.sqrt(BLUR / len(x))
+        means[is_small] += noise / counts[is_small, None]
     factors = np.vstack([means * np.sqrt(counts[:, None]), *mixtures])
     scatter += factors.T @ factors
     return GroupSums(counts, means, scatter, count - max(0, len(mixed) * freedom / count - len(mixtures)))

@@ -191,3 +191,15 @@ def test_two_versions_do_not_give_the_row_that_was_added(shape, kind):
 def test_the_same_rows_give_the_same_sums(shape):
     x, y = np.random.default_rng(0).normal(size=shape), np.arange(shape[0]) % 2
     assert np.array_equal(*(guarded_sums(x.copy().__getitem__, y, is_published=True).products for _ in range(2)))
+
+
+@shapes
+def test_the_only_row_of_its_class_on_a_node_does_not_show_under_a_mask(shape):
+    """The server sees its class's sum over all nodes, and can subtract that of an earlier job."""
+
+    def attempt(seed):
+        x, y = np.random.default_rng(seed).normal(size=shape), np.arange(shape[0]) % 2
+        y[0] = 2
+        return share(guarded_sums(x.__getitem__, y).means[2], x[0])
+
+    assert np.mean([attempt(seed) for seed in range(10)]) < 0.5
