@@ -269,13 +269,15 @@ class Sensor:
 
     def _on_event(self, event: BusEvent) -> None:
         with self._changed:
+            # A retained value can arrive before `Connected`, and the outage must not cast doubt on it.
+            if not self._is_connected and isinstance(event, (Received, Connected)):
+                if self._disconnected_at is not None:
+                    self._inbox.items.append(Outage(self._disconnected_at, time.monotonic()))
+                self._is_connected, self._disconnected_at = True, None
             if isinstance(event, Received):
                 if not self._add_message(event):
                     return
             elif isinstance(event, Connected):
-                if self._disconnected_at is not None:
-                    self._inbox.items.append(Outage(self._disconnected_at, time.monotonic()))
-                self._is_connected, self._disconnected_at = True, None
                 self._connection_problem = self._refusal(event.refused)
             elif isinstance(event, Disconnected):
                 if self._is_connected:

@@ -22,7 +22,7 @@ ALL_REFUSED_RETRY_S: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """The connection is open, and the broker has answered all subscriptions.
+    """The connection is open, and the broker has answered all subscriptions. Messages can arrive before this event.
 
     `max_payload` is the broker's largest payload in bytes, or 0 if it is unlimited or unknown.
     """

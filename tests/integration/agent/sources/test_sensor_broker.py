@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from fog_agent.sources import sensor_inbox
 from fog_agent.sources.opening import open_source
 from fog_agent.sources.sensor import Sensor
 from fog_agent.sources.sensor_messages import MESSAGE_OVERHEAD_BYTES
+from fog_common.bus.base import Connected, Disconnected, Received
 from fog_common.wire.data.windows import Windowing
 from fog_learning.serving.inference.arrays import tensor_array
 from foglearn.fleet.broker import Broker
@@ -52,6 +54,30 @@ def test_readings_flow_again_after_a_restart_of_the_broker(broker):
             second_publisher.publish("p/flow", 3)
             assert [reading.values for reading in sensor.read(60)] == [{"flow": 3}]
             assert sensor.health().state == "live"
+
+
+@pytest.mark.parametrize("comes_first", [False, True])
+def test_a_retained_value_counts_after_an_outage_also_if_it_comes_before_the_subscription_is_granted(
+    monkeypatch, comes_first
+):
+    subscription, clock = Mock(), Mock(wraps=time)
+    monkeypatch.setattr(sensor_module, "SiteSubscription", subscription)
+    monkeypatch.setattr(sensor_module, "time", clock)
+    sensor, model = Sensor("pump", SensorTopics("plant", "p/#"), SiteBroker("unused")), signature_of("flow", "valve")
+    on_event = subscription.call_args.args[-1]
+
+    def answers(now, *events):
+        clock.monotonic.return_value = clock.time.return_value = now
+        for event in (*events, Received("p/flow", str(now).encode())):
+            on_event(event)
+        return len(sensor.examples(model, 0, 99))
+
+    answers(0, Connected(), Received("p/valve", b"1"))
+    assert sum(map(answers, range(1, 30))) > 20
+    on_event(Disconnected("lost"))
+    valve = Received("p/valve", b"1", retain=True)
+    answers(120, *((valve, Connected()) if comes_first else (Connected(), valve)))
+    assert sum(map(answers, range(121, 150))) > 20
 
 
 @pytest.mark.parametrize("names", [{}, {"other": "name"}])

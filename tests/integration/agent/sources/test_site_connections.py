@@ -15,13 +15,18 @@ from support.sensors import publishing
 
 
 class Reader(SiteSubscription):
+    """Keeps messages apart from other events, because a retained one can come before or after `Connected`."""
+
     def __init__(self, port, *filters):
-        self.events = queue.SimpleQueue()
-        super().__init__(BrokerConfig(port=port), filters, self.events.put)
+        self.events, self.messages = queue.SimpleQueue(), queue.SimpleQueue()
+        super().__init__(BrokerConfig(port=port), filters, lambda event: self.queue_of(type(event)).put(event))
         self.start()
 
+    def queue_of(self, kind):
+        return self.messages if kind is Received else self.events
+
     def next(self, kind):
-        while not isinstance(event := self.events.get(timeout=60), kind):
+        while not isinstance(event := self.queue_of(kind).get(timeout=60), kind):
             pass
         return event
 
