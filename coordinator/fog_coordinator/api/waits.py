@@ -332,7 +332,7 @@ def _wait_reason_text(job: Job, node: Node | None, wait_reason: WaitReason) -> s
         return "its worker is not started yet"
     if wait_reason == "anew" or (node is not None and job.is_stale(node.node, worker.incarnation)):
         return "its worker is restarting"
-    if problem := late_worker_problem(job, worker):
+    if node is not None and (problem := late_worker_problem(job, node, worker)):
         return problem
     problems_suffix = f": {'; '.join(worker.problems)}" if worker.problems else ""
     return f"worker {worker.phase}{problems_suffix}"

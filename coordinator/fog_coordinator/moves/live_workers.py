@@ -42,7 +42,7 @@ def _live_incarnation(job: Job, assignment: Assignment, node: Node | None) -> in
         return 0
     # A stale worker is one that must be restarted. A worker that joined late has a problem if its files, such as its
     # data or initial weights, do not match those with which the job began.
-    if job.is_stale(node.node, worker.incarnation) or late_worker_problem(job, worker):
+    if job.is_stale(node.node, worker.incarnation) or late_worker_problem(job, node, worker):
         return 0
     # A task with data drops out if it has failed, or if its node alone has used up one of the job's budgets.
     if not assignment.movable and (assignment.node == job.overspending_node or _has_failed(assignment, worker)):
@@ -114,7 +114,7 @@ def not_live_reason(now: float, job: Job, assignment: Assignment, node: Node | N
         return printable(f"its worker {outcome}: {'; '.join(worker.problems)}", MAX_REASON_CHARS)
     if node.is_flapping(now):
         return "its worker restarts too often"
-    return printable(late_worker_problem(job, worker) or "its worker restarts", MAX_REASON_CHARS)
+    return printable(late_worker_problem(job, node, worker) or "its worker restarts", MAX_REASON_CHARS)
 
 
 def runs_last_instance(job: Job, assignment: Assignment, node: Node | None) -> bool:

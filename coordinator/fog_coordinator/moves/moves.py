@@ -296,7 +296,7 @@ def _drain(job: Job, assignment: Assignment, node_table: NodeTable, busy: Mappin
         worker is not None
         and worker.phase == READY
         # A worker that joins late may have files that do not match the job's.
-        and not late_worker_problem(job, worker)
+        and not late_worker_problem(job, successor, worker)
         and not successor.awaits_heartbeat
     ):
         log_lines.append(f"{assignment.task} moves from {assignment.node} to {successor.node}: {reason}")

@@ -346,7 +346,7 @@ def worker_refusal(node: Node, job: Job) -> Refusal | None:
     worker = worker_of(job, node)
     if worker is not None and worker.phase == REFUSED:
         return Refusal("refused", "; ".join(worker.problems) or "refused without a reason")
-    if worker is not None and (reason := late_worker_problem(job, worker)):
+    if worker is not None and (reason := late_worker_problem(job, node, worker)):
         return Refusal("data", reason)
     old_refusal = job.worker_refusals.get(node.node)
     if old_refusal is not None and not _has_changed_since(old_refusal, node, worker):

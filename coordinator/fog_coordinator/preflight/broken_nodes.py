@@ -12,6 +12,9 @@ from collections.abc import Collection, Mapping
 from math import hypot, sqrt
 from typing import Final, NamedTuple
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from fog_common.wire.data.inputs import ExampleSummary
 from fog_common.wire.data.name_words import split_words, suggests_setting
 from fog_common.wire.text import format_list, printable
@@ -55,10 +58,12 @@ def broken_node_problem(summaries: Mapping[str, ExampleSummary], data: Data, sou
     nodes = {name: _describe(summary, data) for name, summary in sorted(summaries.items()) if summary.moments}
     broken: dict[tuple[str, str], list[str]] = {}
     for name, node in nodes.items():
+        if name in sound:
+            continue
         others = [other for other in nodes.values() if other is not node][:_MAX_COMPARED]
         verdicts = [faults for other in others if (faults := _faults(node, other)) is not None]
         for fault, count in Counter(fault for faults in verdicts for fault in faults.items()).items():
-            if 2 * count > len(verdicts) and name not in sound:
+            if 2 * count > len(verdicts):
                 broken.setdefault(fault, []).append(name)
     findings = [f"on {format_list(names)}, {printable(column, 40)} {how}" for (column, how), names in broken.items()]
     remedy = (
@@ -67,6 +72,12 @@ def broken_node_problem(summaries: Mapping[str, ExampleSummary], data: Data, sou
         f"If the values are right, run `fogctl node set NODE --label {data.name}=sound`, and start again"
     )
     return f"{'; '.join(findings[:4])}, {remedy}" if findings else None
+
+
+def reference_summaries(summaries: Mapping[str, ExampleSummary]) -> dict[str, ExampleSummary]:
+    """Return those by which `broken_node_problem` judges all nodes, with no more than it needs of them."""
+    judges = [(name, each) for name, each in sorted(summaries.items()) if each.moments][: _MAX_COMPARED + 1]
+    return {name: replace(each, vocabulary=UNSET, file_order=UNSET, other_datasets=()) for name, each in judges}
 
 
 def _describe(summary: ExampleSummary, data: Data) -> _Node:

@@ -20,11 +20,12 @@ from fog_common.wire.control.preflight_findings import ClassSet
 from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_common.wire.text import format_list
 from fog_common.wire.types import MAX_ITEMS
-from fog_coordinator.preflight.broken_nodes import broken_node_problem
+from fog_coordinator.preflight.broken_nodes import broken_node_problem, reference_summaries
 from fog_coordinator.preflight.frozen_base import base_mismatch
 from fog_coordinator.preflight.learners import agree_on_learner, late_learner_problem, learners_mismatch
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
+from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import group_by_value
 from fog_learning.core.evaluation.box_histograms import check_class_count
@@ -51,14 +52,29 @@ def consistency_problem(job: Job, node_table: NodeTable) -> str | None:
     )
 
 
-def _broken_nodes(job: Job, node_table: NodeTable) -> str | None:
+def _comparable_summaries(job: Job, node_table: NodeTable) -> dict[str, ExampleSummary]:
     data = _data_section(job)
     # With a scale for each node or a baseline for each machine, no node's values reach the others.
     if not data.local or data.scale != "shared" or traits_of((job.spec.get("model") or {}).get("name")).learns_machines:
-        return None
-    summaries = example_sets(job, node_table).get("", {})
-    sound = [name for name in summaries if (node := node_table.get(name)) and node.labels.get(data.name) == "sound"]
+        return {}
+    return example_sets(job, node_table).get("", {})
+
+
+def _is_vouched_for(node: Node | None, data: Data) -> bool:
+    return node is not None and node.labels.get(data.name) == "sound"
+
+
+def _broken_nodes(job: Job, node_table: NodeTable) -> str | None:
+    data, summaries = _data_section(job), _comparable_summaries(job, node_table)
+    sound = {name for name in summaries if _is_vouched_for(node_table.get(name), data)}
     return broken_node_problem(summaries, data, sound)
+
+
+def _broken_late_node(job: Job, node: Node, examples: ExampleSummary) -> str | None:
+    if not job.reference_examples or examples.data or _is_vouched_for(node, data := _data_section(job)):
+        return None
+    others = job.reference_examples.keys() - {node.node}
+    return broken_node_problem({**job.reference_examples, node.node: examples}, data, sound=others)
 
 
 def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
@@ -78,6 +94,7 @@ def fix_shared_facts(job: Job, node_table: NodeTable) -> None:
         {name: worker.layout for name, worker in workers_of(job, node_table).items()},
         root.node if root is not None else "",
     )
+    job.reference_examples = job.reference_examples or reference_summaries(_comparable_summaries(job, node_table))
     if job.inputs is None and (summaries_by_dataset := example_sets(job, node_table)):
         # The key "" is the main data set. `columns` is set only if some column is not plain numbers. The inputs then
         # come from vocabulary.py, which encodes the categorical values of all nodes.
@@ -141,7 +158,7 @@ def record_node_scales(job: Job, node_table: NodeTable, nodes: Iterable[str]) ->
         job.node_moments |= {name: summary.moments for name, summary in node_summaries if summary.moments is not None}
 
 
-def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
+def late_worker_problem(job: Job, node: Node, worker: WorkerState) -> str | None:
     """Return why a worker that joined late cannot take part, or None. A node may come back with different files."""
     if worker.phase != READY:  # it has not read its files yet
         return None
@@ -170,7 +187,10 @@ def late_worker_problem(job: Job, worker: WorkerState) -> str | None:
     if (
         worker.examples is not None
         and job.inputs is not None
-        and (reason := _late_examples_problem(worker.examples, job.inputs))
+        and (
+            reason := _late_examples_problem(worker.examples, job.inputs)
+            or _broken_late_node(job, node, worker.examples)
+        )
     ):
         return reason
     if job.initial_weights_digest and worker.weights_digest != job.initial_weights_digest:

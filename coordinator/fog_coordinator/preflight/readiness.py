@@ -62,7 +62,7 @@ def wait_reason_of(job: Job, node: Node) -> WaitReason | None:
     if worker.phase == REFUSED:
         return "refused"
     # A worker that joins late must also match the job, for example in its classes.
-    return None if worker.phase == READY and not late_worker_problem(job, worker) else "worker"
+    return None if worker.phase == READY and not late_worker_problem(job, node, worker) else "worker"
 
 
 def preflight(job: Job, node_table: NodeTable) -> tuple[list[PendingNode], list[str]]:

@@ -31,7 +31,7 @@ from fog_common.wire.control.op_failures import OpFailure
 from fog_common.wire.control.personalised_models import MissingModelReason
 from fog_common.wire.control.preflight_findings import BlockReport, ClassSet
 from fog_common.wire.data.consent import RowTerms
-from fog_common.wire.data.inputs import Inputs, Moments
+from fog_common.wire.data.inputs import ExampleSummary, Inputs, Moments
 from fog_common.wire.files.modules import ShippedModule, pinned_module
 from fog_common.wire.security.privacy import LineageAccount, RdpCurve
 from fog_common.wire.serving.deployment import DEFAULT_MAX_BATCH, StoredFile
@@ -176,6 +176,8 @@ class Job(Struct, dict=True):
     """
     node_moments: Annotated[dict[Id, Moments], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="own_moments")
     """With `data.scale: per_node`, the statistical moments of each node's examples, as far as it may share them."""
+    reference_examples: Annotated[dict[Id, ExampleSummary], Meta(max_length=MAX_ITEMS)] = {}
+    """What some nodes have reported when the job began. A later worker's broken column stands out against them."""
     versions: Annotated[dict[ShortStr, ShortStr], Meta(max_length=MAX_ITEMS)] = {}
     """The versions of the software that computes on the root's node, by name."""
     initial_weights_digest: ShortStr = field(default="", name="weights")

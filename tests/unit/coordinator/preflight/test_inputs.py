@@ -80,6 +80,24 @@ def test_a_node_with_a_stuck_column_has_the_job_refused_by_name():
     assert stuck.tasks("again")
 
 
+@pytest.mark.parametrize("is_back", [False, True])
+def test_a_late_node_with_a_stuck_column_takes_no_part_until_somebody_vouches_for_it(is_back):
+    nodes = [Owner(f"pi-{n}", examples=examples(30, 60.0)) for n in (1, 2, 3)]
+    world, late = started_world(*nodes[: 2 + is_back]), nodes[2]
+    world.kill_core()
+    world.start_core()
+    late.examples = examples(30, 850.0, deviation=0.0)
+    if is_back:
+        world.kill(late.name)
+        world.run(200.0)
+    join(world, late)
+    assert not late.tasks("digits") and nodes[0].tasks("digits")
+    assert "on pi-3, a is stuck" in str(world.status()["waits"])
+    world.reply_body("node.set", node="pi-3", labels={"pets": "sound"})
+    world.run(3.0)
+    assert late.tasks("digits")
+
+
 def test_every_task_learns_how_many_rows_each_slot_had_when_the_job_began():
     rows = {slot: 30 + slot for slot in range(2)}
     nodes = [Owner(f"pi-{slot + 1}", examples=replace(examples(30, 0.0), rows=rows)) for slot in range(2)]

@@ -86,11 +86,14 @@ def test_nodes_too_small_for_a_scale_are_not_told_to_set_one(tmp_path):
 
 def test_a_late_node_may_lack_classes_but_not_add_one(tmp_path):
     world = begun(tmp_path, "worn", "good")
-    worker = world.core.node_table.get("pi-0").workers[job_of(world).id]
+    node = world.core.node_table.get("pi-0")
+    worker = node.workers[job_of(world).id]
 
     def problem(labels):
         backend = checked(table(tmp_path / labels, labels))
-        return late_worker_problem(job_of(world), replace(worker, classes=backend.classes, examples=backend.examples))
+        return late_worker_problem(
+            job_of(world), node, replace(worker, classes=backend.classes, examples=backend.examples)
+        )
 
     assert problem("good") is None
     assert "classes that the job began without (bent)" in problem("bent good")
