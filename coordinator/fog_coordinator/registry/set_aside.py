@@ -33,6 +33,8 @@ def lost_knowledge(new: ModelVersion, old: ModelVersion) -> str | None:
     lost = [f"the class{'es' * (len(lost_classes) > 1)} {format_list(lost_classes)}"] if lost_classes else []
     if new.nodes and old.nodes and has_local_data(old) and (nodes := sorted({*old.nodes} - {*new.nodes})):
         lost.append(f"the data of {format_list(nodes)}")
+    elif (machines := _machine_names(new)) & (earlier := _machine_names(old)) and earlier - machines:
+        lost.append(f"the data of {format_list(sorted(earlier - machines))}")
     return f"it lacks {' and '.join(lost)}, which {old.ref} has" if lost else None
 
 
@@ -53,6 +55,10 @@ def shortfall(models: ModelRegistry, new: ModelVersion, was_stopped: bool = Fals
         is_worse = after.interval[1] < before.interval[0]
         return f"it gets {after.right} test examples right, and {old.ref} got {before.right}" if is_worse else None
     return None
+
+
+def _machine_names(version: ModelVersion) -> set[str]:
+    return {each.machine for each in version.report.machines or ()} if version.report else set()
 
 
 def _class_names(version: ModelVersion) -> set[str]:

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.wire.api.jobs import ModelCard
-from fog_common.wire.api.reports import ModelReport
+from fog_common.wire.api.reports import MachineResult, ModelReport
 from fog_common.wire.api.requests import ReadJob, ReadModel
 from fog_common.wire.data.inputs import Inputs
 from fog_coordinator.registry import registrar
@@ -29,6 +29,13 @@ def card(*classes: str, outputs: int | None = None) -> ModelCard:
 
 def report(right: int, low: float, high: float, examples: int = 100) -> ModelReport:
     return ModelReport(kind="classes", right=right, examples=examples, interval=(low, high))
+
+
+def machines(*names: str) -> dict[str, ModelReport]:
+    results = [
+        MachineResult(machine=name, baseline="own", rows=9, duration_s=None, cycles=0, long_rows=0) for name in names
+    ]
+    return {"report": ModelReport(kind="anomalies", machines=tuple(results))}
 
 
 TRAINED = {
@@ -56,6 +63,10 @@ def meaning(world: OperatedFleet, name: str = "m") -> str:
         ({"data_keys": {"name": "digits"}}, {"nodes": ("pi-1",)}, False, None),  # one node gets all shares
         ({}, {"card": None, "signature": replace(SIGNATURE, classes=())}, False, None),
         ({}, {"card": None, "signature": replace(SIGNATURE, classes=("good", "unknown"))}, False, "it lacks the class"),
+        (machines("p1", "p2"), machines("p1", "p3"), False, "it lacks the data of p2, which m:1 has"),
+        (machines("p1", "p2"), machines("p1", "p2", "p3"), False, None),
+        (machines("p1", "p2"), machines("hall/p1", "hall/p2"), False, None),  # they are only named differently
+        (machines("p1", "p2"), machines(), False, None),  # secure aggregation hides them
         ({}, {"rounds": 3}, True, "its job was stopped after round 3, and m:1 had 20"),
         ({}, {"rounds": 19}, True, None),
         ({}, {"rounds": 3}, False, None),
