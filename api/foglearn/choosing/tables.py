@@ -19,6 +19,7 @@ from foglearn.choosing.table_facts import TableFacts, read_table_facts
 MAX_ANSWERS: Final = 30
 _REASONS: Final = {
     "identifier": "only numbers or names the rows",
+    "counter": "only counts",
     "time": "is a time",
     "empty": "is mostly or wholly missing",
     "constant": "never changes",
@@ -49,6 +50,7 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
             raise ConfigError(f"--label {printable(label, 64)}: {config.unknown_name_message(label, names, 'column')}")
         draft = draft_for_series(survey, facts, label, task or "forecast", [])  # the label is one of its quantities
         draft.data["label"] = label
+        _leave_out(draft, survey, _left_out_columns(facts, label, draft.task, uses_windows=True))
         return draft
     if not label and task is None and facts.label and facts.has_one_class:
         task = "anomalies"
@@ -92,13 +94,17 @@ def draft_for_table(survey: Survey, label: str, task: Task | None, format: Table
         draft.has_scattered_class = is_scattered(facts.rare_label_rows)
     if task == "anomalies" and given_label:
         draft.data["label"] = given_label
-    if left_out and not survey.is_recorded:
-        draft.data["ignore"] = list(left_out)
-        draft.details.append(f"Left out: {_left_out_text(left_out)}. --set data.ignore=[…] changes that.")
+    _leave_out(draft, survey, left_out)
     if is_baseline and not is_long and any(name not in each.roles for each in facts.patterns for name in features):
         draft.data.pop("ignore", None)
         draft.data["features"] = [name for name in survey.features or features if name not in survey.ignore]
     return draft
+
+
+def _leave_out(draft: Draft, survey: Survey, left_out: dict[str, str]) -> None:
+    if left_out and not survey.is_recorded:
+        draft.data["ignore"] = list(left_out)
+        draft.details.append(f"Left out: {_left_out_text(left_out)}. --set data.ignore=[…] changes that.")
 
 
 def _some_machines_measure(facts: TableFacts, name: str) -> bool:
@@ -209,7 +215,7 @@ def _left_out_columns(facts: TableFacts, label: str, task: Task, uses_windows: b
     """Return the columns that must not be features, each with its key in `_REASONS`."""
     ordering = _ordering_columns(facts) if uses_windows else set()
     is_long = any(series.layout for series in facts.series)
-    left_out = {}
+    left_out = {name: "counter" for series in facts.series for name in series.counters if name != label}
     for name, role in facts.roles.items():
         may_tell_nodes_apart = len(facts.summaries) > 1 and task != "anomalies" and not facts.is_text(name)
         if name == label and task == "anomalies":

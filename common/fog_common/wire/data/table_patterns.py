@@ -28,6 +28,8 @@ class SeriesPattern(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The number of quantities if it is a long table, which has a row for each reading, and otherwise 0."""
     layout: Annotated[tuple[ShortStr, ...], Meta(max_length=2)] = ()
     """The columns of a long table with the name and the value of each reading."""
+    counters: Annotated[tuple[ShortStr, ...], Meta(max_length=MAX_ITEMS)] = ()
+    """The quantities of a long table that only count, as a meter's total does."""
     steady_rows: Annotated[int, Meta(ge=0, le=MAX_STEADY_ROWS)] = 0
     """For how many rows a series usually goes on with the same class and no gap, rounded down to a power of two."""
     vibrates: bool = False

@@ -45,7 +45,7 @@ def find_patterns(source: DatasetColumns, withhold_classes: bool = False) -> Tab
     }
     series = find_series(source, roles)
     if series is not None and withhold_classes:  # where each class is one run, its length would hint at the count
-        series = replace(series, steady_rows=min(series.steady_rows, MAX_WITHHELD_STEADY_ROWS))
+        series = replace(series, steady_rows=min(series.steady_rows, MAX_WITHHELD_STEADY_ROWS), counters=())
     return TablePatterns(roles=roles, leaks=_find_leaks(source, roles), series=series)
 
 
