@@ -19,9 +19,11 @@ import numpy as np
 from fog_common.wire.data.name_words import faulty_values
 from fog_common.wire.text import format_list
 from fog_learning.data.base import DataError, LoadOptions
+from fog_learning.data.copies import equal_files
 from fog_learning.data.errors import NoClassFolders
 from fog_learning.data.labels import Labels, normalise_label
 from fog_learning.data.train_test import VALIDATION_NAMES, list_visible
+from fog_learning.job.sums import MIN_EXAMPLES
 
 TRAIN_FOLDERS: Final = ("train", "training")
 TEST_FOLDERS: Final = ("test", "testing", *VALIDATION_NAMES)
@@ -29,6 +31,9 @@ TEST_FOLDERS: Final = ("test", "testing", *VALIDATION_NAMES)
 SYSTEM_FILE_NAMES: Final = ("thumbs.db", "desktop.ini")
 MAX_FOLDER_DEPTH: Final = 8
 """How many levels of subfolders are searched inside a class folder."""
+
+Parts = list[dict[str, list[Path]]]
+"""The files of each class, for the training part and for the test part if there is one."""
 
 
 class FileKind(NamedTuple):
@@ -131,16 +136,35 @@ def files_by_class(root: Path, kind: FileKind) -> dict[str, list[Path]]:
     return classes
 
 
-def without_faults(
-    roots: list[Path], parts: list[dict[str, list[Path]]], options: LoadOptions
-) -> tuple[list[dict[str, list[Path]]], list[Path], list[str]]:
-    """Leave out the folders whose names say that they hold faults, if the job learns what is normal.
+def usable_files(roots: list[Path], parts: Parts, options: LoadOptions) -> tuple[Parts, list[Path], list[str]]:
+    """Leave out copies of a labelled file, or else the folders whose names say that they hold faults.
 
     Returns:
         The files by class of each part that has any left, the files that are left out, and a note on them.
     """
-    if options.labelled:
+    return _without_copies(roots, parts) if options.labelled else _without_faults(roots, parts, options)
+
+
+def _without_copies(roots: list[Path], parts: Parts) -> tuple[Parts, list[Path], list[str]]:
+    """Keep the first of a class's equal files, which is a training file if any is, unless too few would remain."""
+    copies = set[Path]()
+    for name, training_files in parts[0].items():
+        groups = equal_files(file for part in parts for file in part.get(name, ()))
+        repeated = {file for _, *others in groups for file in others}
+        if len({*training_files} - repeated) > MIN_EXAMPLES:
+            copies |= repeated
+    if not copies:
         return parts, [], []
+    files = format_file_count(sorted(file.relative_to(roots[0].parent) for file in copies))
+    return _without(parts, copies), [*copies], [f"{roots[0].parent}: left out, as copies of other files: {files}"]
+
+
+def _without(parts: Parts, left_out: Container[Path]) -> Parts:
+    kept = [{name: [file for file in files if file not in left_out] for name, files in part.items()} for part in parts]
+    return [kept[0], *(part for part in kept[1:] if any(part.values()))]
+
+
+def _without_faults(roots: list[Path], parts: Parts, options: LoadOptions) -> tuple[Parts, list[Path], list[str]]:
     folders = {
         file: file.relative_to(root).parent.parts
         for root, classes in zip(roots, parts, strict=True)
@@ -156,12 +180,12 @@ def without_faults(
         faults = {file: name for file, name in faults.items() if file.is_relative_to(roots[0])}
     if not faults:
         return parts, [], []
-    kept = [{name: [file for file in files if file not in faults] for name, files in part.items()} for part in parts]
+    kept = _without(parts, faults)
     finding = f"the folders {format_list(sorted({*map(repr, faults.values())}))} seem to hold faults"
     if not any(kept[0].values()):
         raise DataError(f"{roots[0]}: {finding}; add normal examples", "it has only faults; add normal examples")
     note = f"{roots[0]}: {len(faults)} files are left out, because {finding}; move normal ones into the folder `good`"
-    return [part for part in kept if any(part.values())], [*faults], [note]
+    return kept, [*faults], [note]
 
 
 def no_class_folders_error(root: Path, kind: FileKind) -> NoClassFolders:

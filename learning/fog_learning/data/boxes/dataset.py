@@ -24,6 +24,7 @@ from fog_learning.data.boxes.geometry import fitted_boxes, mostly_stored_pixels,
 from fog_learning.data.boxes.parts import divide_photos
 from fog_learning.data.boxes.photo_labels import PhotoLabels, label_error
 from fog_learning.data.boxes.photos import PhotoReader
+from fog_learning.data.copies import equal_files
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.images.bit_depth import MEASURE_BITS
 from fog_learning.data.labels import merged_labels_note, normalise_label
@@ -54,7 +55,8 @@ def load_box_photos(name: str, path: Path, options: LoadOptions) -> Dataset:
     train, test = np.split(np.arange(len(rows)), [train_count])
     if not len(test) and options.hold_out_test:
         train, test = split_train_test(name, y, None, ids)
-    copies = set(reader.copies((rows[index] for index in train), (rows[index] for index in test)))
+    tested = {files[rows[index]] for index in test}
+    copies = {file for equal in equal_files(files) if tested.intersection(equal) for file in equal} - tested
     folder.note_files("copies of test photos are not trained on", *sorted(copies))
     train = train[[files[rows[index]] not in copies for index in train]]
     x = reader.select_rows(rows)

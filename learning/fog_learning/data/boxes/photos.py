@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import filecmp
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -32,26 +31,19 @@ class PhotoReader(ImageRowReader):
 
     def __init__(self, folder: Path, files: Sequence[Path], options: LoadOptions) -> None:
         self.shapes: dict[int, PhotoShape] = {}
-        self._endings: dict[int, tuple[int, bytes]] = {}
-        """The length and the last bytes of each row's file."""
+        self._endings: dict[int, bytes] = {}
+        """The last bytes of each row's file."""
         super().__init__(folder, files, options)
-
-    def copies(self, rows: Iterable[int], originals: Iterable[int]) -> list[Path]:
-        """Return the files of those `rows` that have the same bytes as one of the `originals`."""
-        original_by_ending = {self._endings[row]: self._files[row] for row in originals}
-        pairs = ((self._files[row], original_by_ending.get(self._endings[row])) for row in rows)
-        return [file for file, original in pairs if original and filecmp.cmp(file, original, shallow=False)]
 
     def _note_header(self, row: int, width: int, height: int, orientation: object) -> None:
         is_turned = isinstance(orientation, int) and 2 <= orientation <= 8
         self.shapes[row] = PhotoShape(width, height, orientation if is_turned else 1)  # type: ignore[arg-type]
         with self._files[row].open("rb") as stream:
-            length = stream.seek(0, os.SEEK_END)
-            stream.seek(max(0, length - _TAIL_BYTES))
-            self._endings[row] = length, stream.read()
+            stream.seek(max(0, stream.seek(0, os.SEEK_END) - _TAIL_BYTES))
+            self._endings[row] = stream.read()
 
     def _may_be_broken(self, row: int) -> bool:
-        return row in self._endings and not self._endings[row][1].rstrip(b"\0").endswith(_END_MARKS)
+        return row in self._endings and not self._endings[row].rstrip(b"\0").endswith(_END_MARKS)
 
     def _substitute_pixels(self, row: int) -> Array:
         """Raise `DataError`, because no other photo has the same boxes."""

@@ -18,8 +18,8 @@ from fog_learning.data.class_folders import (
     find_part_roots,
     folder_labels,
     skipped_file_notes,
+    usable_files,
     walk_files,
-    without_faults,
 )
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.images.rows import ImageRowReader
@@ -60,7 +60,7 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
             classes if any(classes.values()) else {"": IMAGES.files_in(root)}
             for root, classes in zip(roots, classes_by_part, strict=True)
         ]
-    classes_by_part, faults, fault_notes = without_faults(roots, classes_by_part, options)
+    classes_by_part, left_out, left_out_notes = usable_files(roots, classes_by_part, options)
     roots = roots[: len(classes_by_part)]
     files_by_part = [
         [file for images in images_by_class.values() for file in images] for images_by_class in classes_by_part
@@ -86,11 +86,11 @@ def load_image_folders(name: str, path: Path, options: LoadOptions) -> Dataset |
     validation_files = [file for folder in unused_folders for file in walk_files(folder)]
     label_notes = merged_labels_note(path, (name for classes in classes_by_part for name in classes))
     notes = (
-        *fault_notes,
+        *left_out_notes,
         *label_notes,
         *reader.notes,
         *validation_notes,
-        *skipped_file_notes(path, IMAGES, all_files + faults + validation_files),
+        *skipped_file_notes(path, IMAGES, all_files + left_out + validation_files),
     )
     test = parts[1] if len(parts) > 1 else None
     dataset = assemble_dataset(name, path, parts[0], test, notes=notes, hold_out_test=options.hold_out_test)

@@ -42,7 +42,7 @@ class ClipReader:
         self._folder = folder
         self._sound = sound
         # Differential privacy protects one row, so a recording must not become several.
-        self._first_clip_only = options.private
+        self._is_private = options.private
         self._broken: dict[Path, str] = {}
         self._headers: dict[Path, Recording] = {}
         for file in files:
@@ -65,7 +65,8 @@ class ClipReader:
         """The fewest samples that the model can answer. It learns to ignore silence only if a tenth of its clips have it."""
         length = self._sound.length
         shares = [header.seconds * self._sound.rate / length for header in self._headers.values()]
-        has_learned_silence = 10 * sum(share < WHOLE_SHARE for share in shares) >= self._first_rows[-1]
+        short_count = 0 if self._is_private else sum(share < WHOLE_SHARE for share in shares)  # no row may decide it
+        has_learned_silence = 10 * short_count >= self._first_rows[-1]
         # Whole tenths do not tell the length of a recording.
         return max(1, int(length * (int(10 * min(shares)) / 10 if has_learned_silence else WHOLE_SHARE)))
 
@@ -80,7 +81,7 @@ class ClipReader:
         rates = sorted({header.rate for header in self._headers.values()})
         how_to_change = f"model.input_shape: [1, {rate} x SECONDS] sets another length"
         notes = []
-        if longer and self._first_clip_only:
+        if longer and self._is_private:
             notes.append(f"with privacy.dp, only the first {seconds:g} s are used of {self._names(longer)}")
         elif longer:
             notes.append(f"cut into examples of {seconds:g} s: {self._names(longer)}; {how_to_change}")
@@ -121,7 +122,7 @@ class ClipReader:
         return header
 
     def _starts(self, header: Recording) -> Array:
-        return clip_starts(header, self._sound)[: 1 if self._first_clip_only else None]
+        return clip_starts(header, self._sound)[: 1 if self._is_private else None]
 
     def _read_clip(self, file: Path, clip: int) -> Array | None:
         """Return a clip's samples, or None if its file has vanished or broken since the job began."""

@@ -24,8 +24,8 @@ from fog_learning.data.class_folders import (
     folder_labels,
     no_class_folders_error,
     skipped_file_notes,
+    usable_files,
     walk_files,
-    without_faults,
 )
 from fog_learning.data.ids import try_parse_ids
 from fog_learning.data.labels import Labels, labels_as_targets, merged_labels_note
@@ -81,11 +81,11 @@ def load_sound_folders(name: str, path: Path, options: LoadOptions) -> Dataset:
     if path.is_dir():
         roots, unused_folders = find_part_roots(path, RECORDINGS, flat_parts=True)
     classes_by_part = [_recordings_by_class(root, options.labelled) for root in roots]
-    classes_by_part, faults, notes = without_faults(roots, classes_by_part, options)
+    classes_by_part, left_out, notes = usable_files(roots, classes_by_part, options)
     roots = roots[: len(classes_by_part)]
     files = [file for classes in classes_by_part for class_files in classes.values() for file in class_files]
     reader = ClipReader(path if path.is_dir() else path.parent, files, sound, options)
-    if not options.private:
+    if not (options.private and options.labelled):
         sound = SoundInput(sound.rate, sound.length, min_length=reader.min_length)
     parts = []
     remaining_rows = lazy_rows(reader, sum(reader.clip_counts.values()))
@@ -96,7 +96,7 @@ def load_sound_folders(name: str, path: Path, options: LoadOptions) -> Dataset:
     notes += [unused_validation_note(path, folder.name) for folder in unused_folders]
     if path.is_dir():
         validation_files = [file for folder in unused_folders for file in walk_files(folder)]
-        notes += skipped_file_notes(path, RECORDINGS, files + faults + validation_files)
+        notes += skipped_file_notes(path, RECORDINGS, files + left_out + validation_files)
     train, test = parts[0], parts[1] if len(parts) > 1 else None
     holds_out_clips = test is None and options.hold_out_test and train.groups is not None
     hold_out_files = options.hold_out_test and not holds_out_clips

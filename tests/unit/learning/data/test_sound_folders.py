@@ -90,6 +90,13 @@ def test_a_private_job_takes_one_clip_of_each_recording(tmp_path):
     assert noted(dataset, "only the first 0.1 s are used of 2 files")
 
 
+@pytest.mark.parametrize("seconds", [0.5, 5])
+def test_no_recording_decides_which_length_a_private_anomaly_model_takes(tmp_path, seconds):
+    write(tmp_path, {f"{number}.wav": level(number, seconds) for number in range(5)})
+    sound = load(tmp_path, private=True, labelled=False).sound
+    assert 0.99 * sound.length < sound.min_length <= sound.length
+
+
 def test_whole_recordings_of_each_class_are_held_out(tmp_path):
     write(tmp_path, {f"many/{number}.wav": level(number, 4) for number in range(10)})
     write(tmp_path, {"two/long.wav": level(20, 30), "two/short.wav": level(21, 2)})
