@@ -22,7 +22,7 @@ def write(folder, rows_by_name):
         else:
             for row in range(rows):
                 (path / "ab"[row % 2]).mkdir(parents=True, exist_ok=True)
-                Image.new("L", (4, 4), row).save(path / "ab"[row % 2] / f"{row}.png")
+                Image.new("L", (4, 4), 10 * rows + row).save(path / "ab"[row % 2] / f"{row}.png")
 
 
 def arrays(suffix, rows):
