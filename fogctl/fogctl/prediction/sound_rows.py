@@ -9,6 +9,7 @@ import numpy as np
 
 from fog_common.errors import ConfigError
 from fog_common.wire.data.media import SoundInput
+from fog_common.wire.text import format_list
 from fog_learning.data.labels import normalise_label
 from fog_learning.data.requests.prediction_inputs import PredictionInputs
 from fog_learning.data.sound import SOUND_SUFFIXES as SOUND_SUFFIXES  # noqa: PLC0414
@@ -42,9 +43,16 @@ def _sounds_in(folder: Path) -> list[Path]:
 
 
 def _sound_samples(files: dict[str, Path], labels: tuple[str, ...], sound: SoundInput) -> PredictionInputs:
-    for file in files.values():
+    padded = []
+    for name, file in files.items():
         try:
-            read_recording(BytesIO(read_sound_file(file)), sound)
+            recording = read_recording(BytesIO(read_sound_file(file)), sound)
         except BadSound as error:
             raise ConfigError(f"{file} {error}") from None
-    return PredictionInputs(np.array([*files.values()], object), tuple(files), labels)
+        if not sound.min_length and recording.seconds < (sound.length - 1) / sound.rate:
+            padded.append(name)
+    note = (
+        f"the model takes {sound.length / sound.rate:.3g} s, so silence was added to {format_list(padded, 3)}, "
+        "which can change the answer or look like an anomaly"
+    )
+    return PredictionInputs(np.array([*files.values()], object), tuple(files), labels, notes=(note,) if padded else ())
