@@ -75,7 +75,7 @@ def broken_node_problem(summaries: Mapping[str, ExampleSummary], data: Data, sou
 
 
 def reference_summaries(summaries: Mapping[str, ExampleSummary]) -> dict[str, ExampleSummary]:
-    """Return those by which `broken_node_problem` judges all nodes, with no more than it needs of them."""
+    """Return those by which `broken_node_problem` judges all nodes, without their largest parts."""
     judges = [(name, each) for name, each in sorted(summaries.items()) if each.moments][: _MAX_COMPARED + 1]
     return {name: replace(each, vocabulary=UNSET, file_order=UNSET, other_datasets=()) for name, each in judges}
 

@@ -327,12 +327,13 @@ def test_a_long_table_with_numbers_and_words_needs_no_question(tmp_path):
     assert job["model"]["name"] == "baseline" and job["data"]["windows"]["time"] == "last_changed"
 
 
-@pytest.mark.parametrize("third", ["on", "1.5"])
+@pytest.mark.parametrize(("third", "step"), [("on", 1), ("1.5", 1), ("1.5", -1)])
 @pytest.mark.parametrize(("label", "ignored"), [("", ["energy_kWh"]), ("flow", ["energy_kWh"]), ("energy_kWh", None)])
-def test_a_meters_total_in_a_long_table_is_left_out_unless_it_is_the_label(tmp_path, third, label, ignored):
+def test_a_meters_total_in_a_long_table_is_left_out_unless_it_is_the_label(tmp_path, third, step, label, ignored):
     names = np.array(["flow", "energy_kWh", "pump"])[ROWS % 3]
     values = np.choose(ROWS % 3, [noise(0).astype(str), np.abs(noise(1)).cumsum().astype(str), third])
-    job = here(table(tmp_path / "history.csv", time=times(5), tag=names, value=values), label=label)
+    file = table(tmp_path / "history.csv", time=times(5)[::step], tag=names[::step], value=values[::step])
+    job = here(file, label=label)
     assert job["data"].get("ignore") == ignored
 
 

@@ -45,7 +45,7 @@ from fog_learning.data.tables.column_roles import (
     format_column_names,
     named_column_positions,
 )
-from fog_learning.data.tables.counters import counting_features
+from fog_learning.data.tables.counters import counting_features, oldest_first
 from fog_learning.data.tables.dataset import check_numeric_column
 from fog_learning.data.tables.error_codes import error_code_notes, find_error_codes
 from fog_learning.data.tables.fault_marks import marked_rows, merge_marks, read_marks
@@ -472,8 +472,10 @@ class _SeriesReader:
         if self.purpose != "prediction":
             lost_rows = [] if self.keeps_missing else lost_row_warnings(self.location, resampled.columns)
             self.warnings += [*resampled.warnings, *lost_rows]
+            order = oldest_first(time.values)
             for columns in _by_length(readings):  # counters are hard to find among averages
-                self.counters += counting_features(columns, self.windowing.label)
+                ordered = {name: Column(column.kind, column.values[order]) for name, column in columns.items()}
+                self.counters += counting_features(ordered, self.windowing.label)
         self.notes += resampled.notes
         new_table = Table(
             len(resampled.time.values),

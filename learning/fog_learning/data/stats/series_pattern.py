@@ -13,7 +13,7 @@ from fog_common.wire.data.table_patterns import MAX_STEADY_ROWS, ColumnRole, Ser
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data.series.timeline import HOUR_S, repeated_hours
 from fog_learning.data.stats.source import MAX_NAME_CHARS, DatasetColumns
-from fog_learning.data.tables.counters import counting_features
+from fog_learning.data.tables.counters import counting_features, oldest_first
 from fog_learning.data.tables.long_layout import quantity_columns, value_column
 from fog_learning.data.tables.reader import Column
 from fog_learning.data.tables.reader.field_values import detect_decimal_marks, parse_number
@@ -85,7 +85,7 @@ def find_series(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> Seri
         is_even=is_even or not has_usable_times,
         quantities=len(source.columns[layout[0]].words) if layout else 0,
         layout=layout,
-        counters=_counting_quantities(source, layout) if layout else (),
+        counters=_counting_quantities(source, layout, oldest_first(times)) if layout else (),
         steady_rows=_usual_run(is_break, by_rows=is_recorded),
         vibrates=2 * sum(_vibrates(signal, is_fast) for signal in signals) > len(signals),
         oscillates=2 * sum(_vibrates(signal, is_fast=False) for signal in signals) > len(signals),
@@ -115,7 +115,7 @@ def _long_layout(source: DatasetColumns, roles: Mapping[str, ColumnRole]) -> tup
     return () if has_other_measurements and quantities[0] != "entity_id" else (quantities[0], value)
 
 
-def _counting_quantities(source: DatasetColumns, layout: tuple[str, ...]) -> tuple[str, ...]:
+def _counting_quantities(source: DatasetColumns, layout: tuple[str, ...], direction: slice) -> tuple[str, ...]:
     names, column = (source.columns[name] for name in layout)
     values = column.values
     if column.kind == "word":  # some quantities have words, and the last entry is for the index -1 of a missing one
@@ -123,10 +123,9 @@ def _counting_quantities(source: DatasetColumns, layout: tuple[str, ...]) -> tup
         values = np.array([*(parse_number(word, decimal) for word in column.words), None], np.float64)[values]
     order = np.argsort(names.values, kind="stable")
     _, *readings = np.split(values[order], np.searchsorted(names.values[order], np.arange(len(names.words))))
-    columns = ({name: Column("number", each)} for name, each in zip(names.words, readings, strict=True))
-    return tuple(name for each in columns for name in counting_features(each) if len(name) <= MAX_NAME_CHARS)[
-        :MAX_ITEMS
-    ]
+    columns = ({name: Column("number", each[direction])} for name, each in zip(names.words, readings, strict=True))
+    counters = [name for each in columns for name in counting_features(each) if len(name) <= MAX_NAME_CHARS]
+    return tuple(counters[:MAX_ITEMS])
 
 
 def _find_group(

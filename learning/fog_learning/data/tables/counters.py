@@ -65,6 +65,12 @@ def counting_features(columns: Mapping[str, Column], label: str | None = None) -
     return tuple(name for name in find_counters(numbers) if not sinks(numbers[name], times))
 
 
+def oldest_first(times: Array) -> slice:
+    """Return the slice that reverses the rows of a table that begins with its newest."""
+    steps = np.diff(times)
+    return slice(None, None, -1 if (steps < 0).sum() > (steps > 0).sum() else 1)
+
+
 def sinks(values: Array, times: Array | None) -> bool:
     """Whether values fall unevenly as time goes on, as a tank's level does. `find_counters` takes them for a total."""
     with np.errstate(all="ignore"):

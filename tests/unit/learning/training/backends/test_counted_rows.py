@@ -30,11 +30,12 @@ def test_a_counter_is_refused_by_name(tmp_path: Path, column: str, data: dict, i
     assert [f"{column} only counts" in problem for problem in problems] == [True] * is_refused
 
 
+@pytest.mark.parametrize("step", [1, -1])
 @pytest.mark.parametrize("windows", [{}, {"period": 20}])
-def test_a_baseline_refuses_a_meters_total(tmp_path: Path, windows: dict):
+def test_a_baseline_refuses_a_meters_total_whichever_row_comes_first(tmp_path: Path, windows: dict, step: int):
     flows = np.random.default_rng(0).uniform(1, 2, 2000)
     rows = (f"{10 * row},{flow},{total}\n" for row, (flow, total) in enumerate(zip(flows, flows.cumsum(), strict=True)))
-    (tmp_path / "pump.csv").write_text("at,flow,energy_kWh\n" + "".join(rows))
+    (tmp_path / "pump.csv").write_text("at,flow,energy_kWh\n" + "".join([*rows][::step]))
     data = {"name": "pump", "windows": {"length": 4, "time": "at", **windows}}
     job = job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "baseline"}, "data": data})
     (problem,) = BaselineBackend(job, {"trainer-0": 0}, 1, paths={"pump": str(tmp_path)}).preflight()
