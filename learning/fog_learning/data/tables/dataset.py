@@ -25,6 +25,7 @@ from msgspec.structs import replace as replace_in_struct
 from fog_common.disclosure import Problem, problem_of, wrap_problem
 from fog_common.wire.data.conventions import TableConventions, common_conventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn
+from fog_common.wire.data.name_words import names_time, split_words
 from fog_learning.data.arrays import FLOAT32_MAX, fits_float32, float32_problem, smallest_float_dtype
 from fog_learning.data.base import AmbiguousDataError, DataError, Dataset, LoadOptions
 from fog_learning.data.ids import try_parse_ids
@@ -37,7 +38,7 @@ from fog_learning.data.tables.column_roles import (
     named_column_positions,
     select_columns,
 )
-from fog_learning.data.tables.counters import counting_features
+from fog_learning.data.tables.counters import counting_features, oldest_first
 from fog_learning.data.tables.error_codes import error_code_notes, find_error_codes
 from fog_learning.data.tables.fault_marks import merge_marks, read_marks
 from fog_learning.data.tables.files import find_table_files
@@ -196,7 +197,7 @@ def load_table_dataset(name: str, path: Path, options: LoadOptions) -> Dataset |
         )
     table = _read_complete_rows(source, selection, options)
     warnings = _training_warnings(source, table, selection)
-    counters = counting_features({column: table.columns[position] for column, position in selection.features.items()})
+    counters = _counters(source, table, selection, options)
     conventions = table_conventions(table.columns.values(), options)
     train = _to_part(source, table, selection, options)
     test = None
@@ -239,6 +240,20 @@ def table_conventions(columns: Iterable[Column], options: LoadOptions) -> TableC
     else:
         conventions = common_conventions(column.conventions for column in columns)
     return replace_in_struct(conventions, missing=format.missing_marks)
+
+
+def _counters(source: TableFiles, table: Table, selection: ColumnSelection, options: LoadOptions) -> tuple[str, ...]:
+    """Return the features that only count. Read backwards, a total is a level that sinks, so ignored times may decide."""
+    columns = {name: table.columns[position] for name, position in selection.features.items()}
+    forwards = counting_features(columns)
+    backwards = counting_features({name: Column(each.kind, each.values[::-1]) for name, each in columns.items()})
+    for position, name in enumerate(source.names if forwards != backwards else ()):
+        if name in options.ignore:
+            with suppress(DataError):  # an ignored column may hold anything
+                times = source.read({position: None}).columns[position]
+                if times.kind == "time" or (times.kind == "number" and names_time(split_words(name))):
+                    return forwards if oldest_first(times.values).step > 0 else backwards
+    return forwards
 
 
 def _training_warnings(source: TableFiles, table: Table, selection: ColumnSelection) -> list[str]:

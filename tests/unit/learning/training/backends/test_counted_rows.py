@@ -31,6 +31,21 @@ def test_a_counter_is_refused_by_name(tmp_path: Path, column: str, data: dict, i
 
 
 @pytest.mark.parametrize("step", [1, -1])
+@pytest.mark.parametrize(("column", "sign"), [("energy_kWh", 1), ("tank_litres", -1)])
+def test_an_ignored_time_column_tells_a_total_from_a_level_that_sinks(
+    tmp_path: Path, column: str, sign: int, step: int
+):
+    flows = np.random.default_rng(0).uniform(1, 2, 400)
+    times, amounts = np.arange(400).astype("datetime64[m]"), 1000 + sign * flows.cumsum()
+    rows = [f"{time},{amount},{flow},{flow > 1.5}\n" for time, amount, flow in zip(times, amounts, flows, strict=True)]
+    (tmp_path / "pump.csv").write_text(f"time,{column},flow,label\n" + "".join(rows[::step]))
+    data = {"name": "pump", "ignore": ["time"]}
+    job = job_from({"name": "j", "method": {"name": "fedavg"}, "model": {"name": "mlp"}, "data": data})
+    problems = TorchBackend(job, {"trainer-0": 0}, 1, env={}, paths={"pump": str(tmp_path)}).preflight()
+    assert [f"{column} only counts" in problem for problem in problems] == [True] * (sign > 0)
+
+
+@pytest.mark.parametrize("step", [1, -1])
 @pytest.mark.parametrize("windows", [{}, {"period": 20}])
 def test_a_baseline_refuses_a_meters_total_whichever_row_comes_first(tmp_path: Path, windows: dict, step: int):
     flows = np.random.default_rng(0).uniform(1, 2, 2000)
