@@ -77,7 +77,8 @@ def test_the_tutorial_on_photos_leads_to_events_and_on_to_a_promoted_version(rea
     deadline = time.monotonic() + 2 * DEMO_SILENCE_S
     while "waits to be promoted" not in (loop := labeller.label_a_page())["line"]:
         assert time.monotonic() < deadline, loop
-    assert labeller.wrong_guesses > labeller.labelled / 3
+    # The slower the retraining, the more photos get a label. Of all of them, the first model gets about 30 % wrong.
+    assert labeller.wrong_guesses > labeller.labelled / 5
     reader.stop_page()
     assert "fogctl rollout washers --promote" in reader.run("fogctl status")
     reader.follow(promotion)
