@@ -61,7 +61,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with Proxy() as proxy, fleet, fleet.client() as client:
         broker = fleet.broker_config
         fleet.start_agent(CLOUD_NODE)
-        fleet.start_agent(FLAP, broker={"host": broker.host, "port": proxy.link(FLAP, broker.host, broker.port).port})
+        # Large buffers would hold megabytes when the link drops, and those would count as sent twice.
+        flap = proxy.link(FLAP, broker.host, broker.port, small_buffers=True)
+        fleet.start_agent(FLAP, broker={"host": broker.host, "port": flap.port})
         thin = proxy.link(THIN, broker.host, broker.port, small_buffers=True)
         fleet.start_agent(THIN, broker={"host": broker.host, "port": thin.port, "keepalive_s": KEEPALIVE_S})
         fleet.wait_for_nodes(client, 3)
