@@ -103,7 +103,7 @@ FEATURE: Final = Feature(
         *(
             conflict_unless_default(f"train.{key}", _BUILT_IN_LOOP_KEY_REASON)
             for key in Train.__struct_fields__
-            if key != "rounds"
+            if key not in ("rounds", "batch_shares")
         ),
         *(
             Conflict(f"method.{key}", _BUILT_IN_LOOP_KEY_REASON, partial(_overrides_plan_default, key))

@@ -19,6 +19,7 @@ from fog_learning.features import (
     auto_steps,
     baseline,
     basics,
+    batch_shares,
     checkpoints,
     compression,
     contributions,
@@ -73,6 +74,7 @@ METHOD_STEP: Final[ValidationStep] = (
     train_options.FEATURE,
     topology.check_auto_topology,
     auto_steps.FEATURE,
+    batch_shares.FEATURE,
     contributions.FEATURE,
     basics.run_method_check,
     participation.LINK_GRANTS,  # the radio network decides which nodes may send in a round

@@ -358,6 +358,11 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     """With `bfloat16`, the forward pass of training runs under autocast, while weights, gradients and evaluation stay
     in float32. This saves time only on hardware with bfloat16 instructions.
     """
+    batch_shares: dict[Id, Annotated[float, Meta(gt=0, le=1)]] | UnsetType = UNSET
+    """The share of `batch_size` that each slow node trains on, by the node's name, as in `{pi-3: 0.25}`. Such a node takes
+    the same steps on smaller batches, and its update counts in full. If it is left out, the coordinator chooses the
+    shares from the nodes' speeds. With `{}`, all nodes train on full batches.
+    """
 
     @property
     def lr_schedule(self) -> Schedule | None:
@@ -370,6 +375,9 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     def has_default_loss(self) -> bool:
         """Whether no key changes how the training loss is computed."""
         return self.class_weights is UNSET and not self.label_smoothing and self.precision != "bfloat16"
+
+    def batch_share(self, node: str) -> float:
+        return (self.batch_shares or {}).get(node, 1.0)
 
     def steps_for(self, rows: int, local_steps: int) -> int:
         """Return the steps of a round on a node with `rows` examples: by `local_epochs`, or else `local_steps`."""

@@ -1,0 +1,41 @@
+"""Says which jobs may give slow nodes smaller batches (`train.batch_shares`), and how small the coordinator makes them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import UNSET
+
+from fog_learning.core.registry import method_of
+from fog_learning.features.feature import ERROR_AT_FEATURE_KEY, Conflict, Feature
+from fog_learning.job.sections import JobFile
+
+MIN_BATCH_ROWS: Final = 3
+_LOCAL_TRAINING_OPS: Final = ("training.ops:train", "ditto.ops:train_both", "per_fedavg.ops:train_meta")
+
+FEATURE: Final = Feature(
+    "train.batch_shares",
+    "Smaller batches on slow nodes",
+    error_template=ERROR_AT_FEATURE_KEY,
+    rules=(
+        Conflict(
+            "method.name",
+            "the nodes of $method do not train by local steps alone; remove the key",
+            lambda job: not any(op.function.endswith(_LOCAL_TRAINING_OPS) for op in method_of(job).ops),
+        ),
+        Conflict(
+            "model.name",
+            "a detector has batches of a few photos, and a model from sums has none; remove the key",
+            lambda job: job.finds_objects or job.fits_from_sums or job.learns_machines,
+        ),
+        Conflict("data.arrive", "with data.arrive, a step takes all examples of its interval; remove the key"),
+        Conflict("privacy.dp", "the noise of privacy.dp would drown the gradient of a smaller batch; remove the key"),
+    ),
+)
+
+
+def min_batch_share(job: JobFile) -> float:
+    """Return the smallest share that the coordinator may choose for a node, which is 1 if the job cannot use shares."""
+    if any(conflict.violations(job) for conflict in FEATURE.conflicts):
+        return 1.0
+    return min(1.0, MIN_BATCH_ROWS / job.train.batch_size) if job.learner is UNSET else 0.1
