@@ -23,7 +23,8 @@ from fog_learning.methods.fcddt import costs as fcddt_traffic
 from fog_learning.methods.fcddt.messages import Plan
 from fog_learning.models import resolve_model
 from fog_learning.protocols.star import traffic as fedavg_traffic
-from fog_learning.validation.job_reader import job_from
+from fog_learning.validation.job_reader import job_from, resolve_method
+from support.paths import ROOT
 
 ONE_SEED = ExperimentSettings(quick=True, seeds=1, env={})
 
@@ -179,6 +180,17 @@ def test_bytes_measured_are_those_of_the_formula_and_headers():
             found.formula, rel=0.2 if column != "CC" else 0.001
         )  # of 6 steps the first weights are a lot
         assert found.tensors < found.measured
+
+
+@pytest.mark.parametrize(("model", "data", "nodes"), [("vgg16", "cifar10", 2), ("cnn", "mnist", 4)])
+def test_the_readme_gives_the_traffic_of_the_default_settings(model: str, data: str, nodes: int) -> None:
+    spec = TrainingSetup(data=data, model={"name": model}, steps=1).model_spec()
+    job = job_from({"name": "a", "method": {"name": "fedavg"}, "model": {"name": model}, "data": {"name": data}}, "")
+    whole = fedavg_traffic.traffic_per_step(spec, nodes, resolve_method(job)[1].local_steps)
+    cut = fcddt_traffic.traffic_per_step(spec, Plan(cut=2 if model == "vgg16" else 1), [job.train.batch_size] * nodes)
+    cells = (f"{(each.up + each.down + nodes * each.broadcast) / 1e6:#.2g}".rstrip(".") for each in (whole, cut))
+    row = "| {} MB | {} MB |".format(*cells)
+    assert all(row in (ROOT / page).read_text() for page in ("README.md", "docs/results/decomposed-training.md")), row
 
 
 def test_tensors_grow_by_the_formula_with_every_step():
