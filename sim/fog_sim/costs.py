@@ -20,11 +20,12 @@ from msgspec.structs import replace
 
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.backend import Backend, open_backend
-from fog_learning.core.costs.demands import TRAINING_STEP_COST, value_bytes
+from fog_learning.core.costs.demands import ELEMENTWISE_FLOPS_PER_PARAMETER, TRAINING_STEP_COST, value_bytes
 from fog_learning.core.costs.sums import sums_steps
 from fog_learning.core.method import Method
-from fog_learning.core.op import Workload
+from fog_learning.core.op import BATCH_SHARE_PARAM, Workload
 from fog_learning.core.registry import method_of, plan_of
+from fog_learning.job.batch_rows import batch_rows
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.models.groups import MODEL_GROUP_PARAM, job_for_group
@@ -92,6 +93,7 @@ class OpCosts(Struct, frozen=True):
 
     def flops(self, op: str, params: Mapping[str, float | int | str]) -> float:
         """Return the FLOPs of one run of an op. An op that the method lacks costs nothing, since it fails at once."""
+        share = float(params.get(BATCH_SHARE_PARAM, 1.0))
         if op in self.measured_flops:
             if op != "train":
                 return self.measured_flops[op]
@@ -100,7 +102,14 @@ class OpCosts(Struct, frozen=True):
         if self.steps_of is not None and "steps" in params and "slot" in params:
             params = {**params, "steps": self.steps_of(int(params["slot"]))}
         workload = self.group_workloads.get(str(params.get(MODEL_GROUP_PARAM)), self.workload)
-        return next((op_spec.flops(workload, params) for op_spec in self.method.ops if op_spec.name == op), 0.0)
+        flops = next((op_spec.flops(workload, params) for op_spec in self.method.ops if op_spec.name == op), 0.0)
+        return flops if share == 1 else flops * _step_fraction(workload, share)
+
+
+def _step_fraction(workload: Workload, share: float) -> float:
+    """Return the time of a step on a share of the batch, relative to a full step. The optimiser's work stays."""
+    fixed = ELEMENTWISE_FLOPS_PER_PARAMETER * workload.parameters / TRAINING_STEP_COST
+    return (fixed + workload.forward * batch_rows(workload.batch_size, share)) / (fixed + workload.batch)
 
 
 def model_costs(job: JobFile, spec: ModelSpec, test_examples: int, slots: int = 1) -> OpCosts:

@@ -18,7 +18,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
-from fog_agent.worker.hosting import with_model_group
+from fog_agent.worker.hosting import op_params
 from fog_common.errors import JobFailed
 from fog_common.privacy.ledger import MemoryLedgerStore
 from fog_common.runtime.checkpoints.task_log import MemoryLog
@@ -152,8 +152,8 @@ class DirectTasks:
             if has_argument:
                 inputs["argument"] = argument
             runner = self._guards.get(task, self._backend)
-            # `run.numbers` are the op's parameters. If nodes train different models, the task's is named among them.
-            outputs, metrics = runner.run(run.op, task, inputs, with_model_group(run.numbers, self._peers[task]))
+            params = op_params(self._job, run.op, run.numbers, self._peers[task])
+            outputs, metrics = runner.run(run.op, task, inputs, params)
             output_refs: dict[str, Ref] = {}
             # `run.into` gives the handles under which the task wants some outputs. The others get new handles.
             for name in {**run.into, **outputs}:

@@ -10,12 +10,13 @@ that a node keeps between trainings, and `numbers` are an op's scalar parameters
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Handle, Peer, Ref, RunOp
 from fog_learning.core.backend import Backend
+from fog_learning.core.op import BATCH_SHARE_PARAM
 from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.job.sections import JobFile
@@ -26,7 +27,9 @@ from fog_learning.protocols.star.trainer import FEDAVG_OPS
 from fog_learning.strategies.commands import ServerStrategy
 
 
-def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[int]]]) -> Any:
+def replay(
+    job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[int]]], nodes: Mapping[int, str] | None = None
+) -> Any:
     """Return the weights after the given rounds.
 
     They match the job's bit for bit if each training does, which needs the same torch, kind of processor and number of
@@ -37,6 +40,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
         backend: A backend that has the data of all slots.
         orders: The `RoundRecord.order` of each round, starting with round 1. It lists the updates in order of arrival,
             as (slot, the number of that node's local training, the model version from which it trained).
+        nodes: The node of each slot, which a job with `train.batch_shares` needs.
 
     Raises:
         ConfigError: The job is a tree or uses compression, or a node's local state (that of the user's own
@@ -46,6 +50,8 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
         raise ConfigError(
             "compression: the model of this job also follows from the nodes' residuals, which the history does not keep"
         )
+    if job.train.batch_shares and nodes is None:
+        raise ConfigError("train.batch_shares: the history does not name the node of each slot; pass `nodes`")
     method, settings = plan_of(job)
     if not isinstance(settings, StarSettings):
         raise ConfigError(
@@ -84,6 +90,7 @@ def replay(job: JobFile, backend: Backend, orders: Sequence[Sequence[Sequence[in
                 "round": local_round,
                 "steps": settings.initial_local_steps,
                 "prox_mu": settings.prox_mu,
+                BATCH_SHARE_PARAM: job.train.batch_share((nodes or {}).get(slot, "")),
             }
             last_local_round, state = states.get(slot, (0, None))
             state_input = {} if state is None else {"own": state}

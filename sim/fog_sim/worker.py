@@ -434,7 +434,8 @@ class SimWorker:
         node, shared, host = self.node, self._shared, self.core.host
         assert shared is not None
         assert host is not None
-        flops = shared.costs.flops(compute.op, hosting.op_params(host, compute))
+        params = hosting.op_params(shared.job, compute.op, compute.params, host.table.peers.get(compute.task))
+        flops = shared.costs.flops(compute.op, params)
         seconds = (node.model.op_overhead_s + flops / node.model.flops) * node.slowness
         node.op_joules += seconds * node.board.core_w
         self.joules.compute += seconds * node.board.core_w

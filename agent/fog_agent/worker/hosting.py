@@ -48,7 +48,7 @@ from fog_learning.core.evaluation.box_histograms import packed_histograms_of
 from fog_learning.core.evaluation.class_counts import COUNT_PREFIX, is_class_count
 from fog_learning.core.evaluation.report_counts import without_report_counts
 from fog_learning.core.method import Role
-from fog_learning.core.op import CONSUME_PARAM, Op
+from fog_learning.core.op import BATCH_SHARE_PARAM, CONSUME_PARAM, Op, no_step
 from fog_learning.core.registry import method_of, personalised_model_policy
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import MODEL_GROUP_PARAM
@@ -336,13 +336,15 @@ def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> 
     return metrics
 
 
-def op_params(host: Host, compute: Compute) -> dict[str, Any]:
-    """Return an op's params, plus its task's model group if the job trains different models on different nodes."""
-    return with_model_group(compute.params, host.table.peers.get(compute.task))
-
-
-def with_model_group(params: OpParams, peer: Peer | None) -> dict[str, Any]:
-    return {**params, MODEL_GROUP_PARAM: peer.model} if peer is not None and peer.model else dict(params)
+def op_params(job: JobFile, op: str, params: OpParams, peer: Peer | None) -> dict[str, Any]:
+    """Return an op's params, plus what sets its task apart: its model group, and its node's share of a batch."""
+    result = dict(params)
+    if peer is not None and peer.model:
+        result[MODEL_GROUP_PARAM] = peer.model
+    share = 1.0 if peer is None else job.train.batch_share(peer.node)
+    if share < 1 and any(known.name == op and known.steps is not no_step for known in method_of(job).ops):
+        result[BATCH_SHARE_PARAM] = share
+    return result
 
 
 def run_op(
@@ -387,7 +389,8 @@ def run_op(
             inputs["log"] = None if logs is None else logs(compute.task)
         if compute.argument is not None:
             inputs["argument"] = compute.argument
-        outputs, metrics = backend.run(compute.op, compute.task, inputs, op_params(host, compute))
+        params = op_params(job, compute.op, compute.params, host.table.peers.get(compute.task))
+        outputs, metrics = backend.run(compute.op, compute.task, inputs, params)
         for name, handle in compute.into.items():  # the handle under which each output is stored
             host.refs.store(compute.task, handle, outputs[name], compute.epoch)
     except Exception as error:

@@ -55,10 +55,11 @@ def transfer_s(size: float, sender: NodeProfile, receiver: NodeProfile, links: L
 
 def compute_s(phase: Phase, profile: NodeProfile) -> float:
     """Return the seconds that a task computes. `op_s` and `step_s` are the overheads per op and per training step."""
+    flops = phase.flops - phase.batch_flops * (1 - phase.batch_shares.get(profile.node, 1.0))
     return (
         phase.ops * profile.op_s
         + phase.steps * profile.step_s
-        + phase.flops / (profile.forward_flops if phase.rates else profile.flops)
+        + flops / (profile.forward_flops if phase.rates else profile.flops)
     )
 
 
@@ -93,7 +94,10 @@ def messaging_s(
 
     The arguments are those of `step_cost`.
     """
-    cycle = tuple(replace(phase, flops=0.0, steps=0.0, ops=0.0, bytes=0.0, saves=0.0) for phase in requirements.cycle)
+    cycle = tuple(
+        replace(phase, flops=0.0, batch_flops=0.0, steps=0.0, ops=0.0, bytes=0.0, saves=0.0)
+        for phase in requirements.cycle
+    )
     return step_cost(replace(requirements, cycle=cycle, round=(), beside=()), profiles_by_role, links).seconds
 
 

@@ -26,6 +26,8 @@ Engine = Literal["plain", "torch", "onnx", "exports"]
 
 CONSUME_PARAM: Final = "consume"
 """The param that says that the task no longer needs the input `weights`, so the op may empty it to free memory."""
+BATCH_SHARE_PARAM: Final = "batch_share"
+"""The param that a worker adds to a training op if its node has a share below 1 in `train.batch_shares`."""
 FINAL_EVALUATION_PARAM: Final = "final"
 """The param that marks the evaluation of the job's result on a node's rows. Differential privacy reserves a part of the
 budget for it.

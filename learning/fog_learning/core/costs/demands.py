@@ -106,6 +106,10 @@ class Phase(Struct, frozen=True):
     """Whether the FLOPs are those of an evaluation."""
     parts: int = 1
     """The number of equal parts in which one task computes for many others. It sends after each part."""
+    batch_flops: float = 0.0
+    """The part of `flops` that shrinks with the batch."""
+    batch_shares: dict[str, float] = {}
+    """The job's `train.batch_shares`."""
 
 
 class Requirements(Struct, frozen=True, kw_only=True):

@@ -106,6 +106,8 @@ def requirements(
         bytes=up_bytes,
         steps=benchmark_steps,
         saves=int(trainer_checkpoints),
+        batch_flops=TRAINING_STEP_COST * spec.flops * batch * passes * steps,
+        batch_shares=job.train.batch_shares or {},
     )
     held_updates = 0 if job.root_aggregation.sums_updates_on_arrival else updates
     robust_flops = robust_rule_flops(parameters, updates, job.averaging.rule) if held_updates else 0.0

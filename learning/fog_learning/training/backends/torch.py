@@ -26,11 +26,12 @@ from fog_common.wire.data.inputs import ExampleSummary, Inputs
 from fog_common.wire.tensors import Buffer
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
 from fog_learning.core.backend import OpResult
-from fog_learning.core.op import Arguments, resolve_function
+from fog_learning.core.op import BATCH_SHARE_PARAM, Arguments, resolve_function
 from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import DTYPE_NAMES, Weights, as_arrays, as_weights, decode, encode
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.private_sets import load_in_hash_order, load_without_holdout
+from fog_learning.job.batch_rows import batch_rows
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import MODEL_GROUP_PARAM, job_for_group
@@ -242,7 +243,7 @@ class TorchBackend:
             self._needs_feature_prefetch = False
             self.rows.main.prefetch_evaluation_rows()
         op_spec = self._method.op(op)
-        backend = self.for_group(params.get(MODEL_GROUP_PARAM, ""))
+        backend = self.for_group(params.get(MODEL_GROUP_PARAM, "")).with_batch_share(params.get(BATCH_SHARE_PARAM, 1.0))
         inputs = {name: as_weights(value) if isinstance(value, Arrays) else value for name, value in inputs.items()}
         if op_spec.engine != "plain":
             operation: Operation = resolve_function(op_spec.function)
@@ -337,6 +338,15 @@ class TorchBackend:
             self.job, train=replace(self.job.train, batch_size=min(size, self.job.train.batch_size))
         )
         backend_copy.batches = Batches(backend_copy.job, self._device, self.rows)
+        return backend_copy
+
+    def with_batch_share(self, share: float) -> TorchBackend:
+        """Return a backend that draws smaller batches. Its job is the same, so `local_epochs` gives the same steps."""
+        if share == 1:
+            return self
+        backend_copy = copy(self)
+        rows = batch_rows(self.job.train.batch_size, share, self.models.module())
+        backend_copy.batches = self.with_batch_size(rows).batches
         return backend_copy
 
     def slot_of(self, task: str, params: Arguments) -> int:

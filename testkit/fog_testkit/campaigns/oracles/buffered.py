@@ -100,12 +100,12 @@ class BufferedOracle(StandinBackend):
                 if is_last:
                     model = self.decode(weights)
                 else:
-                    model = replay(self.job, self, [earlier["order"] for earlier in history[:round_number]])
+                    model = replay(self.job, self, [earlier["order"] for earlier in history[:round_number]], {})
                 if loss is None or abs(loss - _mean_magnitude(model)) > 1e-12:
                     yield f"round {round_number}: the evaluation gives {loss}, and its model {_mean_magnitude(model)}"
 
     def _weight_violations(self, orders: Sequence[Sequence[Sequence[int]]], weights: bytes) -> Iterator[str]:
-        if self.encode(replay(self.job, self, orders)) != weights:
+        if self.encode(replay(self.job, self, orders, {})) != weights:
             yield "the final weights are not those of the order that the history names"
 
 

@@ -115,7 +115,7 @@ class LearnerOracle(LearnerBackend):
         # Only an asynchronous job has the section `rounds`. Repeating its updates in their order of arrival must give
         # the same weights, but `replay` supports neither compression nor trees (the method "fog").
         if self.job.rounds is not None and self.job.compression is None and self.job.method["name"] != "fog":
-            replayed = replay(self.job, self, [record["order"] for record in history])
+            replayed = replay(self.job, self, [record["order"] for record in history], {})
             if self.decode(weights)["w"].tobytes() != replayed["w"].tobytes():
                 violations.append("the order in the history gives other weights")
         return Verdict(violations, all(len(trainings) == len(history) for trainings in counted.values()))
