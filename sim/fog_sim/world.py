@@ -272,11 +272,13 @@ class Simulation:
 
         Raises ConfigError with the coordinator's answer if the job is refused.
         """
-        if self.links.mobility is not None and spec.get("compression") and spec["method"].get("name") == "gossip":
-            raise ConfigError(
-                "compression: compressed gossip needs the same neighbours in every round; "
-                "remove the section, or `mobility` from the links"
-            )
+        if self.links.mobility is not None and spec["method"].get("name") == "gossip":
+            if spec.get("compression") not in (None, "none"):
+                raise ConfigError(
+                    "compression: compressed gossip needs the same neighbours in every round; "
+                    "remove the section, or `mobility` from the links"
+                )
+            spec = {**spec, "compression": "none"}
         with scaled_gc_threshold(len(self.nodes)):
             self.kernel.run(self.kernel.now + after_s)
             if self.station is not None:

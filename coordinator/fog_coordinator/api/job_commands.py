@@ -23,6 +23,7 @@ from fog_common.wire.text import format_list
 from fog_coordinator.api import job_status
 from fog_coordinator.api.models import check_name_owner, check_owner
 from fog_coordinator.core import Core
+from fog_coordinator.jobs.pacing import stated_spec
 from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE, uninformed_nodes
 from fog_coordinator.jobs.version_pinning import inherited_base, inherited_inputs, pin_versions, unpinned_spec
 from fog_coordinator.planning import planner
@@ -59,7 +60,7 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     for job in core.job_table.jobs:
         if job.token == token:
             # Compare what the user wrote, without the model versions and the Flower strategy that were filled in.
-            earlier_spec = without_added_strategy(unpinned_spec(job.spec))
+            earlier_spec = without_added_strategy(unpinned_spec(stated_spec(job)))
             new_spec = without_added_strategy(unpinned_spec(job_spec(job_file)))
             if not job_file.data.features:  # the order of the files may have been filled in
                 earlier_spec["data"] = earlier_spec["data"] | {"features": []}

@@ -117,6 +117,8 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     job = admission.dry_run(file, method, core.node_table, serving=serving, blocks=blocks)
     if job.reason:
         raise Refused(f"it could not run now: {job.reason}")
+    if job.pace.keys:
+        file, method = core.check_job(job.spec)
     faster_plan = _faster_plan_by_placement(core, job) if job.plan is not None and file.placement is None else None
     helper_note = _assign_helpers(job, file, method, core.node_table)
     busy_nodes = {} if job.serves else occupied_nodes(core.job_table.jobs, core.rules)
@@ -369,7 +371,7 @@ def dense_bytes(job: Job, file: JobFile, records: Sequence[RoundRecord]) -> floa
     """Return what a finished job with compression would have sent without it, or None. See `BytesByUse.dense`."""
     if file.compression is None or job.state != FINISHED:
         return None
-    traffic = _predicted_traffic(job, replace(file, compression=None), records)
+    traffic = _predicted_traffic(job, replace(file, stated_compression=None), records)
     return None if traffic is None else traffic.formula_bytes
 
 

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from fog_common.wire.api.states import PREPARING, QUEUED, WAITING
 from fog_common.wire.text import format_list
+from fog_coordinator.jobs.pacing import set_pace
 from fog_coordinator.placement import by_cost, node_selection, tree
 from fog_coordinator.placement.auto_tree import assign_first_tree
 from fog_coordinator.placement.eligible import (
@@ -103,6 +104,8 @@ def admit_waiting_jobs(
         elif job.roster or choose_slots(job, file, method, node_table, busy_nodes):
             job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
             job.reason = reason or ""
+            if job.state == PREPARING and set_pace(job, file, node_table) is not file:
+                entry.replace_spec(job.spec)
         for node in [*job.roster, *(assignment.node for assignment in job.assignments)]:
             busy_nodes.setdefault(node, job.id)
         if (job.state, job.reason) != (old_state, old_reason):
@@ -188,6 +191,8 @@ def dry_run(
     elif job.roster or choose_slots(job, file, method, node_table, {}):
         _, reason = place_tasks(job, file, method, node_table, {})
         job.reason = reason or ""
+        if not reason:
+            set_pace(job, file, node_table)
     return job
 
 

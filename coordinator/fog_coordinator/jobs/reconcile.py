@@ -16,6 +16,7 @@ from fog_common.wire.api.states import FAILED, PLACED_STATES, PREPARING, RUNNING
 from fog_common.wire.types import MAX_ITEMS
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import admission
+from fog_coordinator.jobs.pacing import apply_measured_pace
 from fog_coordinator.jobs.pausing import continue_if_ready
 from fog_coordinator.jobs.replan import measured_memory_problems, replan
 from fog_coordinator.jobs.tree_changes import change_tree_if_cheaper
@@ -169,10 +170,13 @@ class Reconciler:
                 return self._refuse_job(now, entry, problems)
             try:
                 # A job written for the Flower framework takes on the aggregation strategy of its app.
-                for amend in (apply_flower_strategy, apply_file_order):
-                    if amendment := amend(entry, fleet_state.node_table):
-                        fleet_state.raise_view(now, job, amendment)
-                        return True
+                amendments = (
+                    amend(entry, fleet_state.node_table)
+                    for amend in (apply_flower_strategy, apply_file_order, apply_measured_pace)
+                )
+                if log_line := "; ".join(filter(None, amendments)):
+                    fleet_state.raise_view(now, job, log_line)
+                    return True
                 job.inputs = job.inputs or encoded_inputs(job, fleet_state.node_table, fleet_state.credentials.keys)
             except ConfigError as error:
                 return self._refuse_job(now, entry, [str(error)])

@@ -211,7 +211,7 @@ def choose_replica_holders(
             if not candidates:
                 continue
             min_bandwidth = 0.0
-            if job.spec.get("compression"):
+            if job.is_compressed:
                 min_bandwidth = max(bandwidth(candidate.node) for candidate in candidates) / 10
             # The smallest tuple wins, and its last item is the node's name.
             *_, replica_holder = min(

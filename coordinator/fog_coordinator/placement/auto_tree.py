@@ -153,7 +153,7 @@ def assign_tree(job: Job, parents: Parents, node_table: NodeTable) -> None:
                 *head.home,
                 home=head.home,
                 layer=head.layer,
-                stateful=bool(job.spec.get("compression")),  # whether it has checkpoints, and so replicas
+                stateful=job.is_compressed,  # whether it has checkpoints, and so replicas
             )
             used_task_ids.add(task)
         heads.append(assignment)

@@ -615,7 +615,7 @@ def adopt_assignments(now: float, job: Job, table: DesiredJob, file: JobFile, me
         # The inner tasks of a tree that may change have checkpoints, and so replicas, only with compression.
         for assignment in job.assignments:
             if assignment.binding == "tree":  # an inner task
-                assignment.stateful = bool(job.spec.get("compression"))
+                assignment.stateful = job.is_compressed
     job.ingress = dict(placement.ingress)  # the clients that may send requests to the job
     job.published_ingress = dict(placement.ingress)
     job.inputs = table.inputs

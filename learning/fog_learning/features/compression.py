@@ -48,7 +48,7 @@ def _with_first_codec(job: JobFile) -> JobFile:
     """Replace `auto` by its first choice, no compression, so that the rules for named codecs can check the job."""
     assert job.compression is not None
     down = None if job.compression.down == "auto" else job.compression.down
-    return replace(job, compression=replace(job.compression, up="none", down=down))
+    return replace(job, stated_compression=replace(job.compression, up="none", down=down))
 
 
 AUTO_CODEC: Final = Feature(

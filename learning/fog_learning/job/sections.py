@@ -733,9 +733,9 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """How the updates of a round are combined into one model. Give a rule, such as `median`, or a section with `rule`
     and its parameters.
     """
-    compression: Compression | None = None
-    """Compresses the updates and models that nodes exchange. If the section is left out, whole models are sent
-    uncompressed.
+    stated_compression: Compression | Literal["none"] | None = msgspec.field(default=None, name="compression")
+    """Compresses the updates and models that nodes exchange. If the section is left out, the coordinator turns
+    compression on where a thin link would slow the job down. `none` keeps the job exact.
     """
     evaluation: Evaluation = Evaluation()
     """Where and how often the model is evaluated, and which rounds' models are kept."""
@@ -792,6 +792,11 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     def specified_topology(self) -> Topology:
         """The part of the aggregation tree that the job specifies, which is nothing for `auto`."""
         return Topology() if self.topology == "auto" else self.topology
+
+    @property
+    def compression(self) -> Compression | None:
+        """The section `compression`, or None if whole models are sent."""
+        return None if self.stated_compression == "none" else self.stated_compression
 
     @property
     def valuation(self) -> Contributions | None:

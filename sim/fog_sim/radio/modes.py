@@ -30,7 +30,8 @@ def with_link_grants(spec: dict[str, Any], model: CellModel) -> dict[str, Any]:
             "Choose another job, or a cell that all nodes share, such as lte-cell"
         )
     participation = spec.get("participation") or {"fraction": 1.0}  # by default, all nodes take part
-    return {**spec, "participation": {**participation, "grants": True}}
+    # The station deals with thin links itself, and the coordinator does not know of it.
+    return {"compression": "none", **spec, "participation": {**participation, "grants": True}}
 
 
 def _over_the_air_problem(job: JobFile, method: Method) -> str | None:

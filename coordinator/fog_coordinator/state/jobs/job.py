@@ -57,6 +57,7 @@ from fog_common.wire.types import (
 )
 from fog_coordinator.planning.free_tasks import worker_bytes
 from fog_coordinator.planning.hysteresis import Hysteresis
+from fog_coordinator.planning.pace import Pace
 from fog_coordinator.planning.planner import PlacementPlan
 from fog_coordinator.state.counters import EnergyReading
 from fog_coordinator.state.effects import JournalRow
@@ -276,6 +277,8 @@ class Job(Struct, dict=True):
     """The second-best plan."""
     planned_settings: Builtins = field(default={}, name="settled")
     """The keys of the `method` section that placement has chosen."""
+    pace: Pace = Pace()
+    """What the coordinator has chosen for thin links and slow nodes. The chosen keys are also in `spec`."""
     replanned: bool = False
     """Whether the plan was checked again after the workers had measured their nodes."""
     stale_incarnations: Annotated[dict[Id, NonNegativeInt], Meta(max_length=MAX_FLEET_ITEMS)] = field(
@@ -388,6 +391,10 @@ class Job(Struct, dict=True):
     @property
     def report(self) -> ModelReport | None:
         return msgspec.json.decode(self.report_json, type=ModelReport) if self.report_json else None
+
+    @property
+    def is_compressed(self) -> bool:
+        return isinstance(self.spec.get("compression"), dict)
 
     @property
     def source_names(self) -> Sequence[str]:

@@ -67,7 +67,8 @@ class MobileFleet(Struct, frozen=True, kw_only=True):
             "method": {"name": "fog", "mode": "vertical"},  # members send their updates to the cluster head
             "model": {"name": "mlp", "hidden": [self.hidden]},
             "data": {"name": "digits", "partition": {"kind": "dirichlet"}},
-            "train": {"rounds": self.rounds},
+            "train": {"rounds": self.rounds, "batch_shares": {}},
+            "compression": "none",
             "seed": seed,
         }
         world = Simulation(self.nodes, links, open_backend, seed=seed)

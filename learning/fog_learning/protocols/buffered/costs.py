@@ -31,7 +31,7 @@ from fog_learning.protocols.star import traffic as star_traffic
 
 def _equivalent_synchronous_job(job: JobFile, buffer_size: int) -> JobFile:
     """Return an uncompressed synchronous job that does the same work, by sampling `buffer_size` nodes a round."""
-    return replace(job, rounds=None, compression=None, participation=Participation(count=buffer_size))
+    return replace(job, rounds=None, stated_compression=None, participation=Participation(count=buffer_size))
 
 
 def _model_bytes(

@@ -66,7 +66,7 @@ def asynchronous_variant(method: Method) -> Method:
 
 def _synchronous_cluster_job(job: JobFile) -> JobFile:
     """Return the synchronous job that the clusters run."""
-    return replace(job, rounds=None, compression=None)
+    return replace(job, rounds=None, stated_compression=None)
 
 
 def build(synchronous: Method, job: JobFile, plan: Plan, peer: Peer) -> Machine:

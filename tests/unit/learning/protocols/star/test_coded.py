@@ -159,7 +159,7 @@ def test_a_trainer_whose_initial_model_differs_gets_the_full_model():
 )
 def test_with_a_lossless_codec_a_real_job_ends_as_without_compression(more: dict[str, Any]):
     plain = job_from({"name": "j", "model": {"name": "mlp", "hidden": [8]}, "train": {"rounds": 3}, **more})
-    coded = replace(plain, compression=job({"up": "none"}).compression)
+    coded = replace(plain, stated_compression=job({"up": "none"}).compression)
     results = []
     for the_job, order in ((plain, None), (coded, None), (coded, Random(1))):
         run = InlineRun(the_job, backend_for(the_job, 3, allow_models=("support.own_models",)), 3)

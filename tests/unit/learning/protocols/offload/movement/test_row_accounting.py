@@ -146,7 +146,9 @@ def test_no_row_counts_twice_despite_crashes(seed: int, sampled: bool):
 
 @pytest.mark.parametrize("back_in", [4, 6], ids=["in the same round", "later"])
 def test_an_update_that_was_lost_with_its_trainer_does_not_return_to_the_residual(back_in: int):
-    job = replace(JOB, train=Train(rounds=8), compression=convert({"up": {"topk": 0.2}, "down": "none"}, Compression))
+    job = replace(
+        JOB, train=Train(rounds=8), stated_compression=convert({"up": {"topk": 0.2}, "down": "none"}, Compression)
+    )
     run = FaultyRun(job, CodedMovingRowsOracle(job, {}, SLOTS), SLOTS)
     while "trainer-1" not in run.records or run.records["trainer-1"].label < 2 * 4:
         run.step()
@@ -164,7 +166,7 @@ def test_an_update_that_was_lost_with_its_trainer_does_not_return_to_the_residua
 def test_no_row_comes_back_through_the_residual(seed: int):
     random, sparse = Random(seed), convert({"up": {"topk": 0.04}, "down": {"topk": 0.05}}, Compression)
     run = faulty_run(
-        random, replace(JOB, compression=sparse, participation=Participation(count=3) if seed % 2 else None)
+        random, replace(JOB, stated_compression=sparse, participation=Participation(count=3) if seed % 2 else None)
     )
     run.drive(random, 24)
     assert duplicate_rows(run) == []

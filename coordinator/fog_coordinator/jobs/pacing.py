@@ -1,0 +1,149 @@
+"""Writes a codec for thin links and smaller batches for slow nodes into the file of a job that names neither.
+
+`planning.pace` says what would help, and this module what the job's settings and its nodes allow. It does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import inf
+from typing import Any, Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_coordinator.placement import by_cost
+from fog_coordinator.placement.disk_space import disk_requirement, free_disk_bytes
+from fog_coordinator.planning import planner
+from fog_coordinator.planning.pace import Pace, RoundModel
+from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_table import JobEntry
+from fog_coordinator.state.jobs.worker_reports import workers_of
+from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_coordinator.state.problem_texts import truncate_text
+from fog_learning.compression.descriptor import COMPRESSION_MODEL_COPIES
+from fog_learning.core.costs.large_models import CHECKPOINTS_ON_DISK
+from fog_learning.core.registry import method_of
+from fog_learning.features.batch_shares import min_batch_share
+from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.validation.job_reader import job_from
+
+MIN_LEARNER_ROUNDS: Final = 5
+"""A Learner with fewer rounds may share statistics, whose rounding no later round corrects."""
+
+
+def stated_spec(job: Job) -> dict[str, Any]:
+    """Return the job's file without the keys that the coordinator has chosen."""
+    spec = {key: value for key, value in job.spec.items() if key not in job.pace.keys}
+    if "train.batch_shares" in job.pace.keys:
+        spec["train"] = {key: value for key, value in spec["train"].items() if key != "batch_shares"}
+    return spec
+
+
+def set_pace(job: Job, file: JobFile, node_table: NodeTable) -> JobFile:
+    """Choose for a placed job that has not begun, and return its file, which is `file` itself if nothing changes.
+
+    A later choice replaces an earlier one only if it has another codec or other slow nodes.
+    """
+    paced = job_from(stated_spec(job)) if job.pace.keys else file
+    if (model := _round_model(job, paced, node_table)) is None:
+        return file
+    keys, reason = [], ""
+    if thin_node := model.thin_node() if paced.stated_compression is None else "":
+        try:
+            paced = _with_codec(job, paced, model.model_bytes, node_table)
+            keys.append("compression")
+        except ConfigError as error:
+            reason = truncate_text(str(error))
+    # Asynchronous rounds wait for nobody.
+    may_shrink = paced.train.batch_shares is UNSET and paced.rounds is None
+    if may_shrink and (shares := model.batch_shares(paced.compression is not None)):
+        paced = replace(paced, train=replace(paced.train, batch_shares=shares))
+        keys.append("train.batch_shares")
+    job.pace = Pace(tuple(keys), thin_node, reason)
+    if paced.compression == file.compression and {*(paced.train.batch_shares or ())} == {
+        *(file.train.batch_shares or ())
+    }:
+        return file
+    added_bytes = _codec_bytes(model.model_bytes) * (bool(paced.compression) - bool(file.compression))
+    job.memory_needs = {role: need + added_bytes for role, need in job.memory_needs.items()}
+    job.spec = job_spec(paced)
+    if paced.topology == "auto":  # its heads have checkpoints only with compression
+        job.assignments = [
+            replace(each, stateful=job.is_compressed) if each.binding == "tree" else each for each in job.assignments
+        ]
+    job.plan = by_cost.current_plan(paced, method_of(paced), job, {node.node: node for node in node_table})
+    job.runner_up = None
+    return paced
+
+
+def apply_measured_pace(entry: JobEntry, node_table: NodeTable) -> str | None:
+    """Choose for the last time, now that the workers have measured their nodes and the model.
+
+    Return a line for the job's log if the workers must be replaced.
+    """
+    job = entry.job
+    if job.pace.is_final:
+        return None
+    paced = set_pace(job, entry.file, node_table)
+    job.pace = replace(job.pace, is_final=True)
+    if paced is entry.file:
+        return None
+    entry.replace_spec(job.spec)
+    job.stale_incarnations = {name: worker.incarnation for name, worker in workers_of(job, node_table).items()}
+    return "the workers start again with settings for the links and speeds that they have measured"
+
+
+def _round_model(job: Job, file: JobFile, node_table: NodeTable) -> RoundModel | None:
+    """Return None unless the job averages a model of known size over rounds of local steps."""
+    root = job.assignment_of(job.root)
+    if root is None or not job.roster or "compression" not in method_of(file).sections or file.fits_from_sums:
+        return None
+    if planner.needs_measurement(file) and not job.blocks:
+        return None
+    try:
+        spec = planner.model_spec_of(file, job.blocks)
+    except ConfigError:
+        return None
+    root_profile, *profiles = by_cost.node_profiles([root.node, *job.roster], {node.node: node for node in node_table})
+    return RoundModel(file, spec, profiles, root_profile, min_batch_share(file)) if spec.parameters else None
+
+
+def _with_codec(job: Job, file: JobFile, model_bytes: float, node_table: NodeTable) -> JobFile:
+    """Return the file with the first codec that it allows. Raise ConfigError with the reason if it can have none."""
+    if file.has_strategy:
+        raise ConfigError("its own strategy may need the exact updates")
+    if file.learner is not UNSET and file.train.rounds < MIN_LEARNER_ROUNDS:
+        raise ConfigError(f"a Learner with fewer than {MIN_LEARNER_ROUNDS} rounds may need the exact updates")
+    if file.privacy.secure:
+        raise ConfigError("privacy.secure_aggregation masks the updates, which leaves nothing to compress")
+    for name, task_count in Counter(assignment.node for assignment in job.assignments).items():
+        if (node := node_table.get(name)) is None:
+            continue
+        if file.method["name"] == "fog" and file.method.get("mode") != "vertical" and node.profile.links:
+            raise ConfigError("its clusters average over direct links, which a codec would rule out")
+        added_bytes = task_count * _codec_bytes(model_bytes)
+        needed_bytes = job.memory_on(name) + (0 if job.is_compressed else added_bytes)
+        if node.free_bytes is not None:
+            used_bytes = needed_bytes - node.unused_reserved_bytes(job.id, needed_bytes)
+            room_bytes = min(node.free_bytes + used_bytes, node.profile.memory_bytes or inf)
+            if needed_bytes > room_bytes:
+                raise ConfigError(
+                    f"with a codec {name} would need {needed_bytes / 1e6:.0f} MB of memory, and has {room_bytes / 1e6:.0f}"
+                )
+        # What a codec keeps in memory is in each checkpoint too.
+        disk_bytes = disk_requirement(job).checkpoint_bytes + CHECKPOINTS_ON_DISK * added_bytes
+        if (free_bytes := free_disk_bytes(node)) is not None and disk_bytes > free_bytes:
+            raise ConfigError(
+                f"with a codec {name} would need {disk_bytes / 1e6:.0f} MB of disk, and has {free_bytes / 1e6:.0f}"
+            )
+    spec = job_spec(file)
+    try:
+        return job_from(spec | {"compression": {"up": "auto"}})
+    except ConfigError:  # gossip and asynchronous rounds have nobody who could choose for each round
+        return job_from(spec | {"compression": {"up": {"quantize": 8}}})
+
+
+def _codec_bytes(model_bytes: float) -> int:
+    return int(COMPRESSION_MODEL_COPIES * model_bytes)
