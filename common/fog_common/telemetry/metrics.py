@@ -487,7 +487,8 @@ METRICS: Final = (
         "gauge",
         "Nodes to which `compression.up: auto` has assigned each codec. `reason` is why they do not send more: "
         "`free` (they have the most accurate codec), `time` (the round would take longer), "
-        "`price` (too many joules or bytes), `steady` (too little gain) or `late` (they miss rounds).",
+        "`price` (too many joules or bytes), `steady` (too little gain), `late` (they miss rounds) "
+        "or `named` (by `compression.schedule`).",
         ("job", "codec", "reason"),
     ),
     # A view is one version of the table that says which node runs which task.
@@ -615,11 +616,12 @@ def refused_counter(reason: str, name: str = "") -> str:
     return f"refused/{reason}/{name}"
 
 
-CodecReason = Literal["free", "time", "price", "steady", "late"]
+CodecReason = Literal["free", "time", "price", "steady", "late", "named"]
 """Why a node does not use a more accurate codec.
 
 With `free` it already has the most accurate one. Otherwise a more accurate one would lengthen the round (`time`), cost
 too many joules or bytes (`price`) or gain too little (`steady`), or the node misses rounds (`late`).
+With `named`, `compression.schedule` has chosen.
 """
 
 

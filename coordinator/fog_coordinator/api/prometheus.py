@@ -64,7 +64,7 @@ from fog_coordinator.state.jobs.source_reports import current_sources
 from fog_coordinator.state.jobs.worker_reports import READY, workers_of
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
-from fog_learning.compression.auto.cost_model import ROUNDS_BY_SCHEME
+from fog_learning.core.costs.codec_levels import ALL_ROUNDS_BY_SCHEME
 from fog_learning.core.method import ACCURACY
 from fog_learning.core.op import Op
 
@@ -404,8 +404,8 @@ class MetricsExporter:
             if values := [worker.gauges[name] for worker in source_workers if name in worker.gauges]:
                 samples.setdefault(metric.name, []).append(((job.id,), max(values)))
         if root is not None:
-            # The keys of ROUNDS_BY_SCHEME are the compression schemes among which a job can choose automatically.
-            for codec, reason in product(map(str, ROUNDS_BY_SCHEME), get_args(CodecReason)):
+            # The keys are the compression schemes among which a job can choose automatically.
+            for codec, reason in product(map(str, ALL_ROUNDS_BY_SCHEME), get_args(CodecReason)):
                 if nodes := workers[root_node].gauges.get(codec_gauge(codec, reason)):
                     samples.setdefault("fog_job_codec_nodes", []).append(((job.id, codec, reason), nodes))
             # The tasks that the root waits for (`who`) count as stragglers once it has some of their peers' updates.

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from fog_common.compat.backports import Self
 from fog_common.runtime.machine import Blob, Command, Handle, Metrics, OpCompleted, OpParams, Peer, Ref, RunOp, Tag
+from fog_common.wire.control.task_progress import CodecChange
 from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.compression.change_log import HeldModel, first_reference_op
 from fog_learning.compression.descriptor import codec_seed, is_first_model_seeded
@@ -83,6 +84,10 @@ class PlainServerChannel:
         Call this before `publish`. `missed` are the live clients that did not answer in time.
         """
         return []
+
+    def take_codec_changes(self, round_number: int) -> tuple[CodecChange, ...]:
+        """Return the changes of codecs for the record of the round that is closing."""
+        return ()
 
     def publish(self, weights: Ref, round_number: int) -> list[Command]:
         """Prepare a round's new weights for sending.
@@ -304,6 +309,9 @@ class CompressedServerChannel(Struct, omit_defaults=True):
         self.down_scheme = next(iter(references.values())).scheme
         self.assign_schemes(schemes)
         return [*self.chooser.metric_commands(live)]
+
+    def take_codec_changes(self, round_number: int) -> tuple[CodecChange, ...]:
+        return () if self.chooser is None else self.chooser.take_changes(round_number)
 
     def up_scheme_for(self, client: int) -> Scheme | None:
         """Return the codec that a call asks of this client; None if it is the job's."""

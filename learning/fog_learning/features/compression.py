@@ -12,9 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_learning.core.costs.codec_levels import level_schemes_of
 from fog_learning.features.aggregation import ROBUST_RULE
 from fog_learning.features.feature import ERROR_AT_CONFLICTING_KEY, Conflict, Feature, has_setting, run_validation_step
 from fog_learning.job.compression_scheme import Scheme
@@ -42,13 +44,19 @@ def _check_auto(job: JobFile) -> None:
         )
     if not section.feedback:
         raise ConfigError("compression.feedback: up: auto chooses codecs that need error feedback; remove the key")
+    codecs = [str(scheme) for scheme in level_schemes_of(job)]
+    for change in section.schedule or ():
+        if change.codec not in codecs:
+            raise ConfigError(
+                f"compression.schedule: this job cannot use {change.codec!r}; name one of {', '.join(codecs)}"
+            )
 
 
 def _with_first_codec(job: JobFile) -> JobFile:
     """Replace `auto` by its first choice, no compression, so that the rules for named codecs can check the job."""
     assert job.compression is not None
     down = None if job.compression.down == "auto" else job.compression.down
-    return replace(job, stated_compression=replace(job.compression, up="none", down=down))
+    return replace(job, stated_compression=replace(job.compression, up="none", down=down, sparse=UNSET, schedule=UNSET))
 
 
 AUTO_CODEC: Final = Feature(
@@ -58,11 +66,6 @@ AUTO_CODEC: Final = Feature(
     error_template=ERROR_AT_CONFLICTING_KEY,
     rules=(
         _check_auto,
-        Conflict(
-            "evaluation.where: federated",
-            "with up: auto nodes hold different models; use central, or name a codec for compression.down",
-            lambda job: job.compression and job.compression.down_scheme is None and job.evaluation.where == "federated",
-        ),
         _with_first_codec,
     ),
 )
@@ -99,6 +102,7 @@ def _check_rounding(job: JobFile) -> None:
 def _check_directions(job: JobFile) -> None:
     assert job.compression is not None
     up, down = _schemes(job)
+    refuse_ineffective_keys(job.compression, "compression", ("sparse", "schedule"), "only up: auto reads it")
     if up.codec == "tcs" and down.codec == "none":
         raise ConfigError("compression.down: tcs takes its positions from the last compressed change; set down: union")
     if down.codec == "union" and (up.codec not in ("topk", "ternary", "tcs")):

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
+from fog_common.wire.control.task_progress import CodecChanges
 from fog_learning.job.compression_scheme import Scheme
 
 KeptFraction = Annotated[float, Meta(gt=0, le=1)]
@@ -67,6 +68,14 @@ class Compression(Struct, frozen=True, forbid_unknown_fields=True):
     """
     step: Annotated[float, Meta(gt=0, le=1e6)] = 0.001
     """With `up: sign`, how far each weight moves in a round."""
+    sparse: bool | UnsetType = UNSET
+    """Whether `up: auto` may choose sparse codecs, which make the shortest rounds but need more of them. That is the
+    default. With `false` it only quantises, so that the job ends as accurate as without compression.
+    """
+    schedule: CodecChanges | UnsetType = UNSET
+    """Makes `up: auto` repeat the choices of an earlier job, whose result lists them, instead of measuring the links.
+    Each entry is `[ROUND, CODEC, [TASK, …]]`, and holds from that round on. Other tasks do not compress.
+    """
 
     @property
     def up_scheme(self) -> Scheme | None:

@@ -31,6 +31,7 @@ from fog_common.errors import WireError
 from fog_common.runtime.machine import Blob, RoundRecord
 from fog_common.transfer.blobs import Blobs
 from fog_common.wire.control.pair_matrix import PackedPairs
+from fog_common.wire.control.task_progress import CodecChanges
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
     MAX_ITEMS,
@@ -52,7 +53,7 @@ MAX_REPORT_BYTES: Final = 16 * 1024
 """This and `MAX_REPORT_ROUNDS` limit one report, which may always hold one round. Rounds count at their packed size."""
 
 
-class _Row(Struct, frozen=True, array_like=True):
+class _Row(Struct, frozen=True, array_like=True, omit_defaults=True):
     """One packed round: a `RoundRecord` without the names of its metrics (`RoundRecord.numbers`), which rows share."""
 
     round: NonNegativeInt
@@ -66,6 +67,7 @@ class _Row(Struct, frozen=True, array_like=True):
     """A bitmap of the slots (the nodes' numbered parts of the training data) that went into the round's model."""
     unchosen: Annotated[bytes, Meta(max_length=MAX_FLEET_ITEMS)] = b""
     """A bitmap of the slots that client sampling left out, or whose updates were deferred to a later round."""
+    codecs: CodecChanges = ()
 
 
 class _Rows(Struct, frozen=True, array_like=True):
@@ -225,7 +227,8 @@ def _record_bytes(record: RoundRecord) -> int:
     It allows 24 bytes for the scalar fields, 10 for each entry of the arrival order, and 9 for each metric's float.
     """
     bitmap_bytes = len(record.slots) + len(record.unchosen) + len(record.pairs)
-    return 24 + bitmap_bytes + 10 * len(record.order) + sum(9 + len(name) for name in record.numbers)
+    codec_bytes = sum(len(task) + 1 for change in record.codecs for task in change.tasks)
+    return 24 + bitmap_bytes + codec_bytes + 10 * len(record.order) + sum(9 + len(name) for name in record.numbers)
 
 
 def _pack_records(records: list[RoundRecord]) -> bytes:
@@ -241,6 +244,7 @@ def _pack_records(records: list[RoundRecord]) -> bytes:
             tuple(record.numbers.values()),
             record.slots,
             record.unchosen,
+            record.codecs,
         )
         for record in records
     )
@@ -270,6 +274,7 @@ def _unpack_records(content: bytes) -> list[RoundRecord]:
                 row.unchosen,
                 order,
                 pairs,
+                row.codecs,
             )
             for row, order, pairs in zip(table.rows, orders, all_pairs, strict=True)
         ]

@@ -42,6 +42,17 @@ class Waiting(Struct, frozen=True):
     then: Text = "closes"
 
 
+class CodecChange(Struct, frozen=True, array_like=True):
+    """Says that these tasks use a codec, such as "quantize 4", from this round on. The slowest link comes first."""
+
+    round: NonNegativeInt
+    codec: ShortStr
+    tasks: Names
+
+
+CodecChanges = Annotated[tuple[CodecChange, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+
+
 class RoundRecord(Struct, frozen=True, omit_defaults=True):
     """One closed round in the job's history. `closed_at` is in seconds of job time."""
 
@@ -65,3 +76,5 @@ class RoundRecord(Struct, frozen=True, omit_defaults=True):
     """A value for each pair of slots, such as a similarity. Some training methods report it in a few rounds, and
     `Method.pairs` says what it means.
     """
+    codecs: CodecChanges = ()
+    """What `compression.up: auto` changed for this round. Those of all rounds make a `compression.schedule`."""

@@ -18,7 +18,7 @@ from fog_common.wire.facts import NodeLink
 from fog_lab.papers.base import ExperimentOutcome, ExperimentSettings, format_verdict, mean_row
 from fog_lab.papers.compression.runs import CodecPair, CompressionSetup
 from fog_lab.papers.fixed_fleet import CLOUD_NODE, FixedFleet, FixedTask, first_round_reaching, star_tasks
-from fog_learning.compression.auto.cost_model import ROUNDS_BY_SCHEME
+from fog_learning.core.costs.codec_levels import ROUNDS_BY_SCHEME
 from fog_sim.links import LAN, PRESETS, WIRED, LinkModel, NodeModel
 
 WIFI, LTE = (link for name in ("wifi", "lte") if (link := PRESETS[name].link))  # the `if` only rules out None

@@ -16,14 +16,16 @@ from math import isfinite, log
 from statistics import fmean, median, median_low
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, field
 
 from fog_common.energy.hardware import resolve_board
 from fog_common.runtime.machine import Peer, ReportMetric
 from fog_common.telemetry.metrics import CodecReason, codec_gauge
+from fog_common.wire.control.task_progress import CodecChange
 from fog_common.wire.facts import NodeLink
 from fog_common.wire.text import format_list
-from fog_learning.compression.auto.cost_model import ROUNDS_BY_SCHEME, CompressionLevel, CostModel, NodeCosts
+from fog_learning.compression.auto.cost_model import CompressionLevel, CostModel, NodeCosts
+from fog_learning.core.costs.codec_levels import ALL_ROUNDS_BY_SCHEME, ROUNDS_BY_SCHEME, level_schemes_of
 from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.job.compression_scheme import Scheme
@@ -210,6 +212,8 @@ PAYBACK_ROUNDS: Final = 20
 """The number of rounds within which a change must pay for the full models that have to be sent because of it."""
 MAX_MISSED_ROUNDS: Final = 2
 """A node that misses this many rounds in a row gets the strongest level, and is not planned for until it answers."""
+RESULT_LEVEL: Final = 1
+"""The strongest level for the last change of a shared model, which may become the result. It is 8 bits."""
 MAX_NAMED_NODES: Final = 4
 """The maximum number of nodes that the status names for each scheme."""
 REASON_TEXTS: Final[dict[CodecReason, str]] = {
@@ -218,6 +222,7 @@ REASON_TEXTS: Final[dict[CodecReason, str]] = {
     "price": "sending more would cost more than the rounds that it saves",
     "steady": "a change would gain too little",
     "late": "misses rounds",
+    "named": "as in compression.schedule",
 }
 
 
@@ -239,6 +244,9 @@ class SlotState(Struct, array_like=True):
     """The size of its call in the open round, or None if the time of its answer will say nothing about its link."""
     misses: int = 0
     """The number of consecutive rounds that have closed without its answer."""
+    task: str = ""
+    logged_level: int = 0
+    """The level that the job's history will show for it."""
 
 
 class SchemeChooser(Struct, omit_defaults=True):
@@ -274,30 +282,36 @@ class SchemeChooser(Struct, omit_defaults=True):
     """The modelled round multiple (see `LossTrend`) of the current choice. `round_s` is its modelled round time."""
     reported_gauges: list[str] = field(default_factory=list, name="shown")
     """The names of all gauges (metrics with a current value) that `metric_commands` has reported so far."""
+    shared_level: int | None = None
+    """The level at which all slots get one and the same model, or None if each follows a model of its own level.
+
+    It is that of the most compressed slot. A change of levels then never needs a full model.
+    """
+    schedule: tuple[CodecChange, ...] | None = None
+    """The choices to repeat, or None if the links decide."""
+    closed_round: int = 0
+    unrecorded_changes: list[CodecChange] = field(default_factory=list)
 
     @classmethod
     def from_job(cls, job: JobFile, local_steps: int = 1) -> SchemeChooser | None:
         """Return the job's chooser, or None unless the job sets `up: auto`."""
-        if job.compression is None or job.compression.up != "auto":
+        if (section := job.compression) is None or section.up != "auto":
             return None
         placement = job.placement or PlacementSection()
         # `placement.weights` are the user's own prices, for the objective "weighted".
         prices = Prices(*(OBJECTIVES[placement.objective].price(unit, placement.weights) for unit in UNIT_COSTS))
-        # Sparse updates suit only the rules that take a mean, as "each" does too. The others, such as the median,
-        # compare updates value by value.
-        level_schemes = [
-            scheme
-            for scheme in ROUNDS_BY_SCHEME
-            if scheme.is_dense or job.averaging.rule in ("mean", "each", "clipped")
-        ]
+        # Nodes that evaluate must all hold the model that their metrics are reported for.
+        shares_model = section.down_scheme is None and (section.sparse is False or job.evaluation.where == "federated")
         return cls(
-            level_schemes,
+            level_schemes_of(job),
             prices,
             job.train.rounds,
             DEFAULT_STEP_S * local_steps,
-            job.compression.down_scheme,
+            section.down_scheme,
             value_bytes(job),
             job.participation,
+            shared_level=0 if shares_model else None,
+            schedule=None if section.schedule is UNSET else section.schedule,
         )
 
     def add_peer(self, peer: Peer) -> None:
@@ -312,11 +326,13 @@ class SchemeChooser(Struct, omit_defaults=True):
             )
             if existing is None or existing.level >= 0:
                 self.unassigned_slots.append(peer.slot)
+        self.slots[peer.slot].task = peer.task
+        self.slots[peer.slot].logged_level = existing.logged_level if existing else 0
 
     def schemes_for(self, slot: int) -> tuple[Scheme, Scheme]:
         """Return the (up, down) schemes of a slot that has a level."""
         up = self.level_schemes[self.slots[slot].level]
-        return up, self.down_scheme or up
+        return up, self.down_scheme or (up if self.shared_level is None else self.level_schemes[self.shared_level])
 
     def assign_new_slots(self) -> list[int]:
         """Give a level to the slots that have none, and return them, slowest first. Other slots keep theirs."""
@@ -330,6 +346,7 @@ class SchemeChooser(Struct, omit_defaults=True):
             choice = cost_model.best_choice_within(self.round_s)
         self._apply_choice(slots, cost_model, choice)
         self.round_s = max(self.round_s, cost_model.round_s(choice))
+        self._settle_levels(slots)
         return slots
 
     def record_arrival(self, slot: int, seconds: float, busy_s: float | None, up_bytes: int) -> None:
@@ -342,6 +359,45 @@ class SchemeChooser(Struct, omit_defaults=True):
 
     def close_round(self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]) -> None:
         """Choose the next round's levels. `missed` are the live slots that were called and did not answer in time."""
+        self.closed_round = round_number
+        if round_number < self.rounds:
+            self._revise_levels(round_number, loss, live, missed)
+            self._settle_levels(live)
+        elif self.shared_level is not None:
+            self.shared_level = min(self.shared_level, RESULT_LEVEL)
+
+    def take_changes(self, round_number: int) -> tuple[CodecChange, ...]:
+        """Return the changes that belong in the record of this round, and forget them."""
+        changes = tuple(change for change in self.unrecorded_changes if change.round <= round_number)
+        del self.unrecorded_changes[: len(changes)]
+        return changes
+
+    def _settle_levels(self, slots: Iterable[int]) -> None:
+        """Let `schedule` overrule the new levels of these slots, and note the changes for the job's history."""
+        next_round = self.closed_round + 1
+        ordered = [self.slots[slot] for slot in self.slowest_first(slots)]
+        if self.schedule is not None:
+            codecs = {
+                task: change.codec for change in self.schedule if change.round <= next_round for task in change.tasks
+            }
+            for slot_state in ordered:
+                slot_state.level = self.level_schemes.index(Scheme.parse(codecs.get(slot_state.task, "none")))
+                slot_state.reason = "named"
+        if self.shared_level is not None and next_round <= self.rounds:
+            self.shared_level = max(slot_state.level for slot_state in self.slots.values())
+        if all(slot_state.level == slot_state.logged_level for slot_state in ordered):
+            return
+        tasks_by_level: dict[int, list[str]] = {}
+        for slot_state in ordered:
+            # Without a shared model, it matters which slot of a level is the slowest, even if it has not changed.
+            is_slowest = self.shared_level is None and slot_state.level not in tasks_by_level
+            if is_slowest or slot_state.level != slot_state.logged_level:
+                tasks_by_level.setdefault(slot_state.level, []).append(slot_state.task)
+                slot_state.logged_level = slot_state.level
+        for level, tasks in tasks_by_level.items():
+            self.unrecorded_changes.append(CodecChange(next_round, str(self.level_schemes[level]), tuple(tasks)))
+
+    def _revise_levels(self, round_number: int, loss: float, live: Collection[int], missed: Collection[int]) -> None:
         for slot in missed:
             slot_state = self.slots[slot]
             slot_state.misses += 1
@@ -372,9 +428,15 @@ class SchemeChooser(Struct, omit_defaults=True):
         """Return the slots by the speed of their links, slowest first.
 
         The order matters because the slots with one down scheme share one approximation of the model. That of the first
-        slot is kept, and a slot that held another needs a full model.
+        slot is kept, and a slot that held another needs a full model. A `schedule` has its own order.
         """
-        return sorted(slots, key=lambda slot: (-self.slots[slot].link.byte_s, slot))
+        named = (
+            task for change in self.schedule or () if change.round == self.closed_round + 1 for task in change.tasks
+        )
+        ranks = {task: rank for rank, task in enumerate(named)}
+        return sorted(
+            slots, key=lambda slot: (ranks.get(self.slots[slot].task, len(ranks)), -self.slots[slot].link.byte_s, slot)
+        )
 
     def _is_change_worthwhile(
         self,
@@ -391,11 +453,15 @@ class SchemeChooser(Struct, omit_defaults=True):
         current_cost, best_cost = cost_model.cost(current_choice), cost_model.cost(best_choice)
         if round_number == 1:
             return True
-        if best_cost > (1 - MIN_SAVING) * current_cost:
+        # With a shared model a change costs nothing, so a link that has recovered need not show a saving.
+        is_milder = self.shared_level is not None and max(best_choice) < max(current_choice)
+        if best_cost > (1 - MIN_SAVING) * current_cost and not is_milder:
             return False
         changed_recently = round_number - self.last_change_round < MIN_ROUNDS_BETWEEN_CHANGES
         if changed_recently and best_cost > current_cost / 2:
             return False
+        if self.shared_level is not None:
+            return True
         new_levels = dict(zip(slots, best_choice, strict=True))
         model_bytes = self.value_count * self.value_bytes
         # Each new level continues from the model of its slowest slot. Slots from another old level need a full model.
@@ -436,7 +502,7 @@ class SchemeChooser(Struct, omit_defaults=True):
             CompressionLevel(
                 up,
                 HEADER_BYTES + size(up) + min(size(Scheme()), rounds_between_calls * size(self.down_scheme or up)),
-                (ROUNDS_BY_SCHEME[up] / ROUNDS_BY_SCHEME[Scheme()]) ** exponent,
+                (ALL_ROUNDS_BY_SCHEME[up] / ROUNDS_BY_SCHEME[Scheme()]) ** exponent,
             )
             for up in self.level_schemes
         ]

@@ -18,20 +18,6 @@ from fog_common.telemetry.metrics import CodecReason
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.objectives import Prices
 
-ROUNDS_BY_SCHEME: Final = {
-    Scheme(): 11.0,
-    Scheme("quantize", 8.0): 11.0,
-    Scheme("quantize", 4.0): 11.0,
-    Scheme("ternary", 0.05): 15.0,
-    Scheme("ternary", 0.01): 26.3,
-    Scheme("ternary", 0.0025): 65.7,
-}
-"""The rounds needed to reach an accuracy of 0.95 with each scheme used both ways, least compressed first.
-
-`quantize` takes the bits per value. `ternary` takes the fraction of values whose signs are sent. The numbers are means
-over seeds 100 to 102 of the experiment `compression-auto`. 8 bits took 10.7 rounds, and are entered as equal to no
-compression.
-"""
 COST_TOLERANCE: Final = 1.03
 """Costs within this factor count as equal, because the table is no more exact. The less compressed choice then wins."""
 MAX_TRIED_DURATIONS: Final = 12

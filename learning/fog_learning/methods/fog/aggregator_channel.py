@@ -181,9 +181,13 @@ class CompressedAggregatorChannel(AggregatorChannel):
         )
         if "rest" in event.refs:
             residual.history.append(KeptResidual(call.round_number, update_id, event.refs["rest"], aggregate.examples))
-        if (called_at := self.parent_link.client.called_at) is not None:
-            aggregate = replace(aggregate, metrics={**aggregate.metrics, "busy_s": now - called_at})
         member_links = self.head.intake.compressed
+        if (called_at := self.parent_link.client.called_at) is not None:
+            busy_s = now - called_at
+            if member_links and member_links.counts_as_link:
+                claims = (answer.metrics.get("busy_s", 0.0) for answer in self.head.answers.values())
+                busy_s = max((claim for claim in claims if 0 <= claim <= busy_s), default=busy_s)
+            aggregate = replace(aggregate, metrics={**aggregate.metrics, "busy_s": busy_s})
         update_ids = member_links.update_ids_of(self.head.answers) if member_links else {}
         return aggregate, update_ids | {self.head.task_id: update_id}
 

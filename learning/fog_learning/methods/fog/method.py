@@ -228,7 +228,9 @@ def _build_head(job: JobFile, plan: Plan, peer: Peer) -> ClusterHead:
         chooser = SchemeChooser.from_job(job)
         # A scheme is a codec with its settings. With `up: auto`, members may use any that the root can choose.
         allowed_schemes = chooser.level_schemes if chooser else [job.compression.up_scheme or Scheme()]
-        head.intake.compressed = CompressedHeadChannel(allowed_schemes)
+        head.intake.compressed = CompressedHeadChannel(
+            allowed_schemes, counts_as_link=chooser is not None and chooser.shared_level is not None
+        )
         head.mode_chooser.mode = "vertical"
         head.call_state.downlink = "direct"
     if secure_sum := SecureServerChannel.from_job(job):

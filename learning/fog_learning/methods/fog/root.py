@@ -483,7 +483,10 @@ class Root(MultiTimerMachine, kw_only=True):
         metrics = {name: value for name, value in metrics.items() if name not in (TRAINING_S, START_LOSS)}
         # If only some clusters take part, name no slots, or the coordinator would report the others as missing.
         slots = result.slots.bits() if self.plan.clusters == 1.0 else b""
-        return RoundRecord(self.round_log.round, now, result.member_count, result.examples, metrics, slots, unchosen)
+        codecs = self.channel.server.take_codec_changes(self.round_log.round)
+        return RoundRecord(
+            self.round_log.round, now, result.member_count, result.examples, metrics, slots, unchosen, codecs=codecs
+        )
 
     @property
     def _has_all_blocks(self) -> bool:

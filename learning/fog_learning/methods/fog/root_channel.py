@@ -10,6 +10,7 @@ by *ops*, tensor computations that the root requests by returning commands.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf
 from typing import Final
 
 from msgspec import Struct, field
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from fog_common.runtime.machine import Command, Event, Peer, Ref
 from fog_common.wire.control.slots import Slots
+from fog_common.wire.facts import NodeLink
 from fog_learning.compression.channel import PLAIN_SERVER, CompressedServerChannel, ServerChannel
 from fog_learning.compression.messages import ModelDelivery, Receipt
 from fog_learning.compression.receipts import ReceiptTracker
@@ -128,6 +130,12 @@ class CompressedRootChannel(RootChannel):
         if self.server.chooser is None:
             return
         subtrees = self.head.intake.subtrees
+        # A member's codec also serves the compressed links below it, so the thinnest of them stands for its own.
+        thinnest: dict[str, NodeLink] = {}
+        for peer in sorted(peers, key=lambda peer: peer.link.bandwidth_bytes_s or inf):
+            if self.member_links.counts_as_link and not self.senders.is_uncompressed.get(peer.parent):
+                member = subtrees.member_of_slot(peer.slot) if peer.slot >= 0 else subtrees.member_of_task(peer.task)
+                thinnest.setdefault(member, peer.link)
         # `intake` checks the members' updates. Its `add_peer` is false for a node excluded for too many refused ones.
         for peer in filter(self.head.intake.strikes.add_peer, members):
             examples = sum(
@@ -135,7 +143,9 @@ class CompressedRootChannel(RootChannel):
             )
             # The server's channel identifies its clients by `slot`.
             client_id = self.senders.client_id(sender_key(peer.slot, peer.task))
-            self.server.add_peer(replace(peer, slot=client_id, examples=examples))
+            self.server.add_peer(
+                replace(peer, slot=client_id, examples=examples, link=thinnest.get(peer.task, peer.link))
+            )
         # A reference model that was created during an encoding would miss this round's change.
         if not self.server.running_encodings:
             self.server.assign_new_clients()

@@ -908,9 +908,8 @@ class Server(ServerWithChannel):
             metrics.pop("loss", None)
         slots = Slots.of(*self.tally.included_slots())
         examples = sum(received.examples for received in accepted)
-        return RoundRecord(
-            self.round, now, len(accepted), examples, metrics, slots.bits(), self.trainers.unchosen_bits(slots)
-        )
+        unchosen, codecs = self.trainers.unchosen_bits(slots), self.channel.take_codec_changes(self.round)
+        return RoundRecord(self.round, now, len(accepted), examples, metrics, slots.bits(), unchosen, codecs=codecs)
 
     def _record_attendance(self, counted_slots: set[int], now: float) -> None:
         """Tell the straggler backoff which trainers missed the closing round and which are in its model."""

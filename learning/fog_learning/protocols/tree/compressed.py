@@ -95,6 +95,8 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     """The ids that came with each member's update in this round."""
     deferred_catch_ups: dict[str, int] | None = field(default=None, name="held_back")
     """The digests in the members' catch-up requests, kept while an op rebuilds `base`. Otherwise it is None."""
+    counts_as_link: bool = False
+    """Whether the root's choice of a codec counts the transfers in this cluster as time on the link to its head."""
 
     def receive(self, event: Event, source: ModelSource, children: Mapping[str, Child]) -> list[Command]:
         """Inspect an event before the head handles it, and answer catch-up requests.

@@ -29,7 +29,8 @@ JOBS: list[dict[str, Any]] = [
         ({"up": "float16", "down": "auto"}, {}, "compression.down: auto follows"),
         ({**AUTO, "down": "union"}, {}, "compression.down: union fits only"),
         ({**AUTO, "feedback": False}, {}, "compression.feedback: up: auto"),
-        (AUTO, {"evaluation": {"where": "federated"}}, "evaluation.where: with up: auto"),
+        ({"up": "float16", "sparse": False}, {}, "compression.sparse: only up: auto"),
+        ({**AUTO, "schedule": [[1, "topk 0.5", ["trainer-0"]]]}, {}, "compression.schedule: this job cannot use"),
         (AUTO, {"method": {"name": "gossip"}}, "compression"),
     ],
 )

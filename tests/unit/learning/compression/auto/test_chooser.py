@@ -21,13 +21,8 @@ from fog_learning.compression.auto.chooser import (
     LossTrend,
     SchemeChooser,
 )
-from fog_learning.compression.auto.cost_model import (
-    COST_TOLERANCE,
-    ROUNDS_BY_SCHEME,
-    CompressionLevel,
-    CostModel,
-    NodeCosts,
-)
+from fog_learning.compression.auto.cost_model import COST_TOLERANCE, CompressionLevel, CostModel, NodeCosts
+from fog_learning.core.costs.codec_levels import ROUNDS_BY_SCHEME
 from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.objectives import Prices
