@@ -32,9 +32,9 @@ from bench.peers.table import LAYOUTS, table, with_table
 from bench.peers.trial import ROOT, Trial
 from fog_learning.data import DataError
 
-JOBS: Final = (("rounds", "kill"), ("mnist",), ("large",), ("serving",))
+JOBS: Final = (("rounds", "kill"), ("mnist",), ("large",), ("race",), ("serving",))
 """The groups of parts that share one deployment and its job."""
-ALL_PARTS: Final = [*PARTS, *LINKS, "serving"]
+ALL_PARTS: Final = [*PARTS, "race", *LINKS, "serving"]
 ALL_SYSTEMS: Final[dict[str, type[System | Server]]] = {**SYSTEMS, **SERVERS}
 STAGGER_S: Final = 20.0
 """The time between the starts of trials that run concurrently."""
@@ -111,12 +111,13 @@ def measure(options: argparse.Namespace) -> bool:
     parts = options.only
     envs = options.envs.resolve()
     results = options.results.resolve()
-    if "mnist" in parts:
+    if on_mnist := [part for part in parts if part in ("mnist", "race")]:
         try:
             workloads.dataset("mnist")
         except DataError as error:
-            _log(f"mnist is not measured: {error}")
-            parts = [part for part in parts if part != "mnist"]
+            for part in on_mnist:
+                _log(f"{part} is not measured: {error}")
+            parts = [part for part in parts if part not in on_mnist]
     for folder in (envs, results):
         folder.mkdir(parents=True, exist_ok=True)
     needed = {system for part in parts for system in systems_for(part, options.systems)}

@@ -14,7 +14,7 @@ from bench.peers.results import Result
 from bench.peers.serving.servers import SERVERS, Server
 from bench.peers.systems import OURS, SYSTEMS
 from bench.peers.systems.base import System
-from bench.peers.workloads import MNIST_ROUNDS, MNIST_TARGET
+from bench.peers.workloads import MNIST_ROUNDS, MNIST_TARGET, RACE_TARGET
 
 
 class Row(NamedTuple):
@@ -53,6 +53,11 @@ LINK_ROWS: Final = (
     Row("idle", "month_mb", "an idle node in 30 days", "MB"),
 )
 """The rows for bad links. `flap` is a link that keeps going down, and `thin` has a very slow uplink."""
+RACE_ROWS: Final = (
+    Row("race", "race_s", f"MNIST to {RACE_TARGET}: time from submitting", "s"),
+    Row("race", "rounds", "… rounds", ""),
+    Row("race", "thin_mb", "… bytes on the thin link", "MB"),
+)
 SERVING_ROWS: Final = tuple(
     row
     for model, title in (("tiny", "Tiny model, 64 numbers as JSON"), ("resnet", "ResNet-18, a JPEG of 640 × 480"))
@@ -87,7 +92,12 @@ SERVING: Final = Layout(
     setting="server and client share {cores} cores",
     nodes=1,
 )
-LAYOUTS: Final = (TRAINING, Layout("bench-peers-links", LINK_ROWS, nodes=1), SERVING)
+LAYOUTS: Final = (
+    TRAINING,
+    Layout("bench-peers-race", RACE_ROWS),
+    Layout("bench-peers-links", LINK_ROWS, nodes=1),
+    SERVING,
+)
 
 
 class Cell(NamedTuple):

@@ -22,7 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from bench.links.shaper import Shaper
-from bench.peers import bad_links, workloads
+from bench.peers import bad_links, race, workloads
 from bench.peers.apps.workload import WORKLOAD_VARIABLE, Workload
 from bench.peers.deployment import SERVER, Deployment, Failed
 from bench.peers.network import NODES_ADDRESS, isolated
@@ -126,6 +126,14 @@ def _measure_behind_link(trial: Trial, folder: Path) -> None:
     result.store(Path(trial.results))
 
 
+def _measure_race(trial: Trial, folder: Path) -> None:
+    shapers = race.shape_links()
+    system = _deploy(trial, folder, workloads.race(folder, trial.blank.nodes))
+    metrics, note = race.measure_race(system, shapers)
+    result = replace(trial.blank, part="race", encryption=system.encryption(), figures=metrics, note=note)
+    result.store(Path(trial.results))
+
+
 def _measure_serving(trial: Trial, folder: Path) -> None:
     """Deploy the system from scratch for each model. The name of a metric begins with that of its model."""
     figures: dict[str, float] = {}
@@ -144,6 +152,9 @@ def _measure_serving(trial: Trial, folder: Path) -> None:
 def _measure(trial: Trial, folder: Path) -> None:
     if trial.parts == ("serving",):
         _measure_serving(trial, folder)
+        return
+    if trial.parts == ("race",):
+        _measure_race(trial, folder)
         return
     if trial.parts[0] in bad_links.LINKS:
         _measure_behind_link(trial, folder)

@@ -7,6 +7,7 @@ all systems start from the same data and the same model.
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +26,7 @@ ENDLESS_ROUNDS: Final = 10_000
 MNIST_ROUNDS: Final = 3
 MNIST_TARGET: Final = 0.96
 """Four nodes first reach this accuracy in the last round."""
+RACE_TARGET: Final = 0.95
 
 
 def dataset(name: str) -> Dataset:
@@ -87,6 +89,7 @@ def one_round(folder: Path, hidden: list[int]) -> Workload:
         shift=0.0,
         divide=16.0,
         polls_fast=False,
+        exact=True,
     )
     return _write(workload, dataset("digits"))
 
@@ -110,6 +113,16 @@ def mnist(folder: Path, nodes: int) -> Workload:
         divide=78.6,
     )
     return _write(workload, data)
+
+
+def race(folder: Path, nodes: int) -> Workload:
+    """Return the job of `mnist` for an unequal fleet, with shorter rounds, and more than RACE_TARGET takes."""
+    workload = replace(mnist(folder, nodes), rounds=30, local_steps=100, polls_fast=False, unequal=True)
+    data = dataset("mnist")
+    np.savez(
+        workload.test_file, x_train=data.train_x[:10], y_train=data.train_y[:10], x_test=data.test_x, y_test=data.test_y
+    )
+    return workload
 
 
 def _write(workload: Workload, data: Dataset) -> Workload:

@@ -5,6 +5,7 @@ The model is a multilayer perceptron with the same tensor names as foglearn's `m
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import numpy as np
@@ -30,7 +31,7 @@ class Trainer:
         `round` counts from 1. Torch tensors in `start` are trained in place. The SGD step is written out, as it is in
         foglearn, because torch.optim would import torch's compiler.
         """
-        workload = self._workload
+        workload, started_at = self._workload, time.monotonic()
         weights = {
             name: (value if isinstance(value, torch.Tensor) else torch.tensor(value)).requires_grad_()
             for name, value in start.items()
@@ -42,6 +43,7 @@ class Trainer:
                 for weight in weights.values():
                     weight.add_(weight.grad, alpha=-workload.lr)
                     weight.grad = None
+        time.sleep((time.monotonic() - started_at) * (1 / workload.duty(self._slot) - 1))  # as an agent's `duty` does
         return {name: weight.detach().numpy() for name, weight in weights.items()}
 
 

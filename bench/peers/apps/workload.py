@@ -19,6 +19,8 @@ WORKLOAD_VARIABLE: Final = "BENCH_WORKLOAD"
 """The environment variable that holds the Workload as JSON."""
 SLOT_VARIABLE: Final = "BENCH_SLOT"
 """The environment variable that holds a node's slot, which is the number of its part of the training data."""
+THIN_SLOT, SLOW_SLOT = 0, 1
+SLOW_DUTY: Final = 0.2
 
 
 @dataclass(frozen=True)
@@ -40,6 +42,10 @@ class Workload:
     """Whether FLARE streams tensors and offloads updates to its disk, which it can do only with torch tensors."""
     polls_fast: bool = True
     """Whether FLARE's clients ask for tasks more often than by default."""
+    exact: bool = False
+    """Whether foglearn must send the whole model, even over a thin link."""
+    unequal: bool = False
+    """Whether the node of THIN_SLOT has a thin link, and that of SLOW_SLOT computes only for SLOW_DUTY of the time."""
 
     @classmethod
     def from_environment(cls) -> Workload:
@@ -48,6 +54,15 @@ class Workload:
     def rows_file(self, slot: int) -> Path:
         """Return the file with the training examples of one node."""
         return Path(self.folder, f"rows-{slot}.npz")
+
+    def duty(self, slot: int) -> float:
+        """Return the fraction of the time in which a node may compute."""
+        return SLOW_DUTY if self.unequal and slot == SLOW_SLOT else 1.0
+
+    @property
+    def test_file(self) -> Path:
+        """The file with all test examples, which only the server side has."""
+        return Path(self.folder, "test.npz")
 
     @property
     def model_file(self) -> Path:

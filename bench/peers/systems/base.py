@@ -6,12 +6,17 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import ClassVar, Final
 
-from bench.peers.apps.workload import SLOT_VARIABLE, Arrays, Workload
+import numpy as np
+
+from bench.links.shaper import namespace_prefix
+from bench.peers.apps.training import accuracy
+from bench.peers.apps.workload import SLOT_VARIABLE, THIN_SLOT, Arrays, Workload
 from bench.peers.deployment import Deployment, Failed
 from bench.peers.network import ON_NODES, SERVER_ADDRESS, handshake, ports_of_nodes
 
 PORT: Final = 8000
 """The port to which the nodes connect. It can be fixed, because every deployment has its own network namespace."""
+THIN_NAMESPACE: Final = "thin"
 
 
 class System(ABC):
@@ -32,6 +37,7 @@ class System(ABC):
         self.workload = workload
         self.folder = deployment.folder
         self.nodes = [f"node-{slot}" for slot in range(workload.nodes)]
+        self._accuracy_by_round = {0: 0.0}
 
     def deploy(self) -> None:
         """Start all daemons, and wait until every node has joined."""
@@ -42,7 +48,7 @@ class System(ABC):
             self.deployment.start(
                 node,
                 node,
-                *ON_NODES,
+                *(namespace_prefix(THIN_NAMESPACE) if self.workload.unequal and slot == THIN_SLOT else ON_NODES),
                 *self.node_command(slot),
                 **{SLOT_VARIABLE: str(slot), "HOME": str(self.folder / node)},
             )
@@ -94,6 +100,13 @@ class System(ABC):
     def closed_rounds(self) -> int:
         """Return the number of rounds that the server has aggregated so far."""
         return self.workload.closed_rounds()
+
+    def best_accuracy(self) -> float:
+        """Return the best test accuracy of the rounds so far. Call it at least once a round."""
+        if (closed := self.closed_rounds()) not in self._accuracy_by_round:
+            with np.load(self.workload.test_file) as test:
+                self._accuracy_by_round[closed] = accuracy(self.workload, self.model(), test["x_test"], test["y_test"])
+        return max(self._accuracy_by_round.values())
 
     def model(self) -> Arrays:
         """Return the weights after the last round."""

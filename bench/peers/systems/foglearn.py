@@ -51,7 +51,8 @@ def job_file(workload: Workload) -> dict[str, Any]:
         "data": {"name": "rows", "local": True, "scale": {"shift": [workload.shift], "divide": [workload.divide]}},
         "train": {"rounds": workload.rounds, "batch_size": workload.batch_size, "lr": workload.lr},
         "nodes": {"count": workload.nodes},
-        "evaluation": {"where": "none"},
+        "evaluation": {"where": "central" if workload.unequal else "none"},
+        **({"compression": "none"} if workload.exact else {}),
     }
 
 
@@ -89,11 +90,15 @@ class Foglearn(System):
 
     def configure(self) -> None:
         init_fleet(self.deployment)
+        if self.workload.unequal:
+            with (self.folder / "agent-cloud-1.yaml").open("a") as file:
+                file.write(f"datasets: {json.dumps({'rows': str(self.workload.test_file)})}\n")
         (self.folder / "job.yaml").write_text(json.dumps(job_file(self.workload)))
 
     def enrol(self) -> None:
         settings = {
-            node: {"datasets": {"rows": str(self.workload.rows_file(slot))}} for slot, node in enumerate(self.nodes)
+            node: {"datasets": {"rows": str(self.workload.rows_file(slot))}, "duty": self.workload.duty(slot)}
+            for slot, node in enumerate(self.nodes)
         }
         enrol_nodes(self.deployment, settings)
 
@@ -135,9 +140,14 @@ class Foglearn(System):
                 raise Failed(f"the job failed: {status.why}")
             for closed in status.history:
                 self._last_round = closed.round
+                self._accuracy_by_round[closed.round] = closed.numbers.get("accuracy", 0.0)
                 if closed.updates == len(self.nodes):
                     self._closed += 1
         return self._closed
+
+    def best_accuracy(self) -> float:
+        self.closed_rounds()
+        return max(self._accuracy_by_round.values())
 
     def model(self) -> Arrays:
         self.deployment.wait("the job to end", lambda: self.job_state() in ENDED_STATES)
