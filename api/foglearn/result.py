@@ -55,6 +55,7 @@ class Result:
         problems: What went wrong although the job has a model, each as a sentence with its remedy.
         warnings: What the nodes have found wrong with the job's code, in the same form.
         notes: What the nodes have inferred, left out or found suspicious in their data, each with the nodes' names.
+        choices: The compression and the batch shares with which the job ran. As `changes` of the same job, they repeat it.
     """
 
     def __init__(self, body: JobResult, read: Callable[[str], memoryview], project: str = "") -> None:
@@ -78,6 +79,7 @@ class Result:
         self.problems = body.status.problems
         self.warnings = body.status.warnings
         self.notes = body.status.notes or ()
+        self.choices = body.status.choices
         self.privacy = body.status.privacy or None
 
     def __repr__(self) -> str:

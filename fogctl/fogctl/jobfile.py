@@ -6,8 +6,9 @@ share these functions and options.
 
 from __future__ import annotations
 
+import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -15,6 +16,7 @@ import typer
 
 from fog_common import config
 from fog_common.config import Document
+from fog_common.errors import ConfigError
 from fogctl.show.output import write_note
 
 if TYPE_CHECKING:
@@ -26,7 +28,10 @@ SetOption = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Override a key of the job file, as in train.lr=0.05. The value is YAML. Repeatable.",
+        help=(
+            "Override a key of the job file, as in train.lr=0.05. The value is YAML. Repeatable. "
+            "@JOB.json sets what was chosen for that result, to repeat it."
+        ),
     ),
 ]
 AllowModelOption = Annotated[
@@ -72,11 +77,24 @@ def validate_job(
     return job, warnings
 
 
+def parse_overrides(overrides: Sequence[str] | None) -> Iterator[tuple[str, Any]]:
+    """Yield the keys and values of `--set`, where `@JOB.json` stands for the choices in that result."""
+    for text in overrides or ():
+        if not text.startswith("@"):
+            yield config.parse_assignment(text, "--set")
+            continue
+        try:
+            yield from json.loads(Path(text[1:]).expanduser().read_bytes())["status"]["choices"].items()
+        except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+            reason = error.strerror if isinstance(error, OSError) else "it records no choices"
+            raise ConfigError(f"--set {text}: {reason}; expected the JOB.json of `fogctl job result`") from None
+
+
 def with_overrides(
     document: Document, name: str | None, overrides: Sequence[str] | None, seed: int | None = None
 ) -> Document:
-    for text in overrides or ():
-        document = document.with_override("--set", *config.parse_assignment(text, "--set"))
+    for key, value in parse_overrides(overrides):
+        document = document.with_override("--set", key, value)
     for key, value in (("name", name), ("seed", seed)):
         if value is not None:
             document = document.with_override(f"--{key}", key, value)

@@ -31,6 +31,7 @@ from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.projects import check_files
 from fog_coordinator.serving.lifecycle import check_serving_job
 from fog_coordinator.state.jobs.job import Job, new_job
+from fog_coordinator.state.jobs.job_notes import choice_notes
 from fog_coordinator.state.jobs.job_table import free_job_id
 from fog_learning.job.flower import without_added_strategy
 from fog_learning.job.registry_model import registered_model
@@ -121,7 +122,14 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
         core.remove_job(now, replaced_entry.job)
     core.add_job(now, job)
     is_replacement = replaced_entry is not None
-    return JobSubmitted(job=job.id, state=job.state, repeated=False, replaced=is_replacement, note=note or UNSET)
+    return JobSubmitted(
+        job=job.id,
+        state=job.state,
+        repeated=False,
+        replaced=is_replacement,
+        note=note or UNSET,
+        notes=choice_notes(job) or UNSET,
+    )
 
 
 def _free_id(core: Core, name: str, user: str) -> str:

@@ -14,8 +14,9 @@ Some fields of the replies keep older names: `why` is the reason for the state, 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, islice
+from typing import TypeVar
 
 import msgspec
 from msgspec import UNSET
@@ -34,7 +35,6 @@ from fog_common.wire.api.jobs import (
     TaskInfo,
     WaitInfo,
 )
-from fog_common.wire.api.plans import StepBytes
 from fog_common.wire.api.states import (
     ENDED_STATES,
     FAILED,
@@ -56,6 +56,7 @@ from fog_coordinator.api.link_traffic import link_bytes, transfers
 from fog_coordinator.api.nodes import format_elapsed
 from fog_coordinator.api.primary_metrics import missing_metric_problems, primary_metric_infos
 from fog_coordinator.api.result_warnings import result_warnings
+from fog_coordinator.api.round_limit import job_limit
 from fog_coordinator.api.row_movement import row_movement_report
 from fog_coordinator.api.secure_aggregation import secure_aggregation_problems
 from fog_coordinator.api.serving_status import abridge_serving_info, serving_info, serving_line
@@ -72,6 +73,7 @@ from fog_coordinator.api.usage import RoundSums, usage_by_round
 from fog_coordinator.api.waits import JobWait, job_waits, root_state
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import budgets
+from fog_coordinator.jobs.pacing import job_choices, stated_spec
 from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE, outdated_nodes, uninformed_nodes
 from fog_coordinator.placement.row_consent import row_move_refusals
 from fog_coordinator.placement.tree import heads_with_data_warning
@@ -97,6 +99,7 @@ from fog_learning.features.differential_privacy import few_nodes_warning
 from fog_learning.job.sections import Budgets
 from fog_learning.validation.job_warnings import flat_tree_warnings
 
+_T = TypeVar("_T")
 MAX_ROUNDS = 2000
 """The most rounds of the history in one reply. A client asks again with `after` for more."""
 MAX_ARRIVALS = 50_000
@@ -223,8 +226,9 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         energy_j=job.energy(),
         # A slot without data, as in reinforcement learning, can move to another node.
         slots_move=any(assignment.dataless_slot for assignment in job.assignments),
-        step_bytes=_step_bytes(entry, records),  # the traffic of one training step
+        step_bytes=_if_readable(lambda: plans.step_bytes(job, entry.file, records)),  # the traffic of one training step
         plan=plans.plan_report(job, entry.history, round_usage),  # the predicted and the measured costs
+        limit=_if_readable(lambda: job_limit(entry, core.node_table)) or UNSET,
         sources=source_infos(entry),  # for a model with inputs from several sources
         contributions=contribution_report(core, entry),  # each node's contribution to the model, if the job asks
         slots=slot_infos,
@@ -236,7 +240,8 @@ def status(core: Core, now: float, job: Job, after_round: int = 0) -> JobStatus:
         baseline=baseline_of(job.metrics, job.inputs),
         report=job_report(entry) if has_model else UNSET,
         peer_models=averaged_peers,
-        spec=job.spec,
+        spec=stated_spec(job),
+        choices=_if_readable(lambda: job_choices(entry)) or {},
         budgets=tuple(usage.to_api() for usage in budget_usages(core, job, now)),
         buddies=dict(job.replica_holders),
         digest=job.digest,  # of the final weights
@@ -272,15 +277,11 @@ def _bytes_by_use(entry: JobEntry, records: Sequence[RoundRecord]) -> BytesByUse
     parts: dict[str, int] = {
         use: int(entry.worker_counters.sums.get(name, 0.0)) for use, name in SENT_COUNTER_BY_USE.items()
     }
-    try:
-        dense = plans.dense_bytes(job, entry.file, records)
-    except ConfigError:
-        dense = None
     return BytesByUse(
         **parts,
         unknown=max(0, job.sent_bytes().payload - sum(parts.values())),
         saved=int(entry.worker_counters.sums.get(CHECKPOINT_BYTES_COUNTER, 0.0)),
-        dense=dense,
+        dense=_if_readable(lambda: plans.dense_bytes(job, entry.file, records)),
     )
 
 
@@ -298,12 +299,12 @@ def _keys_without_effect(core: Core, job: Job) -> list[str]:
         return []
 
 
-def _step_bytes(entry: JobEntry, records: Sequence[RoundRecord]) -> StepBytes | None:
+def _if_readable(describe: Callable[[], _T]) -> _T | None:
+    """Return None in place of a part that needs the job's file, if an earlier release has written one that is invalid."""
     try:
-        file = entry.file
+        return describe()
     except ConfigError:
         return None
-    return plans.step_bytes(entry.job, file, records)
 
 
 def current_round(core: Core, job: Job) -> int:

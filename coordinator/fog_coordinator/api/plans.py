@@ -30,7 +30,7 @@ from fog_common.wire.api.plans import (
 )
 from fog_common.wire.api.states import FINISHED
 from fog_common.wire.control.preflight_findings import BlockReport
-from fog_common.wire.facts import NodeLink
+from fog_coordinator.api.round_limit import modelled_limit, planned_chooser
 from fog_coordinator.api.row_movement import row_node_profiles
 from fog_coordinator.api.usage import RoundSums
 from fog_coordinator.core import Core
@@ -47,50 +47,20 @@ from fog_coordinator.placement.tree import heads_with_data_warning
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.free_tasks import free_tasks
 from fog_coordinator.planning.planner import PlacementPlan
-from fog_coordinator.planning.training_cost import compute_s
 from fog_coordinator.serving.lifecycle import check_serving_job
 from fog_coordinator.serving.segment_nodes import HelperPool
 from fog_coordinator.serving.versions import new_split_state
 from fog_coordinator.state.jobs.history import RoundHistory
 from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job_notes import choice_notes
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
-from fog_learning.compression.auto.chooser import SchemeChooser
 from fog_learning.core.costs.traffic import TrafficEstimate
 from fog_learning.core.method import Method
 from fog_learning.data.known import known_value_bytes
-from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, PlacementSection, job_spec
 from fog_learning.protocols.rounds.local_steps import local_steps_of
 from fog_learning.validation.job_reader import resolve_method
-
-
-def planned_codecs(job: Job, file: JobFile, node_table: NodeTable) -> tuple[str, ...]:
-    """Return sentences that say which compression each node would start with.
-
-    There are none unless the job chooses its compression automatically and the costs of its model are known.
-    """
-    chooser = SchemeChooser.from_job(file)
-    assignments = [assignment for assignment in job.assignments if assignment.slot >= 0]
-    if chooser is None or not assignments:
-        return ()
-    try:
-        chooser.value_count = planner.model_spec_of(file).parameters
-        requirements = planner.requirement_options(file, len(assignments))[0]
-        training_phase = requirements.cycle[0]  # the first of the phases that the job repeats
-    except ConfigError:
-        return ()
-    if not chooser.value_count:
-        return ()
-    for assignment in assignments:
-        node = node_table.get(assignment.node)
-        node_profile = NodeProfile(assignment.node, node.facts if node is not None else None)
-        chooser.add_peer(replace(assignment.peer(), link=NodeLink.of(node_profile.effective_facts)))
-        # The chooser expects measured training times. None exist yet, so give it the modelled one.
-        chooser.slots[assignment.slot].link.recent_compute_s = [compute_s(training_phase, node_profile)]
-    chooser.assign_new_slots()
-    return tuple(chooser.status_lines(chooser.slots))
-
 
 MAX_DRY_RUN_ENTRIES: Final = 100
 """The most entry nodes of a serving job for which a dry run chooses helpers."""
@@ -122,6 +92,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     faster_plan = _faster_plan_by_placement(core, job) if job.plan is not None and file.placement is None else None
     helper_note = _assign_helpers(job, file, method, core.node_table)
     busy_nodes = {} if job.serves else occupied_nodes(core.job_table.jobs, core.rules)
+    chooser = planned_chooser(job, file, core.node_table)
     return DryRun(
         now=now,
         name=file.name,
@@ -152,7 +123,9 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
         heads_with_data=heads_with_data_warning(job) or "",
         rows_stay=row_move_refusals(job, core.node_table),
         rows=row_node_profiles(job, file, core.node_table) if file.data.arrive is not None else (),
-        codecs=planned_codecs(job, file, core.node_table),
+        codecs=tuple(chooser.status_lines(chooser.slots)) if chooser else (),
+        limit=modelled_limit(job, file, core.node_table),
+        notes=choice_notes(job),
         memory_bytes=dict(job.memory_needs),
         checkpoint_bytes=disk_requirement(job).checkpoint_bytes,
         waiting_bytes=disk_requirement(job).update_bytes,

@@ -9,10 +9,11 @@ from collections import Counter
 from math import inf
 from typing import Any, Final
 
-from msgspec import UNSET
+from msgspec import UNSET, to_builtins
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
+from fog_common.wire.api.states import ENDED_STATES
 from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.disk_space import disk_requirement, free_disk_bytes
 from fog_coordinator.planning import planner
@@ -26,6 +27,7 @@ from fog_learning.compression.descriptor import COMPRESSION_MODEL_COPIES
 from fog_learning.core.costs.large_models import CHECKPOINTS_ON_DISK
 from fog_learning.core.registry import method_of
 from fog_learning.features.batch_shares import min_batch_share
+from fog_learning.job.compression import Compression
 from fog_learning.job.sections import JobFile, job_spec
 from fog_learning.validation.job_reader import job_from
 
@@ -39,6 +41,25 @@ def stated_spec(job: Job) -> dict[str, Any]:
     if "train.batch_shares" in job.pace.keys:
         spec["train"] = {key: value for key, value in spec["train"].items() if key != "batch_shares"}
     return spec
+
+
+def job_choices(entry: JobEntry) -> dict[str, Any]:
+    """Return the changes to the job's file with which nothing is chosen anew. See `JobStatus.choices`."""
+    job, file = entry.job, entry.file
+    choices = {f"method.{key}": value for key, value in job.planned_settings.items()}
+    if "compression" not in entry.method.sections or file.fits_from_sums:
+        return choices
+    choices["compression"] = "none"
+    if file.compression is not None:
+        defaults = to_builtins(Compression())
+        section = {key: value for key, value in job.spec["compression"].items() if value != defaults.get(key)}
+        if file.compression.up == "auto" and job.state in ENDED_STATES and "schedule" not in section:
+            rounds = entry.history.rounds_after(0)
+            section["schedule"] = to_builtins([change for each in rounds for change in each.record.codecs])
+        choices["compression"] = section
+    if min_batch_share(file) < 1:
+        choices["train.batch_shares"] = file.train.batch_shares or {}
+    return choices
 
 
 def set_pace(job: Job, file: JobFile, node_table: NodeTable) -> JobFile:
@@ -140,7 +161,7 @@ def _with_codec(job: Job, file: JobFile, model_bytes: float, node_table: NodeTab
             )
     spec = job_spec(file)
     try:
-        return job_from(spec | {"compression": {"up": "auto"}})
+        return job_from(spec | {"compression": {"up": "auto", "sparse": False}})
     except ConfigError:  # gossip and asynchronous rounds have nobody who could choose for each round
         return job_from(spec | {"compression": {"up": {"quantize": 8}}})
 

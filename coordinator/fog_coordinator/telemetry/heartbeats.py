@@ -312,6 +312,8 @@ class HeartbeatHandler:
             growth = entry.worker_counters.update(now, node, worker.incarnation, counters)
             if entry.job.serves:
                 entry.activity.add_growth(now, node, growth)
+            elif entry.history.newest_round:
+                entry.recent_loads.record(node, entry.history.newest_round, entry.total_load(node))
             entry.usage.update(node, worker, len(entry.history.rounds))
 
     def _tolerate_task_failure(self, now: float, entry: JobEntry, assignment: Assignment, reason: str) -> bool:

@@ -117,6 +117,8 @@ def submit(
         if reply.replaced:
             remark += " (it replaces an attempt that ended before its first round)"
         if not wait:
+            for note in reply.notes or ():
+                session.out.note(f"note: {note}")
             next_step = f"To follow it: fogctl job watch {reply.job}"
             session.out.result(reply, [f"{reply.job}: {reply.state}{remark}", next_step])
             return

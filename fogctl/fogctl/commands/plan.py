@@ -108,6 +108,9 @@ def _plan_lines(reply: DryRun, takes_steps: bool = True, is_cut: bool = False) -
         )
     if reply.replicas is not None:
         yield from (f"  {line}" for line in _replica_lines(reply.replicas, reply.rounds))
+    yield from (f"  note: {note}" for note in reply.notes)
+    if reply.limit:
+        yield f"  {reply.limit.text}"
     if reply.codecs:
         yield "  compression chosen from the announced links; the job measures them and may choose again:"
         yield from (f"    {line}" for line in reply.codecs)

@@ -17,7 +17,7 @@ from fog_common import config
 from fog_common.errors import ConfigError, JobFailed
 from fog_common.wire.api.json_form import reply_to_json
 from fog_learning.job.sections import MAX_NODES
-from fogctl.jobfile import AllowModelOption, SetOption
+from fogctl.jobfile import AllowModelOption, SetOption, parse_overrides
 from fogctl.session import Session
 from fogctl.show.output import format_bytes, format_duration, format_metric_value, format_table, metric_label
 from fogctl.show.progress import ProgressView
@@ -72,7 +72,7 @@ def sweep(
         raise ConfigError("--grid names a key twice; list all its values at once, like train.lr=0.01,0.1")
     if live and (nodes or topology or local or allow_model or links != "wifi"):
         raise ConfigError("--live uses your fleet; leave out --nodes, --topology, --links, --local and --allow-model")
-    overrides = dict(config.parse_assignment(text, "--set") for text in sets or ())
+    overrides = dict(parse_overrides(sets))
     with interrupt_on_signals(), ProgressView() as view, warnings.catch_warnings():
         warnings.showwarning = lambda message, *_, **__: session.out.note(f"warning: {message}")
 

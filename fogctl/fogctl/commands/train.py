@@ -19,7 +19,7 @@ from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.text import path_argument
 from fogctl.commands.jobs import AtMostOption, DetailsOption, follow_to_end
 from fogctl.commands.recordings import OnOption
-from fogctl.jobfile import SetOption, read_job_spec, validate_job
+from fogctl.jobfile import SetOption, parse_overrides, read_job_spec, validate_job
 from fogctl.session import Session
 from fogctl.show.output import write_line, write_note
 
@@ -81,7 +81,7 @@ def train(
         return
     options: dict[str, Any] = {
         "name": name,
-        "changes": dict(config.parse_assignment(text, "--set") for text in sets or ()),
+        "changes": dict(parse_overrides(sets)),
     }
     is_here = find_local_path(data) is not None
     is_name = is_id(data)

@@ -456,6 +456,8 @@ def job_status_lines(status: JobStatus, details: bool = True) -> Iterator[str]:
         yield f"  problem: {problem}"
     yield from (f"  warning: {warning}" for warning in status.warnings)
     yield from (f"  note: {note}" for note in status.notes or ())
+    if status.limit:
+        yield f"  {status.limit.text}"
     if status.watching:  # nodes that joined late, and wait for a slot (a numbered part of the training data)
         yield f"  no slot is free for {', '.join(status.watching)}: they stand by for the next one"
     yield from (f"  {line}" if line else "" for line in summary_lines(status, details))

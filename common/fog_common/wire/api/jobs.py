@@ -20,7 +20,7 @@ from msgspec import UNSET, Struct, UnsetType
 from fog_common.wire.api.baselines import Baseline
 from fog_common.wire.api.class_metrics import ClassMetrics, DetectionMetrics
 from fog_common.wire.api.contributions import ContributionReport
-from fog_common.wire.api.plans import PlanReport, RowMoveRefusal, StepBytes
+from fog_common.wire.api.plans import PlanReport, RoundLimit, RowMoveRefusal, StepBytes
 from fog_common.wire.api.reports import ModelReport
 from fog_common.wire.api.row_movement import RowMovementReport
 from fog_common.wire.api.serving import ServingInfo
@@ -320,6 +320,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """
     plan: PlanReport | None
     """The predicted and the measured costs of the placement. It is null where the costs of the method are not known."""
+    limit: RoundLimit | UnsetType = UNSET
+    """Absent if no node stands out."""
     sources: tuple[SourceInfo, ...] = ()
     """The model's sources in the order of their slots; empty for a model with one source, and until a round has
     measured their contributions.
@@ -339,6 +341,10 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """
     spec: dict[str, Any] = {}
     """The job file as it was submitted, with the defaults of all sections but `method` and `model`."""
+    choices: dict[str, Any] = {}
+    """The values of the keys that the coordinator may choose, by dotted key. The job file with these changes repeats the
+    job on any links. `compression.schedule` is added when the job ends.
+    """
     budgets: tuple[BudgetUse, ...]
     buddies: dict[str, str]
     """The node that holds the replica of each task's checkpoints, by task."""
@@ -380,7 +386,8 @@ class JobStatus(JobSummary, frozen=True, kw_only=True):
     """Problems that nodes have found in the job's code although it continues, each with the nodes' names and a remedy.
     """
     notes: tuple[str, ...] | UnsetType = UNSET
-    """The nodes' notes on how they have read their data, each with the nodes' names. Later ones are added at the end.
+    """Notes on what the coordinator has chosen and on how the nodes have read their data, each with the nodes' names.
+    Later ones are added at the end.
     """
     report: ModelReport | UnsetType = UNSET
     """How good the model is, for an ended job that has one."""
@@ -395,6 +402,8 @@ class JobSubmitted(Struct, frozen=True, kw_only=True):
     """An earlier attempt had this name, and was removed."""
     note: str | UnsetType = UNSET
     """For a job that serves a model by its name alone, which newer versions were skipped and why."""
+    notes: tuple[str, ...] | UnsetType = UNSET
+    """What the coordinator has chosen so far for thin links and slow nodes, as in `JobStatus.notes`."""
 
 
 class JobList(Struct, frozen=True, kw_only=True):

@@ -7,7 +7,7 @@ network).
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import Struct
 
@@ -74,6 +74,22 @@ class PlanReport(Struct, frozen=True, kw_only=True):
     """Null before two rounds have finished."""
     error: float | None
     """(predicted - measured step_s) / measured."""
+
+
+class RoundLimit(Struct, frozen=True, kw_only=True):
+    """The node that a job's rounds wait for. It computes, or sends and receives, for `seconds` of `round_s`."""
+
+    node: str
+    activity: Literal["computes", "sends"]
+    seconds: float
+    round_s: float
+    source: Literal["measured", "modelled"]
+    codec: str
+    """The codec of the node's updates, or `none`."""
+    batch_share: float
+    """The size of its batches, as a fraction of `train.batch_size`."""
+    text: str
+    """All this in sentences, with what else would help."""
 
 
 class StepBytes(Struct, frozen=True, kw_only=True):
@@ -181,3 +197,7 @@ class DryRun(Struct, frozen=True, kw_only=True):
     """With `topology: auto`: sentences that explain the aggregation tree."""
     replicas: PlannedReplicas | None = None
     """Null unless the method is `fcddt`, or another whose root holds all weights of a cut model."""
+    limit: RoundLimit | None = None
+    """Null if no node stands out."""
+    notes: tuple[str, ...] = ()
+    """Sentences on the compression and the smaller batches that the coordinator would choose."""

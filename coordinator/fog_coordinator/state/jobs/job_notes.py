@@ -48,9 +48,25 @@ def record_notes(job: Job, node: str, texts: Sequence[str]) -> list[str]:
     return new_texts
 
 
+def choice_notes(job: Job) -> tuple[str, ...]:
+    """Return 'NODES: TEXT' for each key that the coordinator has chosen for the job."""
+    notes = []
+    if "compression" in job.pace.keys:
+        notes.append(
+            f"{job.pace.thin_node}: its link is slow, so the job is compressed, which changes the model slightly; "
+            "`compression: none` keeps it exact"
+        )
+    if "train.batch_shares" in job.pace.keys:
+        notes.append(
+            f"{format_list(sorted(job.spec['train']['batch_shares']))}: slower than the other nodes, so it trains on "
+            "smaller batches, which changes the model slightly; `train.batch_shares: {}` keeps it exact"
+        )
+    return tuple(notes)
+
+
 def note_lines(job: Job) -> tuple[str, ...]:
-    """Return 'NODES: TEXT' for each note."""
-    lines = []
+    """Return 'NODES: TEXT' for each of the coordinator's choices, which are final before any is shown, and each note."""
+    lines = list(choice_notes(job))
     for note in job.notes:
         nodes = sorted(note.nodes, key=lambda node: (len(node), node))  # pi-2 comes before pi-10
         source = f" (on {note.nodes[0]}; similar on the others)" if note.texts_differ else ""

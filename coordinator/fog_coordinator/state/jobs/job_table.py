@@ -27,6 +27,7 @@ from fog_coordinator.state.effects import JournalRow, JournalTables
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.history import JobLog, RoundHistory
 from fog_coordinator.state.jobs.job import Job, decode_job
+from fog_coordinator.state.jobs.node_loads import NodeLoad, RecentLoads
 from fog_coordinator.state.jobs.usage import RoundUsage
 from fog_coordinator.state.problem_texts import SimilarProblems, truncate_text
 from fog_coordinator.state.serving.activity import ServingActivity
@@ -121,6 +122,7 @@ class JobEntry:
         self.node_messages = NodeMessageLog(self.log)
         self.worker_counters = WorkerCounters(counters_row)
         """The totals of the counters of the job's workers."""
+        self.recent_loads = RecentLoads()
         self.activity = ServingActivity()
         """A serving job's requests, latency and classes over time."""
         self.noise_settings: set[tuple[float, float]] = set()
@@ -167,6 +169,11 @@ class JobEntry:
     def method(self) -> Method:
         """The job's method, such as FedAvg. Raises `ConfigError` as `file` does."""
         return self._parse()[1]
+
+    def total_load(self, node: str) -> NodeLoad:
+        """Return what a node has computed and transferred for the job so far."""
+        size = self.job.traffic.by_node.get(node, 0.0) + self.worker_counters.received_bytes(node)
+        return NodeLoad(self.worker_counters.node_total(node, "op_seconds") or 0.0, size)
 
     @property
     def last_round(self) -> int:

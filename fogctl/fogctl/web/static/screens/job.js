@@ -144,6 +144,7 @@ export function Job({ name }) {
     <${Report} report=${report} />
     <div class="card status ${tone(status.state)}">
       <p>${sentence(status.line)}</p>
+      ${status.limit && html`<p>${sentence(status.limit.text)}</p>`}
       ${status.transfers?.slice(0, 4).map((each) => html`<p>${each.sender} sends to ${each.receiver}: ${progress(each)}</p>`)}
       ${!status.serving && html`<progress aria-label="Rounds" value=${status.round / (status.rounds || 1)} />`}
     </div>
