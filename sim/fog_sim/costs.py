@@ -64,6 +64,8 @@ class OpCosts(Struct, frozen=True):
     """The measured FLOPs of each op that a Learner runs. The value for `train` is per example."""
     rows: dict[int, int] = {}
     """The number of training examples of each slot's Learner."""
+    follows_shares: bool = False
+    """Whether the Learner trains on smaller batches if it is told to."""
 
     def node_round_cost(self, job: JobFile) -> NodeRoundCost:
         """Estimate a data node's round from the method's resource requirements (`demands`).
@@ -98,7 +100,9 @@ class OpCosts(Struct, frozen=True):
             if op != "train":
                 return self.measured_flops[op]
             examples = self.rows.get(int(params.get("slot", -1)), fmean(self.rows.values()))
-            return self.measured_flops[op] * examples
+            # A Learner's layers are unknown, so it counts as a dense network.
+            dense = replace(self.workload, forward=2.0, parameters=1)
+            return self.measured_flops[op] * examples * _step_fraction(dense, share if self.follows_shares else 1.0)
         if self.steps_of is not None and "steps" in params and "slot" in params:
             params = {**params, "steps": self.steps_of(int(params["slot"]))}
         workload = self.group_workloads.get(str(params.get(MODEL_GROUP_PARAM)), self.workload)
@@ -256,4 +260,5 @@ def _learner_backend(
     # `train` was not timed if it needs extra inputs from the job's aggregation strategy, which a dry run lacks.
     flops["train"] = flops.get("train", 0.0) / dry_run_rows
     costs = nominal_costs(job, backend.shared.size_bytes // _FLOAT32_BYTES)
-    return backend, replace(costs, measured_flops=flops, rows=rows)
+    follows_shares = min(backend.min_batch_shares.values(), default=1.0) < 1
+    return backend, replace(costs, measured_flops=flops, rows=rows, follows_shares=follows_shares)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec import UNSET
 
 from fog_learning.core.registry import method_of
 from fog_learning.features.feature import ERROR_AT_FEATURE_KEY, Conflict, Feature
+from fog_learning.job.batch_rows import MIN_BATCH_NORM_ROWS, min_safe_share
 from fog_learning.job.sections import JobFile
+from fog_learning.models import is_custom_model
 
-MIN_BATCH_ROWS: Final = 3
 _LOCAL_TRAINING_OPS: Final = ("training.ops:train", "ditto.ops:train_both", "per_fedavg.ops:train_meta")
 
 FEATURE: Final = Feature(
@@ -34,8 +36,17 @@ FEATURE: Final = Feature(
 )
 
 
-def min_batch_share(job: JobFile) -> float:
-    """Return the smallest share that the coordinator may choose for a node, which is 1 if the job cannot use shares."""
+def min_batch_share(job: JobFile, learner_shares: Iterable[float] = ()) -> float:
+    """Return the smallest share that the coordinator may choose for a node, which is 1 if the job cannot use shares.
+
+    `learner_shares` has the `min_batch_share` of the job's Learner on each node that has reported it.
+    """
     if any(conflict.violations(job) for conflict in FEATURE.conflicts):
         return 1.0
-    return min(1.0, MIN_BATCH_ROWS / job.train.batch_size) if job.learner is UNSET else 0.1
+    if job.learner is not UNSET:
+        return max(learner_shares, default=1.0)
+    train = job.train
+    is_plain_sgd = train.optimizer == "sgd" and train.clip_norm is UNSET
+    share = min_safe_share(train.batch_size, train.lr if is_plain_sgd else None, train.momentum)
+    # Only the nodes can tell whether a custom module has BatchNorm.
+    return min(1.0, max(share, MIN_BATCH_NORM_ROWS / train.batch_size)) if is_custom_model(job.model) else share

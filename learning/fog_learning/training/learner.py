@@ -185,6 +185,11 @@ class Round:
 
     Replace them by arrays of the same shapes and dtypes to send something back.
     """
+    batch_share: float = 1.0
+    """The share of its usual batch size that this node should train on. It is below 1 on a slow node.
+
+    Take the same number of steps, each on that share of the examples. The update still counts in full.
+    """
 
 
 class Learner(ABC):
@@ -236,6 +241,13 @@ class Learner(ABC):
         They are averaged, but never compressed.
         """
         return ()
+
+    def min_batch_share(self) -> float:
+        """Return the smallest `round.batch_share` that the coordinator may choose for a slow node.
+
+        Override this if `train` follows the share. With 1, the job waits for slow nodes.
+        """
+        return 1.0
 
     def base_digest(self) -> str:
         """Return a digest of the frozen weights that are not shared. A job starts only if all nodes agree on it."""

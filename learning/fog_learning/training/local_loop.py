@@ -33,6 +33,7 @@ from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights
 from fog_learning.data.known import find_known_dataset
+from fog_learning.features.batch_shares import min_batch_share
 from fog_learning.features.train_options import check_class_weights
 from fog_learning.job.sections import JobFile
 from fog_learning.strategies.fedavg import round_to_grid
@@ -163,7 +164,7 @@ class SupervisedLearner(Learner):
         return {name: array.copy() for name, array in self._unchecked_backend.initial_arrays().items()}
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
-        backend = self._backend
+        backend = self._backend.with_batch_share(round.batch_share)
         slot = self.context.slot
         steps = steps_of_round(backend, slot, round.number, self._plan.initial_local_steps)
         if round.trial:  # the preflight's dry run
@@ -198,6 +199,9 @@ class SupervisedLearner(Learner):
 
     def buffers(self) -> Collection[str]:
         return sorted(self._unchecked_backend.untrained_tensors & self._unchecked_backend.initial_arrays().keys())
+
+    def min_batch_share(self) -> float:
+        return min_batch_share(self._unchecked_backend.job)
 
     def base_digest(self) -> str:
         self._unchecked_backend.initial_arrays()  # reads the file of `model.weights`

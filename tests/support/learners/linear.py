@@ -47,3 +47,13 @@ class Linear(foglearn.Learner):
 
     def evaluate(self, weights):
         return len(self.x), {"mae": abs(self.errors(weights)).mean()}
+
+
+class Told(Linear):
+    """Returns the share of a batch that it was told as its bias."""
+
+    def min_batch_share(self):
+        return 0.25
+
+    def train(self, weights, round):
+        return weights | {"bias": np.array(round.batch_share)}, {}

@@ -125,6 +125,8 @@ class LearnerCosts(Struct, frozen=True):
     """The estimated duration of a round."""
     memory_bytes: NonNegativeInt
     """The peak memory of the Learner's process, plus the copies of its state that the worker holds."""
+    min_batch_share: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    """What the Learner's method of this name returns."""
 
 
 class NodeColumn(Struct, frozen=True, omit_defaults=True):

@@ -32,6 +32,7 @@ from fog_learning.core.array_backend import run_numpy_op
 from fog_learning.core.arrays import ARRAY_TYPES, TYPE_NAMES, Arrays
 from fog_learning.core.backend import BackendDefaults, OpResult
 from fog_learning.core.model_card import short_digest
+from fog_learning.core.op import BATCH_SHARE_PARAM
 from fog_learning.core.registry import method_of
 from fog_learning.features.metrics import missing_metrics
 from fog_learning.job.base_weights import local_name
@@ -156,6 +157,8 @@ class LearnerBackend(BackendDefaults):
         """The slot that failed the preflight, if the problem does not affect the other local slots."""
         self.dry_run_seconds: dict[str, float] = {}
         """The duration of each op in the dry run, measured on the lowest slot."""
+        self.min_batch_shares: dict[int, float] = {}
+        """The `min_batch_share` of each slot's Learner, if it has examples."""
 
     # -- Backend ---------------------------------------------------------------------------
 
@@ -221,6 +224,7 @@ class LearnerBackend(BackendDefaults):
             slot,
             int(params["round"]),
             mechanism=inputs.get("mechanism"),
+            batch_share=params.get(BATCH_SHARE_PARAM, 1.0),
         )
         examples = reply["examples"] if "examples" in reply else self.count_rows(slot)
         if examples and not self.job.privacy.dp and self._is_unchanged(outputs["weights"], inputs["weights"]):
@@ -374,6 +378,8 @@ class LearnerBackend(BackendDefaults):
         )
         if count_examples:
             self._examples_by_slot[slot] = reply["examples"]
+        if reply["examples"]:
+            self.min_batch_shares[slot] = float(reply["min_share"])
         if reply["declarations"] and not central and not self.job.privacy.dp:  # the names may come from the rows
             self._declaration_digests[slot] = reply["declarations"]
         if self._initial_weights is None:
@@ -439,6 +445,7 @@ class LearnerBackend(BackendDefaults):
         round_number: int,
         dry_run_timeout_s: float = 0.0,
         mechanism: object = None,
+        batch_share: float = 1.0,
     ) -> tuple[dict[str, Any], dict[str, Arrays]]:
         """Return the process's reply and the op's outputs. An interrupted dry run has no outputs.
 
@@ -457,6 +464,7 @@ class LearnerBackend(BackendDefaults):
             trial_s=dry_run_timeout_s,
             config=config_of(sidecar),
             mechanism=mechanism,
+            batch_share=batch_share,
         )
         if not groups:
             return reply, {}
@@ -553,7 +561,9 @@ class LearnerBackend(BackendDefaults):
             self._check_weights_opened(training_slots[0])
         if self._process is not None:
             costs = LearnerCosts(
-                self.dry_run_seconds.get("train", 0.0), self._process.peak_bytes + MAX_STATE_COPIES * state_bytes
+                self.dry_run_seconds.get("train", 0.0),
+                self._process.peak_bytes + MAX_STATE_COPIES * state_bytes,
+                max(self.min_batch_shares.values(), default=1.0),
             )
             # The preflight's report on this node's data and Learner.
             self.examples = ExampleSummary(

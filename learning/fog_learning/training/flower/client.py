@@ -133,6 +133,8 @@ class FlowerLearner(Learner):
 
     def train(self, weights: Arrays, round: Round) -> tuple[Arrays, dict[str, float]]:
         config = {**self._project.config("train", round.number), **self._config, **round.config}
+        if round.batch_share < 1:
+            config["batch-share"] = round.batch_share
         if self._uses_legacy_api:
             instructions = legacy.fitins_to_recorddict(
                 FitIns(ndarrays_to_parameters(list(weights.values())), config), keep_input=False

@@ -204,7 +204,10 @@ class LearnerHost(UserCodeHost):
         # `per_row` means that the job trains with DP-SGD.
         if examples and hasattr(learner, "uses_our_loop") and (check_setup := getattr(learner, "_check_setup", None)):
             self._call_seeded("TorchLearner", partial(check_setup, private=request.get("per_row", False)))
-        description = {"examples": examples, "declarations": declarations_digest(learner)}
+        min_share = self._call_seeded("min_batch_share", learner.min_batch_share) if examples else 1.0
+        if not (isinstance(min_share, int | float) and 0 < min_share <= 1):
+            raise InterfaceViolation(public("min_batch_share must return a number above 0 and at most 1"))
+        description = {"examples": examples, "declarations": declarations_digest(learner), "min_share": min_share}
         if not request["first"] and self._setup["flower"]:
             return description, {}
         weights = as_arrays("initial_weights", self._call_seeded("initial_weights", learner.initial_weights))
@@ -252,6 +255,7 @@ class LearnerHost(UserCodeHost):
             seed=seed,
             trial=is_dry_run,
             extras=groups.get("extras", {}),
+            batch_share=request.get("batch_share", 1.0),
         )
 
         def train(seed: int) -> object:

@@ -27,6 +27,7 @@ import torch
 
 from fog_common.disclosure import public
 from fog_common.wire.text import format_list
+from fog_learning.job.batch_rows import batch_rows, min_safe_share
 from fog_learning.training.job_warnings import warn
 from fog_learning.training.learner import Arrays, Context, Learner, Round
 from fog_learning.training.torch_learner import checks, loaders, loop
@@ -199,6 +200,12 @@ class TorchLearner(Learner):
         self._check_setup(private=self.__mechanism is not None)
         if self.uses_our_loop and self.scheduler is not None:
             checks.check_schedule_length(self.scheduler, round.total)
+        size = loaders.thinnable_batch_size(self.train_loader)
+        if size and (rows := batch_rows(size, round.batch_share, self.model)) < size:
+            try:
+                return self._train_on(loaders.thinned_loader(self.train_loader, rows, round.number), weights, round)
+            except Exception:  # the user's code may rely on its batch size, and any other error comes again below
+                warn(public("training fails on smaller batches, so this slow node trains on full ones"))
         if not round.trial:
             return self._train_on(self.train_loader, weights, round)
         try:
@@ -275,6 +282,13 @@ class TorchLearner(Learner):
 
     def buffers(self) -> Collection[str]:
         return self._statistics
+
+    def min_batch_share(self) -> float:
+        """Return the smallest share that suits the optimiser and the module, or 1 if the batches cannot be thinned."""
+        if not (size := loaders.thinnable_batch_size(self.train_loader)):
+            return 1.0
+        sgd = self.optimizer.defaults if isinstance(self.optimizer, torch.optim.SGD) else {}
+        return min_safe_share(size, sgd.get("lr"), sgd.get("momentum", 0.0), self.model)
 
     def base_digest(self) -> str:
         """Return a digest of the frozen parameters and constant buffers, which must be the same on all nodes."""

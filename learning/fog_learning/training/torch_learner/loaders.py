@@ -10,13 +10,14 @@ This file is also imported by the user's own Python interpreter, which may lack 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from copy import copy
 from itertools import islice
 from time import perf_counter
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from fog_common.disclosure import public
 from fog_common.errors import ConfigError
@@ -188,6 +189,36 @@ class TruncatedLoader:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
+
+
+def thinnable_batch_size(loader: Any) -> int | None:
+    """Return the batch size of a DataLoader that groups indices itself. Any other may need its batches whole."""
+    is_indexed = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+    return loader.batch_size if is_indexed else None
+
+
+def thinned_loader(loader: Any, rows: int, round_number: int) -> Any:
+    """Return a copy of a DataLoader that loads only `rows` examples of each of its batches."""
+    thinned = copy(loader)
+    # A DataLoader refuses assignments to these attributes.
+    vars(thinned).update(batch_size=rows, batch_sampler=_ThinnedBatches(loader.batch_sampler, rows, round_number))
+    return thinned
+
+
+class _ThinnedBatches:
+    """Each round takes the next rows of every batch, so that even a loader that does not shuffle comes to them all."""
+
+    def __init__(self, batches: Any, rows: int, round_number: int) -> None:
+        self.sampler = batches.sampler
+        self._batches = batches
+        self._positions = range((round_number - 1) * rows, round_number * rows)
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        for batch in self._batches:
+            yield [batch[position % len(batch)] for position in self._positions[: len(batch)]]
+
+    def __len__(self) -> int:
+        return len(self._batches)
 
 
 def length_or_none(sized: Any) -> int | None:

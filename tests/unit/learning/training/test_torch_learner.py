@@ -242,3 +242,40 @@ def test_misuse_of_torch_learner_raises_an_error_that_names_the_mistake() -> Non
 )
 def test_num_examples_counts_rows_and_not_batches(loader: Any):
     assert TorchLearner(Context(), Net(), loader).num_examples() == 40
+
+
+def rows_of_batches(loader: Any, rounds: range, share: float, model: nn.Module) -> list[list[int]]:
+    seen: list[list[int]] = []
+    one = TorchLearner(Context(), model, loader, train=lambda _, batches: seen.extend(x.tolist() for x in batches))
+    for number in rounds:
+        one.train(one.initial_weights(), Round(number, batch_share=share))
+    assert one.num_examples() == 64
+    return seen
+
+
+@pytest.mark.parametrize(("model", "rows"), [(nn.Linear(1, 1), 4), (nn.BatchNorm1d(1), 8)])
+def test_a_share_thins_each_batch_and_the_rounds_come_to_all_rows(model: nn.Module, rows: int) -> None:
+    loader = DataLoader(range(64), 16)
+    seen = rows_of_batches(loader, range(1, 5), 0.25, model)
+    assert [len(batch) for batch in seen] == [rows] * 16
+    assert {row for batch in seen for row in batch} == set(range(64))
+    assert [len(batch) for batch in loader] == [16] * 4
+
+
+def test_the_batches_of_a_batch_sampler_stay_whole() -> None:
+    loader = DataLoader(range(64), batch_sampler=[range(32), range(32, 64)])
+    assert [len(batch) for batch in rows_of_batches(loader, range(1, 2), 0.25, nn.Linear(1, 1))] == [32, 32]
+    assert learner(loader=loader).min_batch_share() == 1 > learner(loader=DataLoader(ROWS, 20)).min_batch_share()
+
+
+def test_code_that_relies_on_its_batch_size_trains_on_full_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    def rigid(model: nn.Module, loader: Any, optimizer: Any) -> torch.Tensor:
+        return train(model, ((x.view(20, 4), y) for x, y in loader), optimizer)
+
+    warnings: list[str] = []
+    monkeypatch.setattr(torch_learner, "warn", warnings.append)
+    one = learner(loader=DataLoader(ROWS, 20), train=rigid)
+    assert bits(run(one, one.initial_weights(), Round(batch_share=0.5))) == bits(
+        run(one, one.initial_weights(), Round())
+    )
+    assert len(warnings) == 1 and "trains on full ones" in warnings[0]
