@@ -25,7 +25,7 @@ from fog_learning.protocols.tree.channel import PLAIN_MEMBER_CHANNEL, ReceiveRes
 from fog_learning.protocols.tree.compressed import CompressedMemberChannel, Downlink
 from fog_learning.protocols.tree.head import ClusterHead
 from fog_learning.protocols.tree.member import ClusterMember
-from fog_learning.protocols.tree.messages import Call, ClusterResult, ModelCatchUpRequest
+from fog_learning.protocols.tree.messages import Call, ClusterResult, MemberUpdate, ModelCatchUpRequest
 
 MAX_KEPT_RESIDUALS: Final = 2
 """How many residuals of counted aggregates a head keeps, and how many of uncounted ones.
@@ -124,6 +124,8 @@ class CompressedAggregatorChannel(AggregatorChannel):
             # Ignore an uncompressed call: members on compressed links can only follow the root's reference model.
             case Delivered(_, Call()) if member_links:
                 return None
+            case Delivered(_, MemberUpdate()) if member_links:
+                member_links.last_update_at = now
         return self.parent_link.receive(event, member, now)
 
     def begin_call(self, call: Call) -> None:
@@ -186,7 +188,8 @@ class CompressedAggregatorChannel(AggregatorChannel):
             busy_s = now - called_at
             if member_links and member_links.counts_as_link:
                 claims = (answer.metrics.get("busy_s", 0.0) for answer in self.head.answers.values())
-                busy_s = max((claim for claim in claims if 0 <= claim <= busy_s), default=busy_s)
+                waited_s = member_links.last_update_at - self.head.closing_policy.opened_at
+                busy_s -= waited_s - max((claim for claim in claims if 0 <= claim <= waited_s), default=waited_s)
             aggregate = replace(aggregate, metrics={**aggregate.metrics, "busy_s": busy_s})
         update_ids = member_links.update_ids_of(self.head.answers) if member_links else {}
         return aggregate, update_ids | {self.head.task_id: update_id}

@@ -97,6 +97,7 @@ class CompressedHeadChannel(HeadChannel, dict=True):
     """The digests in the members' catch-up requests, kept while an op rebuilds `base`. Otherwise it is None."""
     counts_as_link: bool = False
     """Whether the root's choice of a codec counts the transfers in this cluster as time on the link to its head."""
+    last_update_at: float = 0.0
 
     def receive(self, event: Event, source: ModelSource, children: Mapping[str, Child]) -> list[Command]:
         """Inspect an event before the head handles it, and answer catch-up requests.

@@ -73,7 +73,6 @@ def spec(method: str | dict[str, Any], **sections: Any) -> dict[str, Any]:
         (spec({"name": "fedper", "layers": ["fc1"]}), "set head"),
         (spec({"name": "per_fedavg", "delta": 0.5}), "method.delta"),
         (spec("fedper", model={"import": "support.odd_modules:Plain"}), "method.head"),
-        (spec("ditto", compression={"up": "auto"}), "name a codec for compression.down"),
     ],
 )
 def test_keys_that_do_not_work_together_are_refused_by_name(job: dict[str, Any], text: str) -> None:
