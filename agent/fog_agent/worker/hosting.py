@@ -339,11 +339,13 @@ def disclosable_metrics(metrics: Metrics, op: Op | None, setup: WorkerSetup) -> 
 def op_params(job: JobFile, op: str, params: OpParams, peer: Peer | None) -> dict[str, Any]:
     """Return an op's params, plus what sets its task apart: its model group, and its node's share of a batch."""
     result = dict(params)
-    if peer is not None and peer.model:
+    if peer is None:
+        return result
+    if peer.model:
         result[MODEL_GROUP_PARAM] = peer.model
-    share = 1.0 if peer is None else job.train.batch_share(peer.node)
-    if share < 1 and any(known.name == op and known.steps is not no_step for known in method_of(job).ops):
-        result[BATCH_SHARE_PARAM] = share
+    is_slow = job.train.batch_share(peer.node) < 1
+    if is_slow and any(known.name == op and known.steps is not no_step for known in method_of(job).ops):
+        result[BATCH_SHARE_PARAM] = job.batch_share_in_round(peer.node, int(params.get("round", 0)))
     return result
 
 

@@ -36,12 +36,16 @@ FEATURE: Final = Feature(
 )
 
 
+def allows_batch_shares(job: JobFile) -> bool:
+    return not any(conflict.violations(job) for conflict in FEATURE.conflicts)
+
+
 def min_batch_share(job: JobFile, learner_shares: Iterable[float] = ()) -> float:
     """Return the smallest share that the coordinator may choose for a node, which is 1 if the job cannot use shares.
 
     `learner_shares` has the `min_batch_share` of the job's Learner on each node that has reported it.
     """
-    if any(conflict.violations(job) for conflict in FEATURE.conflicts):
+    if not allows_batch_shares(job):
         return 1.0
     if job.learner is not UNSET:
         return max(learner_shares, default=1.0)

@@ -360,8 +360,9 @@ class Train(Struct, frozen=True, forbid_unknown_fields=True):
     """
     batch_shares: dict[Id, Annotated[float, Meta(gt=0, le=1)]] | UnsetType = UNSET
     """The share of `batch_size` that each slow node trains on, by the node's name, as in `{pi-3: 0.25}`. Such a node takes
-    the same steps on smaller batches, and its update counts in full. If it is left out, the coordinator chooses the
-    shares from the nodes' speeds. With `{}`, all nodes train on full batches.
+    the same steps on smaller batches, and its update counts in full. The last tenth of the rounds, at most three, have
+    full batches. If it is left out, the coordinator chooses the shares from the nodes' speeds. With `{}`, all nodes
+    train on full batches.
     """
 
     @property
@@ -675,6 +676,9 @@ class Budgets(Struct, frozen=True, forbid_unknown_fields=True):
     """The limit on the joules that any one node uses, if it measures or models its energy."""
 
 
+MAX_CLOSING_ROUNDS: Final = 3
+
+
 class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     """One job file."""
 
@@ -787,6 +791,13 @@ class JobFile(Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if not self.method.get("sources"):  # otherwise each node chooses, by its cameras and its cores
             force_setattr(self, "resources", replace(self.resources, chosen_threads=self.resources.threads))
+
+    def batch_share_in_round(self, node: str, round_number: int) -> float:
+        """Return the node's share, or 1 in the job's last rounds, which take the noise of small batches out again."""
+        # Otherwise `round_number` counts the node's own trainings.
+        counts_job_rounds = self.rounds is None and self.method.get("period", 1) == 1
+        is_closing = round_number > self.train.rounds - min(MAX_CLOSING_ROUNDS, self.train.rounds // 10)
+        return 1.0 if counts_job_rounds and is_closing else self.train.batch_share(node)
 
     @property
     def specified_topology(self) -> Topology:

@@ -77,6 +77,12 @@ def test_only_the_named_node_trains_on_smaller_batches(method, sections, batches
     assert slow[8] >= 20 and slow[8] + slow[32] == fast[32]  # per_fedavg adapts on full batches to evaluate
 
 
+@pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])
+def test_the_last_tenth_of_the_rounds_has_full_batches(method, batches):
+    run_local(job_from(spec(train={"rounds": 10, **SHARES}) | {"method": {"name": method, "local_steps": 1}}), NODES)
+    assert [len(batch) for batch in batches[1][-10:]] == [8] * 9 + [32]
+
+
 def test_epochs_give_the_same_steps_and_weight_and_the_batches_come_to_all_rows(batches):
     backend = backend_for(replace(JOB, train=Train(local_epochs=1)))
     inputs = {"weights": initial_weights_of(backend)}
