@@ -30,7 +30,7 @@ from fog_common.wire.api.plans import (
 )
 from fog_common.wire.api.states import FINISHED
 from fog_common.wire.control.preflight_findings import BlockReport
-from fog_coordinator.api.round_limit import modelled_limit, planned_chooser
+from fog_coordinator.api.round_limit import modelled_round
 from fog_coordinator.api.row_movement import row_node_profiles
 from fog_coordinator.api.usage import RoundSums
 from fog_coordinator.core import Core
@@ -92,7 +92,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
     faster_plan = _faster_plan_by_placement(core, job) if job.plan is not None and file.placement is None else None
     helper_note = _assign_helpers(job, file, method, core.node_table)
     busy_nodes = {} if job.serves else occupied_nodes(core.job_table.jobs, core.rules)
-    chooser = planned_chooser(job, file, core.node_table)
+    limit, codecs = modelled_round(job, file, core.node_table)
     return DryRun(
         now=now,
         name=file.name,
@@ -123,8 +123,8 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
         heads_with_data=heads_with_data_warning(job) or "",
         rows_stay=row_move_refusals(job, core.node_table),
         rows=row_node_profiles(job, file, core.node_table) if file.data.arrive is not None else (),
-        codecs=tuple(chooser.status_lines(chooser.slots)) if chooser else (),
-        limit=modelled_limit(job, file, core.node_table),
+        codecs=codecs,
+        limit=limit,
         notes=choice_notes(job),
         memory_bytes=dict(job.memory_needs),
         checkpoint_bytes=disk_requirement(job).checkpoint_bytes,

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from math import ceil
-from statistics import fmean, median_low
+from statistics import median_low
 from typing import Final, Literal
 
 from msgspec.structs import replace
@@ -20,18 +20,16 @@ from fog_common.config import Document
 from fog_common.errors import ConfigError
 from fog_common.wire.api.plans import RoundLimit
 from fog_common.wire.api.states import ENDED_STATES
-from fog_common.wire.facts import NodeLink
 from fog_common.wire.text import format_list
 from fog_coordinator.planning import planner
+from fog_coordinator.planning.codec_cost import planned_chooser, with_codecs
 from fog_coordinator.planning.training_cost import compute_s
 from fog_coordinator.planning.tree_cost import round_work
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.node_loads import NodeLoad
 from fog_coordinator.state.nodes.node_table import NodeTable
-from fog_learning.compression.auto.chooser import SchemeChooser
-from fog_learning.core.costs.codec_sizes import payload_bytes
-from fog_learning.core.costs.demands import Phase
+from fog_learning.core.costs.demands import Phase, Requirements
 from fog_learning.core.registry import method_of
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile
@@ -48,60 +46,38 @@ MAX_LINK_FRACTION: Final = 3.0
 """If the bytes of a round would take this many rounds on a link, they have not crossed it at its present rate."""
 
 
-def planned_chooser(job: Job, file: JobFile, node_table: NodeTable) -> SchemeChooser | None:
-    """Return the codecs that a job with `up: auto` would start with, or None if its model's costs are unknown."""
-    if (chooser := SchemeChooser.from_job(file)) is None or not job.roster:
-        return None
-    work, is_known = round_work(file, len(job.roster), job.blocks)
-    if not is_known:
-        return None
-    chooser.value_count = planner.model_spec_of(file, job.blocks).parameters
-    for task in (task for task in job.assignments if task.slot >= 0):
-        profile = _profile(node_table, task.node)
-        chooser.add_peer(replace(task.peer(), link=NodeLink.of(profile.effective_facts)))
-        # The chooser expects measured training times. None exist yet, so give it the modelled one.
-        chooser.slots[task.slot].link.recent_compute_s = [compute_s(work.training, profile)]
-    chooser.assign_new_slots()
-    return chooser
-
-
-def modelled_limit(job: Job, file: JobFile, node_table: NodeTable) -> RoundLimit | None:
-    """Return what would limit the rounds of a job that has been placed, or None if nothing stands out."""
-    if not job.rounds:
-        return None
-    codecs: dict[str, str] = {}
-    ratios: dict[str, float] = {}
-    if chooser := planned_chooser(job, file, node_table):
-        for slot, state in chooser.slots.items():
-            schemes = chooser.schemes_for(slot)
-            size = sum(payload_bytes(scheme, [(chooser.value_count,)], chooser.value_bytes) for scheme in schemes)
-            codecs[state.node], ratios[state.node] = (
-                str(schemes[0]),
-                size / (2 * chooser.value_count * chooser.value_bytes),
-            )
-    # An aggregator's messages shrink as those of the mean node do.
-    mean_ratio = fmean(ratios.values() or [1.0])
-    loads = defaultdict[str, NodeLoad](lambda: NodeLoad(0.0, 0.0))
-    for node, phase, times, size in _modelled_work(job, file):
-        seconds = times * compute_s(phase, _profile(node_table, node))
-        loads[node] = NodeLoad(loads[node].compute_s + seconds, loads[node].bytes + size * ratios.get(node, mean_ratio))
-    round_s = job.plan.seconds * job.plan.round_steps if job.plan and not chooser else None
-    return _limit(job, file, node_table, loads, round_s, codecs, "modelled")
-
-
-def _modelled_work(job: Job, file: JobFile) -> Iterator[tuple[str, Phase, float, float]]:
-    """Yield the parts of a round as (node, phase, how often the node computes it, bytes on the node's link)."""
-    if job.plan is None:  # a tree or gossip, whose peers exchange with two neighbours at the same time
+def modelled_round(job: Job, file: JobFile, node_table: NodeTable) -> tuple[RoundLimit | None, tuple[str, ...]]:
+    """Return what would limit the rounds of a placed job, and with `up: auto` sentences on the first codecs of a star."""
+    if not job.rounds or not job.roster or (planner.needs_measurement(file) and not job.blocks):
+        return None, ()
+    if job.plan is None:  # the nodes of a tree or of gossip train and send as those of a star do
         work, is_known = round_work(file, len(job.roster), job.blocks)
-        for task in job.assignments if is_known else ():
-            parent = job.assignment_of(task.parent)
-            is_remote = parent is not None and parent.node != task.node
-            yield task.node, work.training, task.slot >= 0, 2 * work.model_bytes * is_remote
-            if parent is not None and task.role != "peer":
-                yield parent.node, work.averaging, 1, work.model_bytes * is_remote
-        return
-    options = planner.requirement_options(file, len(job.roster), job.blocks)
-    option = next((option for option in options if option.settings == job.plan.settings), options[0])
+        if not is_known:
+            return None, ()
+        phases = work.training, work.averaging
+        option = Requirements(title="", cycle=tuple(replace(phase, bytes=work.model_bytes) for phase in phases))
+    else:
+        options = planner.requirement_options(file, len(job.roster), job.blocks)
+        option = next((option for option in options if option.settings == job.plan.settings), options[0])
+    profiles = {task.node: _profile(node_table, task.node) for task in job.assignments}
+    roster = [_profile(node_table, node) for node in job.roster]
+    codecs = {}
+    if chooser := planned_chooser(file, planner.model_spec_of(file, job.blocks).parameters, option.cycle[0], roster):
+        option = with_codecs(option, chooser)
+        codecs = {state.node: str(chooser.schemes_for(slot)[0]) for slot, state in chooser.slots.items()}
+    loads = defaultdict[str, NodeLoad](lambda: NodeLoad(0.0, 0.0))
+    for node, phase, times, messages in (_phase_work if job.plan else _tree_work)(job, option):
+        size = messages * phase.node_bytes.get(node, phase.bytes)
+        loads[node] = NodeLoad(
+            loads[node].compute_s + times * compute_s(phase, profiles[node]), loads[node].bytes + size
+        )
+    round_s = job.plan.seconds * job.plan.round_steps if job.plan else None
+    lines = chooser.status_lines(chooser.slots) if chooser and job.plan else ()
+    return _limit(job, file, node_table, loads, round_s, codecs, "modelled"), tuple(lines)
+
+
+def _phase_work(job: Job, option: Requirements) -> Iterator[tuple[str, Phase, float, float]]:
+    """Yield the parts of a round as (node, phase, how often the node computes it, messages on the node's link)."""
     nodes_by_role = defaultdict[str, set[str]](set)
     for task in job.assignments:
         nodes_by_role[task.role].add(task.node)
@@ -111,7 +87,18 @@ def _modelled_work(job: Job, file: JobFile) -> Iterator[tuple[str, Phase, float,
         for nodes, others, is_sender in ((senders, receivers, True), (receivers, senders, False)):
             most = 1 if is_sender and phase.cast else option.chosen or len(others)
             for node in nodes:
-                yield node, phase, times * is_sender, times * phase.bytes * min(most, len(others) - (node in others))
+                yield node, phase, times * is_sender, times * min(most, len(others) - (node in others))
+
+
+def _tree_work(job: Job, option: Requirements) -> Iterator[tuple[str, Phase, float, float]]:
+    """The same for a tree, and for gossip, whose peers exchange with two neighbours at the same time."""
+    up, down = option.cycle
+    for task in job.assignments:
+        if (parent := job.assignment_of(task.parent)) is not None:
+            is_remote = parent.node != task.node
+            yield from ((task.node, up, task.slot >= 0, is_remote), (task.node, down, 0, is_remote))
+            if task.role != "peer":
+                yield parent.node, down, 1, is_remote
 
 
 def job_limit(entry: JobEntry, node_table: NodeTable) -> RoundLimit | None:
@@ -126,7 +113,7 @@ def job_limit(entry: JobEntry, node_table: NodeTable) -> RoundLimit | None:
         nodes = {task.node for task in job.assignments if task.incarnation}
         first, loads = entry.recent_loads.per_round(nodes)
         if not loads or len(loads) < len(nodes):
-            return modelled_limit(job, entry.file, node_table)
+            return modelled_round(job, entry.file, node_table)[0]
     if first >= last:
         return None
     began_at = history.rounds[first].record.closed_at if first in history.rounds else 0.0
@@ -183,7 +170,7 @@ def _limit(
     if codec != "none":
         text += f" Its traffic is compressed ({codec})."
     elif sends and job.pace.no_codec_reason:
-        text += f" The job cannot be compressed: {job.pace.no_codec_reason}."
+        text += f" The job cannot be compressed: {job.pace.no_codec_reason.removesuffix('; remove the key')}."
     if share < 1:
         text += f" It trains on batches that are {share:.0%} of the usual size."
     remedies = tuple(islice(_remedies(job, file, node, sends, 1 + len(equals)), 2))

@@ -38,6 +38,7 @@ from fog_common.wire.types import (
     Task,
     Text,
 )
+from fog_coordinator.planning.codec_cost import planned_chooser, with_codecs
 from fog_coordinator.planning.free_tasks import MAX_EXACT_ASSIGNMENTS, FreeTask, free_tasks, worker_bytes
 from fog_coordinator.planning.greedy import assign_greedily, find_feasible_assignment
 from fog_coordinator.planning.training_cost import links_of, messaging_s, objective_value, step_cost
@@ -274,6 +275,10 @@ def best_plans(
         options = requirement_options(file, len(roster), block_reports)
     except ConfigError as error:
         return PlanningResult(reason=str(error))
+    if file.compression is not None:
+        value_count = model_spec_of(file, block_reports).parameters
+        if chooser := planned_chooser(file, value_count, options[0].cycle[0], roster):
+            options = tuple(with_codecs(option, chooser) for option in options)
     tasks = free_tasks(file, method)
     data_roles = tuple(role.name for role in method.roles if role.bound == "slot")
     if not tasks or not candidates or (data_roles and not roster):

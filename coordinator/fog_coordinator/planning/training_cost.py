@@ -95,7 +95,7 @@ def messaging_s(
     The arguments are those of `step_cost`.
     """
     cycle = tuple(
-        replace(phase, flops=0.0, batch_flops=0.0, steps=0.0, ops=0.0, bytes=0.0, saves=0.0)
+        replace(phase, flops=0.0, batch_flops=0.0, steps=0.0, ops=0.0, bytes=0.0, node_bytes={}, saves=0.0)
         for phase in requirements.cycle
     )
     return step_cost(replace(requirements, cycle=cycle, round=(), beside=()), profiles_by_role, links).seconds
@@ -291,7 +291,7 @@ class _CostAccumulator:
             return self._quorum_time(ready_times)
         size = phase.bytes
         if len(role_profiles) > 1 or len(others) == 1:  # many to one, or to each of several
-            return max(self._gather_time(size, role_profiles, ready_times, hub, fraction) for hub in others)
+            return max(self._gather_time(phase, role_profiles, ready_times, hub, fraction) for hub in others)
         hub, start_at = role_profiles[0], ready_times[0]  # one to many
         remote = [profile for profile in others if profile.node != hub.node]
         sent_bytes, seconds = self._hub_traffic(size, hub, [(hub.node, profile.node) for profile in remote], phase.cast)
@@ -302,19 +302,19 @@ class _CostAccumulator:
         sending_s = _handling_s(hub, others, active_fraction, phase.cast) + active_fraction * seconds
         # The hub computes in `parts` equal parts and sends after each, so computing and sending overlap.
         queue_end = max(start_at / phase.parts + sending_s, start_at + sending_s / phase.parts)
-        return max(
-            start_at + self._quorum_time([transfer_s(size, hub, profile, self.links) for profile in others]), queue_end
-        )
+        times = [transfer_s(phase.node_bytes.get(other.node, size), hub, other, self.links) for other in others]
+        return max(start_at + self._quorum_time(times), queue_end)
 
     def _gather_time(
         self,
-        size: float,
+        phase: Phase,
         role_profiles: Sequence[NodeProfile],
         ready_times: Sequence[float],
         hub: NodeProfile,
         fraction: float,
     ) -> float:
         """Return when `hub` has received all the messages that it waits for, and account for their traffic."""
+        size = phase.bytes
         remote = [profile for profile in role_profiles if profile.node != hub.node]
         received_bytes, queued_s = self._hub_traffic(size, hub, [(profile.node, hub.node) for profile in remote])
         active_fraction = self._active_fraction(len(role_profiles))
@@ -322,7 +322,7 @@ class _CostAccumulator:
             received_bytes, fraction * active_fraction, [(profile, size) for profile in remote], (hub, received_bytes)
         )
         end_times = [
-            seconds + transfer_s(size, profile, hub, self.links)
+            seconds + transfer_s(phase.node_bytes.get(profile.node, size), profile, hub, self.links)
             for seconds, profile in zip(ready_times, role_profiles, strict=True)
         ]
         queue_end = min(ready_times) + _handling_s(hub, role_profiles, active_fraction) + active_fraction * queued_s

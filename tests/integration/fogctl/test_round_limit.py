@@ -102,8 +102,9 @@ def test_the_commands_say_what_was_chosen(
     for text in (planned, printed("job", "status", "a")):
         assert note in text and "odd limits each round" in text and chosen in text
     # A loop takes this file for its own jobs, which may run on other nodes.
-    spec = world.coordinator.ask(ReadJob("a")).spec
-    assert not spec.get("compression") and "batch_shares" not in spec["train"]
+    status = world.coordinator.ask(ReadJob("a"))
+    assert not status.spec.get("compression") and "batch_shares" not in status.spec["train"]
+    assert status.plan and status.plan.error == pytest.approx(0, abs=0.3)
 
 
 @pytest.mark.parametrize("method", ["fedavg", "fog", "gossip"])

@@ -110,6 +110,8 @@ class Phase(Struct, frozen=True):
     """The part of `flops` that shrinks with the batch."""
     batch_shares: dict[str, float] = {}
     """The job's `train.batch_shares`."""
+    node_bytes: dict[str, float] = {}
+    """The bytes of each data node if their codecs differ. `bytes` is then their mean."""
 
 
 class Requirements(Struct, frozen=True, kw_only=True):
