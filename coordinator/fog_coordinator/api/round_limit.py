@@ -7,7 +7,7 @@ has reported on a closed round, and come from the cost model before that.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from math import ceil
@@ -59,8 +59,8 @@ def modelled_round(job: Job, file: JobFile, node_table: NodeTable) -> tuple[Roun
     else:
         options = planner.requirement_options(file, len(job.roster), job.blocks)
         option = next((option for option in options if option.settings == job.plan.settings), options[0])
-    profiles = {task.node: _profile(node_table, task.node) for task in job.assignments}
-    roster = [_profile(node_table, node) for node in job.roster]
+    profiles = _profiles(node_table, {*job.roster, *(task.node for task in job.assignments)})
+    roster = [profiles[node] for node in job.roster]
     codecs = {}
     if chooser := planned_chooser(file, planner.model_spec_of(file, job.blocks).parameters, option.cycle[0], roster):
         option = with_codecs(option, chooser)
@@ -73,7 +73,7 @@ def modelled_round(job: Job, file: JobFile, node_table: NodeTable) -> tuple[Roun
         )
     round_s = job.plan.seconds * job.plan.round_steps if job.plan else None
     lines = chooser.status_lines(chooser.slots) if chooser and job.plan else ()
-    return _limit(job, file, node_table, loads, round_s, codecs, "modelled"), tuple(lines)
+    return _limit(job, file, profiles, loads, round_s, codecs, "modelled"), tuple(lines)
 
 
 def _phase_work(job: Job, option: Requirements) -> Iterator[tuple[str, Phase, float, float]]:
@@ -120,17 +120,17 @@ def job_limit(entry: JobEntry, node_table: NodeTable) -> RoundLimit | None:
     round_s = (history.rounds[last].record.closed_at - began_at) / (last - first)
     changes = (change for each in history.rounds_after(0) for change in each.record.codecs)
     codecs = {job.owners.get(task, ""): change.codec for change in changes for task in change.tasks}
-    return _limit(job, entry.file, node_table, loads, round_s, codecs, "measured")
+    return _limit(job, entry.file, _profiles(node_table, loads), loads, round_s, codecs, "measured")
 
 
-def _profile(node_table: NodeTable, name: str) -> NodeProfile:
-    return NodeProfile(name, node.facts if (node := node_table.get(name)) is not None else None)
+def _profiles(node_table: NodeTable, names: Iterable[str]) -> dict[str, NodeProfile]:
+    return {name: NodeProfile(name, node.facts if (node := node_table.get(name)) else None) for name in names}
 
 
 def _limit(
     job: Job,
     file: JobFile,
-    node_table: NodeTable,
+    profiles: Mapping[str, NodeProfile],
     loads: Mapping[str, NodeLoad],
     round_s: float | None,
     codecs: Mapping[str, str],
@@ -140,7 +140,7 @@ def _limit(
     rates, link_s = {}, {}
     is_cut = method_of(file).segments is not None
     for node, load in loads.items():
-        profile = _profile(node_table, node)
+        profile = profiles[node]
         direct_links = profile.effective_facts.links.values() if job.plan is None else ()
         rates[node] = max([profile.bytes_s, *(link.bytes_per_s for link in direct_links)])
         seconds = load.bytes / rates[node]
@@ -173,7 +173,7 @@ def _limit(
         text += f" The job cannot be compressed: {job.pace.no_codec_reason.removesuffix('; remove the key')}."
     if share < 1:
         text += f" It trains on batches that are {share:.0%} of the usual size."
-    remedies = tuple(islice(_remedies(job, file, node, sends, 1 + len(equals)), 2))
+    remedies = tuple(islice(_remedies(job, file, profiles[node], sends, seconds, 1 + len(equals)), 2))
     return RoundLimit(
         node=node,
         activity="sends" if sends else "computes",
@@ -190,7 +190,9 @@ def _seconds_text(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.2g} s"
 
 
-def _remedies(job: Job, file: JobFile, node: str, sends: bool, slow_count: int) -> Iterator[str]:
+def _remedies(
+    job: Job, file: JobFile, profile: NodeProfile, sends: bool, seconds: float, slow_count: int
+) -> Iterator[str]:
     """Yield what would shorten the job, best first. A key is proposed only if the job would be valid with it."""
 
     def with_key(key: str, value: object, effect: str) -> Iterator[str]:
@@ -198,6 +200,7 @@ def _remedies(job: Job, file: JobFile, node: str, sends: bool, slow_count: int) 
             job_from(Document(job.spec, "").with_override("", key, value).root)
             yield f"`{key}: {value}` ({effect})"
 
+    node = profile.node
     yield f"a faster {'link for' if sends else 'computer than'} {node}"
     if sends and file.compression is None and not job.pace.no_codec_reason:
         yield from with_key("compression.up", "auto", "sends less, and changes the model slightly")
@@ -207,9 +210,15 @@ def _remedies(job: Job, file: JobFile, node: str, sends: bool, slow_count: int) 
     if getattr(settings, "cut", "auto") != "auto":
         yield from with_key("method.cut", "auto", "divides the model to suit the nodes")
     steps = getattr(settings, "local_steps", None)
-    if sends and isinstance(steps, int) and job.rounds >= 4 and not file.train.local_epochs and not file.learner:
+    if (
+        sends
+        and isinstance(steps, int)
+        and job.rounds >= 4
+        and not (file.train.local_epochs or file.learner or file.data.arrive)
+    ):
         yield from with_key("method.local_steps", 2 * steps, "with half the rounds, it trains as much and sends half")
-    if node not in job.roster and not sends and file.evaluation.at_root and job.rounds > file.evaluation.every:
+    evaluating_s = compute_s(round_work(file, len(job.roster), job.blocks)[0].evaluating, profile)
+    if node not in job.roster and not sends and evaluating_s > seconds / 3:
         yield from with_key("evaluation.every", 5 * file.evaluation.every, "tests the model less often")
     if node in job.roster and 2 * slow_count < len(job.roster) and file.stragglers.quorum == 1:
         quorum = ceil(100 * (1 - slow_count / len(job.roster))) / 100

@@ -359,6 +359,9 @@ def _simulate(
         result.data["warnings"] = list(status.warnings)
     if status.notes:
         result.data["notes"] = list(status.notes)
+    if status.limit and not setting.local:
+        result.data.setdefault("limit", reply_to_json(status.limit))
+        result.lines.append(status.limit.text)
     result.lines.extend(_tree_lines(simulation, status.job))
     if status.contributions:  # what each node has contributed to the model
         result.data.setdefault("contributions", reply_to_json(status.contributions))

@@ -51,6 +51,12 @@ def test_the_plan_and_the_running_job_name_the_same_limit(method: str, odd_node:
     assert ("`stragglers.quorum: 0.75`" in modelled.text) == (method in ("fedavg", "fog") and activity == "computes")
 
 
+def test_the_plan_says_why_a_thin_link_gets_no_codec():
+    plan = fleet_with(THIN).coordinator.ask(PlanJob({**JOB, "method": {"name": "fog", "mode": "d2d"}}))
+    assert not plan.notes and plan.limit and plan.limit.codec == "none"
+    assert "The job cannot be compressed: " in plan.limit.text and "compression.up" not in plan.limit.text
+
+
 def test_an_equal_fleet_has_no_limit_until_a_node_slows_down():
     world = fleet_with(TierModel(node=NodeModel()))
     job = {**JOB, "train": {"rounds": 3000}}
