@@ -132,6 +132,7 @@ class FleetState:
             credentials,
             public_keys,
             rules.slow_offline_after_s,
+            rules.max_stall_s,
         )
         self.job_table = JobTable(check_job, tables)
         self.models = ModelRegistry(tables, self.effects)

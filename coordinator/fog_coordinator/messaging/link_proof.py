@@ -29,7 +29,7 @@ class LinkProof:
         timeout_s = core.rules.offline_after_s
         self._answer_s = timeout_s / 10
         """The link is in doubt once nothing has arrived for this long after a probe."""
-        self._spell_s = timeout_s / 4
+        self._spell_s = core.node_table.min_offline_after_s / 4
         """After being deaf for this long, the coordinator counts the nodes' silence anew."""
         self._lead_s = max(timeout_s / 2, self._answer_s + 2 * core.rules.sweep_s)
         """A node is overdue from this long before it would expire."""
@@ -65,7 +65,7 @@ class LinkProof:
         self._checked_at = now
         has_given_up = now >= self._unreturned_since + GIVE_UP_S
         awaits_probe = self._unreturned_since < inf and not has_given_up
-        is_needed = now >= nodes.next_deadline() - self._lead_s and now >= self._heard_at + sweep_s
+        is_needed = now >= nodes.next_overdue_at(self._lead_s) and now >= self._heard_at + sweep_s
         if (awaits_probe or is_needed or self._is_in_doubt) and now >= self._probed_at + sweep_s:
             self._probed_at = now
             self._unanswered_since = min(self._unanswered_since, now)

@@ -25,7 +25,7 @@ from fog_coordinator.state.nodes.outages import MAX_STALLED_CONNECTIONS
 from fog_coordinator.state.timeouts import Rules
 
 MAX_RETURN_WAIT_S: Final = 120.0
-"""The longest wait for a worker that starts slowly, and the wait for a node that vanished during a slow transfer."""
+"""The wait for a node that vanished during a slow transfer."""
 MAX_OUTAGE_WAIT_S: Final = 600.0
 """The longest wait for a node whose link has recently had outages."""
 MAX_REASON_CHARS: Final = 300
@@ -138,7 +138,7 @@ def grace_deadline(job: Job, assignment: Assignment, node: Node, gone_since: flo
     """Return the time at which an absent task with data stops counting as live.
 
     The wait is twice the time that the job's last worker took to start on that node, because torch loads more slowly on
-    a machine that is busy restarting. It is at least `rules.return_s` and at most `MAX_RETURN_WAIT_S`, but a node
+    a machine that is busy restarting. It is at least `rules.return_s` and at most `rules.max_stall_s`, but a node
     behind a bad link gets longer.
 
     The front of a cut model gets only `rules.return_s`. It has no work to lose and rejoins at any step, while all other
@@ -147,7 +147,7 @@ def grace_deadline(job: Job, assignment: Assignment, node: Node, gone_since: flo
     if job.root_holds_all_state:
         return gone_since + rules.return_s
     start_s = job.worker_start_s.get(assignment.node, 0.0)
-    return gone_since + max(rules.return_s, min(2 * start_s, MAX_RETURN_WAIT_S), _outage_wait_s(job, node, rules))
+    return gone_since + max(rules.return_s, min(2 * start_s, rules.max_stall_s), _outage_wait_s(job, node, rules))
 
 
 def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
@@ -165,7 +165,7 @@ def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
         or node.outages.stalled_connections >= MAX_STALLED_CONNECTIONS
     ):
         return 0.0
-    wait_s = MAX_RETURN_WAIT_S if any(transfer.job == job.id for transfer in link.transfers) else 0.0
+    wait_s = MAX_RETURN_WAIT_S if any(each.job == job.id and each.is_slow for each in link.transfers) else 0.0
     # The node is at fault if the coordinator itself stayed connected throughout the outage.
     if link.recent_outage_s is not None and node.outages.node_at_fault:
         wait_s = max(wait_s, min(1.5 * link.recent_outage_s + rules.offline_after_s, MAX_OUTAGE_WAIT_S))

@@ -65,7 +65,7 @@ def move_tasks(
             assignment.away_since = node.lost_since
         elif node is None or node.state == OFFLINE:
             if assignment.away_since is None:
-                assignment.away_since = node.since if node else now
+                assignment.away_since = node.gone_at if node else now
         else:
             assignment.away_since = None
             if (assignment.site, assignment.tier) != (node.profile.site, node.profile.tier):

@@ -70,6 +70,14 @@ class Rules(Struct, frozen=True):
         return 3 * self.heartbeat_s + self.grace_s
 
     @property
+    def max_stall_s(self) -> float:
+        """The longest that rounds wait for a node on a steady link, and the silence after which it counts as offline.
+
+        It outlasts one lost heartbeat. With a sweep and a new view, the default stays below 15 s.
+        """
+        return max(2 * self.heartbeat_s, self.return_s) + 3.0
+
+    @property
     def slow_heartbeat_s(self) -> float:
         """The time between two heartbeats of a node on a metered link that neither trains nor downloads."""
         return max(self.heartbeat_s, SLOW_HEARTBEAT_S)

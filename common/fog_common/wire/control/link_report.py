@@ -20,6 +20,7 @@ SLOW_HEARTBEAT_S: Final = 45.0
 """The heartbeat interval of a node on a metered link while it neither trains nor downloads. Even with jitter, it stays
 below the 50 s after which an idle connection sends a ping.
 """
+SLOW_TRANSFER_S: Final = 10.0
 MAX_TRANSFERS: Final = 8
 MAX_ABSENCE_LENGTH: Final = 300
 
@@ -41,6 +42,12 @@ class TransferState(Struct, frozen=True):
     size_bytes: NonNegativeInt
     left_s: NonNegativeFloat | None = None
     """The time left at its mean rate so far, outages included; null before any progress."""
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether all of it takes longer than `SLOW_TRANSFER_S` at its rate so far."""
+        left_bytes = self.size_bytes - self.done_bytes
+        return self.left_s is None or self.left_s * self.size_bytes > SLOW_TRANSFER_S * left_bytes
 
 
 class LinkReport(Struct, frozen=True, kw_only=True):

@@ -167,6 +167,10 @@ class Node(Struct):
     outages: OutageTracker = field(default_factory=OutageTracker)
     slow_heartbeats: bool = False
     """Whether the last heartbeat has announced a long pause before the next one."""
+    max_silence_s: float = 0.0
+    """The silence after which the node counts as offline, which each heartbeat sets anew."""
+    late_until: float = 0.0
+    """Until when the node does not count as steady, because one of its heartbeats came late."""
     keyframe: bytes = b""
     """The last full heartbeat, to which the node's heartbeat deltas refer."""
 
@@ -333,6 +337,12 @@ class Node(Struct):
     @property
     def has_metered_link(self) -> bool:
         return self.metered or (self.link is not None and self.link.metered)
+
+    def may_fall_silent(self, now: float) -> bool:
+        """Whether the node's link or its load would explain a silence."""
+        link = self.link or LinkReport()
+        has_broken = link.recent_outage_s is not None and self.outages.node_at_fault
+        return has_broken or now < self.late_until or any(transfer.is_slow for transfer in link.transfers)
 
     @property
     def leaving(self) -> bool:

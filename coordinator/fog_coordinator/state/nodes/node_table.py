@@ -10,7 +10,7 @@ This module does no I/O. Changes are returned as rows for the journal, the coord
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import takewhile
 from math import inf
@@ -30,13 +30,16 @@ from fog_coordinator.state.nodes.operator_records import OperatorRecords
 from fog_coordinator.state.nodes.plausibility import clamp_to_plausible
 
 MAX_NONCES: Final = 8
+LATE_SHARE: Final = 0.6
+LATE_MEMORY_S: Final = 3600.0
+"""A node that was silent for `LATE_SHARE` of the shortest timeout, and yet alive, is not steady for this long."""
 
 
 class NodeTable:
     """The nodes by id.
 
     A node counts as offline after `offline_after_s` of silence, or after `slow_offline_after_s` if it has announced
-    slow heartbeats.
+    slow heartbeats. While it trains on a steady link, `max_stall_s` is enough, because rounds stand still meanwhile.
     """
 
     def __init__(
@@ -47,10 +50,12 @@ class NodeTable:
         credentials: Credentials = Credentials(),
         keys: Mapping[str, bytes] = {},
         slow_offline_after_s: float = 0.0,
+        max_stall_s: float = inf,
     ) -> None:
         """Load the nodes from the journal's encoded `rows`. `keys` are their enrolled public keys."""
         self.offline_after_s = offline_after_s
         self._slow_offline_after_s = max(offline_after_s, slow_offline_after_s)
+        self.min_offline_after_s = min(offline_after_s, max_stall_s)
         self._credentials = credentials
         self.seals_jobs = credentials.seals_jobs
         """Whether new jobs are encrypted end to end, so that their nodes need certificates."""
@@ -73,13 +78,14 @@ class NodeTable:
                 last_message_at=row.last_message_at,
                 persisted_message_at=row.last_message_at,
                 removed_jobs=row.removed_jobs,
+                max_silence_s=offline_after_s,
             )
             self._nodes[row.node] = node
             node.persisted_totals = dict(row.totals.sums())
             node.metered = row.metered
             self._apply_profile(node, row.profile)
-        self._by_last_seen: dict[bool, OrderedDict[str, Node]] = {False: OrderedDict(self._nodes), True: OrderedDict()}
-        """The nodes that are not offline, in one queue per value of `slow_heartbeats`, the longest silent first."""
+        self._by_last_seen = defaultdict(OrderedDict, {offline_after_s: OrderedDict(self._nodes)})
+        """The nodes that are not offline, in one queue per value of `max_silence_s`, the longest silent first."""
         self._by_name: list[Node] | None = None
         self._outdated: set[str] = set()
         self._dirty_nodes: OrderedDict[str, Node] = OrderedDict()
@@ -121,7 +127,8 @@ class NodeTable:
         """Count every node's silence from now on, because the coordinator could not receive messages before."""
         self.listening_since = now
         for node in self._nodes.values():
-            node.silent_since = max(node.silent_since, now)
+            if node.state != OFFLINE:  # it may have to reconnect too, so it does not count as steady
+                self._restart_timeout(max(node.silent_since, now), node)
             if node.state == UNKNOWN and not node.since:
                 node.since = now
 
@@ -191,7 +198,7 @@ class NodeTable:
     def remove(self, name: str) -> list[JournalRow]:
         """Forget a node and its record, and return the rows that remove them from the journal."""
         if (node := self._nodes.pop(name, None)) is not None:
-            self._by_last_seen[node.slow_heartbeats].pop(name, None)
+            self._by_last_seen[node.max_silence_s].pop(name, None)
         self._dirty_nodes.pop(name, None)
         self._by_name = None
         return [JournalRow("nodes", (name,), None), *self.records.remove(name)]
@@ -229,11 +236,16 @@ class NodeTable:
         node = self._nodes[heartbeat.node]
         if heartbeat.uptime_s < node.uptime_s and not node.awaits_heartbeat:
             return None
-        self._set_online(now, node, slow_heartbeats=heartbeat.slow_interval is True)
-        node.awaits_heartbeat = False
+        silence_s = now - max(node.last_message_at, self.listening_since)
+        if node.uptime_s and not node.slow_heartbeats and silence_s > LATE_SHARE * self.min_offline_after_s:
+            node.late_until = now + LATE_MEMORY_S
         node.link = heartbeat.link or None
         if node.link is not None:
             node.outages.on_report(now, node.link, self.listening_since)
+        node.slow_heartbeats = heartbeat.slow_interval is True
+        is_training = any(task.serving is None for worker in heartbeat.workers for task in worker.tasks)
+        self._set_online(now, node, is_steady=is_training and not node.may_fall_silent(now))
+        node.awaits_heartbeat = False
         node.uptime_s = heartbeat.uptime_s
         node.clock_offset_s = None if heartbeat.clock is UNSET else heartbeat.clock - now
         node.last_heartbeat_at = node.last_message_at = now
@@ -267,8 +279,7 @@ class NodeTable:
         """Count a node's silence from now on, because it has sent a message and only waits to be asked for more."""
         node = self._nodes.get(name)
         if node is not None and node.state != OFFLINE:
-            node.silent_since = now
-            self._by_last_seen[node.slow_heartbeats].move_to_end(name)
+            self._restart_timeout(now, node)
 
     def is_current_connection(self, heartbeat: Heartbeat) -> bool:
         """Whether the heartbeat comes from the connection that announced itself last."""
@@ -277,15 +288,21 @@ class NodeTable:
 
     def offline_deadline(self, node: Node) -> float:
         """Return the time after which the node counts as offline if it stays silent."""
-        return node.silent_since + self._timeout_s(node)
+        return node.silent_since + node.max_silence_s
 
-    def next_deadline(self) -> float:
-        """Return the earliest `offline_deadline` of the nodes that are not offline, or infinity."""
+    def next_overdue_at(self, lead_s: float) -> float:
+        """Return when the first node is past half its timeout and within `lead_s` of its end, or infinity."""
         longest_silent = (next(iter(nodes.values())) for nodes in self._by_last_seen.values() if nodes)
-        return min(map(self.offline_deadline, longest_silent), default=inf)
+        return min(
+            (self.offline_deadline(node) - min(lead_s, node.max_silence_s / 2) for node in longest_silent), default=inf
+        )
 
-    def _timeout_s(self, node: Node) -> float:
-        return self._slow_offline_after_s if node.slow_heartbeats else self.offline_after_s
+    def _restart_timeout(self, now: float, node: Node, is_steady: bool = False) -> None:
+        self._by_last_seen[node.max_silence_s].pop(node.node, None)
+        timeout_s = self.min_offline_after_s if is_steady else self.offline_after_s
+        node.max_silence_s = self._slow_offline_after_s if node.slow_heartbeats else timeout_s
+        self._by_last_seen[node.max_silence_s][node.node] = node
+        node.silent_since = now
 
     def expire_silent_nodes(self, now: float) -> list[Node]:
         """Mark the nodes that have been silent for too long as offline, and return them."""
@@ -296,7 +313,7 @@ class NodeTable:
         ]
         for node in expired:
             if node.shown_state == ONLINE:
-                reason = f"no heartbeat for {self._timeout_s(node):.0f} s"
+                reason = f"no heartbeat for {node.max_silence_s:.0f} s"
             else:
                 reason = "not seen since the coordinator started"
             self._set_offline(now, node, reason, node.silent_since)
@@ -313,15 +330,13 @@ class NodeTable:
         node.uptime_s = 0.0
         node.last_desired_content = None
 
-    def _set_online(self, now: float, node: Node, slow_heartbeats: bool | None = None) -> None:
+    def _set_online(self, now: float, node: Node, is_steady: bool | None = None) -> None:
+        """Restart the node's timeout. Only a heartbeat says whether it trains steadily; other messages keep that."""
         state = ONLINE
         if node.protocol != PROTOCOL:
-            state, slow_heartbeats = UNKNOWN, True  # its heartbeats are not read, and they may be rare
-        self._by_last_seen[node.slow_heartbeats].pop(node.node, None)
-        if slow_heartbeats is not None:
-            node.slow_heartbeats = slow_heartbeats
-        self._by_last_seen[node.slow_heartbeats][node.node] = node
-        node.silent_since = now
+            state, node.slow_heartbeats = UNKNOWN, True  # its heartbeats are not read, and they may be rare
+        was_steady = not node.awaits_heartbeat and node.max_silence_s < self.offline_after_s
+        self._restart_timeout(now, node, was_steady if is_steady is None else is_steady)
         if node.state != state:
             node.state = state
             node.since = now
@@ -336,7 +351,7 @@ class NodeTable:
         node.since = now
         node.reason = reason
         node.gone_at = gone_at
-        self._by_last_seen[node.slow_heartbeats].pop(node.node, None)
+        self._by_last_seen[node.max_silence_s].pop(node.node, None)
         node.last_desired_content = None
         node.awaits_heartbeat = True
         node.said_goodbye = False
