@@ -13,7 +13,7 @@ the updates of a cluster of children. A topology file looks like this:
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -22,7 +22,7 @@ from msgspec import Meta, Struct
 from fog_common.config import load
 from fog_common.errors import ConfigError
 from fog_common.ids import TIERS, Id
-from fog_learning.job.sections import JobFile, Layer
+from fog_learning.job.sections import MAX_NODES, JobFile, Layer
 
 PositiveCount = Annotated[int, Meta(ge=1, le=100_000)]
 DEFAULT_CLUSTER_SIZE = 10
@@ -60,8 +60,16 @@ def load_shape(path: Path) -> list[NodeSpec]:
     return nodes_of_groups(load(path, Shape).groups)
 
 
-def nodes_of_groups(groups: Iterable[Group]) -> list[NodeSpec]:
-    """Return the nodes of these groups, with the lowest tier first."""
+def _check_count(nodes: int) -> None:
+    if nodes > MAX_NODES:
+        raise ConfigError(f"{nodes} nodes are too many to simulate; use at most {MAX_NODES}, in all sites together")
+
+
+def nodes_of_groups(groups: Sequence[Group]) -> list[NodeSpec]:
+    """Return the nodes of these groups, with the lowest tier first, or raise ConfigError if they are too many."""
+    _check_count(
+        sum(each.per_site * (each.sites if isinstance(each.sites, int) else len(each.sites)) for each in groups)
+    )
     sites: dict[str, list[str]] = {}
     for group in groups:
         if isinstance(group.sites, int):
@@ -74,6 +82,7 @@ def nodes_of_groups(groups: Iterable[Group]) -> list[NodeSpec]:
 
 def flat_fleet(nodes: int, tier: str = "edge", site: str = "home") -> list[NodeSpec]:
     """Return nodes of one tier at one site, named node-1, node-2 and so on."""
+    _check_count(nodes)
     digits = len(str(nodes))
     return [NodeSpec(f"node-{index:0{digits}d}", tier, site) for index in range(1, nodes + 1)]
 
@@ -84,6 +93,7 @@ def shape_for(job: JobFile, nodes: int) -> list[NodeSpec]:
     A job without a topology gets a flat fleet. If the topology lists `parents`, those determine all nodes, and
     ConfigError is raised if they name only cloud-1.
     """
+    _check_count(nodes)
     topology = job.specified_topology  # empty for `topology: auto`
     if topology.parents:
         return _from_parents(topology.parents, _leaf_tier(job))

@@ -66,6 +66,8 @@ def move_tasks(
         elif node is None or node.state == OFFLINE:
             if assignment.away_since is None:
                 assignment.away_since = node.gone_at if node else now
+        elif _head_restarts_slowly(job, assignment, node, rules):
+            assignment.away_since = assignment.away_since or now
         else:
             assignment.away_since = None
             if (assignment.site, assignment.tier) != (node.profile.site, node.profile.tier):
@@ -138,6 +140,13 @@ def _is_cluster_head(assignment: Assignment) -> bool:
     """Whether the task is an inner node of the aggregation tree. Only those have a `home`, where they belong."""
     home_site, _ = assignment.home
     return bool(home_site)
+
+
+def _head_restarts_slowly(job: Job, assignment: Assignment, node: Node, rules: Rules) -> bool:
+    """Whether a cluster head has lost its worker, and moving it is quicker than the start of a new one."""
+    worker = worker_of(job, node)
+    is_down = job.state == RUNNING and assignment.has_run and worker is not None and worker.phase != READY
+    return is_down and _is_cluster_head(assignment) and job.worker_start_s.get(node.node, 0.0) > rules.return_s
 
 
 def _reassign_parent(job: Job, assignment: Assignment) -> list[str]:

@@ -133,7 +133,8 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
     heartbeat_s: Seconds = 5.0
     """The `heartbeat_s` of the fleet's agents, or the longest if they differ. A node counts as offline after three
-    missed heartbeats plus 5 s.
+    missed heartbeats plus 5 s. While it trains on a steady link, `return_s` or two heartbeats, whichever is longer,
+    plus 3 s are enough.
     """
     move_after_s: Seconds = 5.0
     """How many seconds after the loss of a node its tasks without data move to a node that holds a replica of their
@@ -145,8 +146,8 @@ class CoordinatorConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """
     return_s: Seconds = 10.0
     """How many seconds a round waits for a node with data that has gone offline or whose worker has ended, in case it
-    returns with its update. If workers start slowly, the round waits for twice the last start-up time, up to two
-    minutes, except in `fcddt`.
+    returns with its update. If workers start slowly, the round waits for twice the last start-up time, but at most
+    3 s longer, except in `fcddt`.
     """
     finish_s: Seconds = 15.0
     """How many seconds a node with data may take to finish its round when it is draining (handing over its work). Keep

@@ -5,14 +5,18 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
-from fog_common.wire.control.link_report import TransferState
+from fog_common.wire.control.link_report import LinkReport, TransferState
 from fog_sim import worker
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
 from fog_sim.shape import NodeSpec
 from fog_sim.world import Simulation
+from fog_testkit.bad_link import LinkSchedule, OnOffCycle
+from fog_testkit.campaigns.bad_links import _install_bad_link
 from fog_testkit.standins.opening import standin_backend
+from support.shares import shares_backend
 
 MAX_STALL_S = 15.0
 DEATHS = ["kill_agent", "kill_worker", "power_loss"]
@@ -27,12 +31,16 @@ JOBS = {
 class Run:
     """Four nodes at two sites, and a second cloud node, after the second round of a long job."""
 
-    def __init__(self, protocol="star", up_bytes_s=1e7, size=500):
+    def __init__(self, protocol="star", up_bytes_s=None, size=500, cycles=()):
+        """With `up_bytes_s`, node-1 gets a link that it measures and reports, as a real node does."""
         nodes = [NodeSpec(f"node-{number}", "edge", f"site-{number % 2}") for number in range(1, 5)]
-        link = LinkModel(up_bytes_s=up_bytes_s, down_bytes_s=1e7, latency_s=0.002)
+        link = LinkModel(up_bytes_s=1e7, down_bytes_s=1e7, latency_s=0.002)
         fleet = Fleet(link=link, node=NodeModel(op_overhead_s=0.3))
-        backend = partial(standin_backend, size=size)
+        backend = shares_backend if protocol == "gossip" else partial(standin_backend, size=size)
         self.world = Simulation([*nodes, NodeSpec("cloud-2", "cloud", "cloud")], fleet, backend, chunk_bytes=4096)
+        if up_bytes_s:
+            schedule = LinkSchedule(replace(link, up_bytes_s=up_bytes_s), cycles)
+            self.link = _install_bad_link(self.world, "node-1", schedule)
         spec = {"name": "job", "model": {"name": "mlp"}, "train": {"rounds": 10_000}, "compression": "none"}
         self.world.submit(spec | {"nodes": {"select": {"tier": ["edge"]}}} | JOBS[protocol])
         self.core = self.world.coordinator.core
@@ -80,32 +88,45 @@ def test_a_death_stalls_a_round_briefly_however_slowly_workers_start(monkeypatch
 
 
 @pytest.mark.parametrize("kind", DEATHS)
-def test_the_death_of_the_server_also_costs_the_start_of_a_worker(kind):
+def test_the_death_of_the_server_also_costs_the_start_of_a_worker_and_a_repeated_round(kind):
     run = Run()
-    assert run.stall_s(kind, run.job.assignment_of(run.job.root).node) <= MAX_STALL_S + worker.WORKER_START_S
+    extra_s = worker.WORKER_START_S + max(run.round_s(), run.round_s()) + 1.0
+    assert run.stall_s(kind, run.job.assignment_of(run.job.root).node) <= MAX_STALL_S + extra_s
 
 
 @pytest.mark.parametrize("kind", ["kill_agent", "power_loss"])
-@pytest.mark.parametrize(("upload_s", "min_wait_s", "max_wait_s"), [(8, 10.0, MAX_STALL_S), (25, 115.0, 125.0)])
+@pytest.mark.parametrize(("upload_s", "min_wait_s", "max_wait_s"), [(7, 9.0, MAX_STALL_S), (25, 115.0, 125.0)])
 def test_only_a_slow_transfer_earns_the_long_wait(kind, upload_s, min_wait_s, max_wait_s):
-    run = Run(up_bytes_s=40_000 / upload_s, size=10_000)
+    run = Run(up_bytes_s=80_000 / upload_s, size=10_000)
     node = run.core.node_table.get("node-1")
-    run.until(lambda: any(each.left_s for each in node.link.transfers))
+    run.until(lambda: node.link.transfers)
     run.fail(kind, "node-1")
     assert min_wait_s <= run.until(lambda: not run.job.assignment_of("trainer-0").incarnation) <= max_wait_s
 
 
 @pytest.mark.parametrize(
-    ("done_bytes", "left_s", "is_slow"), [(0, None, True), (900, 2.0, True), (100, 30.0, True), (500, 2.0, False)]
+    ("done_bytes", "left_s", "rate", "is_slow"),
+    [
+        (0, None, None, True),
+        (0, None, 50.0, True),
+        (0, None, 500.0, False),
+        (900, 2.0, 500.0, True),
+        (500, 2.0, None, False),
+    ],
 )
-def test_a_transfer_is_slow_by_its_whole_duration(done_bytes, left_s, is_slow):
-    assert TransferState("job", "cloud-1", True, done_bytes, 1000, left_s).is_slow == is_slow
+def test_a_transfer_is_slow_by_its_whole_duration(done_bytes, left_s, rate, is_slow):
+    transfer = TransferState("job", "cloud-1", True, done_bytes, 1000, left_s)
+    assert LinkReport(up_bytes_per_s=rate).is_slow(transfer) == is_slow
 
 
 def test_a_link_that_has_broken_before_earns_a_longer_wait():
-    run = Run()
-    run.fail("cut", "node-1", 30.0)
-    run.world.kernel.run(run.world.kernel.now + 50.0)
+    run = Run(up_bytes_s=1e7, cycles=(OnOffCycle(1.0, 30.0), OnOffCycle(1000.0, 1.0)))
+    run.link.start_flapping()
+    run.until(
+        lambda: (
+            run.core.node_table.get("node-1").link.recent_outage_s and run.job.assignment_of("trainer-0").incarnation
+        )
+    )
     assert run.stall_s("power_loss", "node-1") > 45.0
 
 
