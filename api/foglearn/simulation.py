@@ -278,6 +278,8 @@ def run_simulation(
         name = world.submit(spec, after_s=0.0)
         if fault_schedule is not None:
             world.inject(fault_schedule)
+        if fault_schedule is None or not any(fault.kind == "join" for fault in fault_schedule.faults):
+            world.require_placed(name)
         world.run(name, setting.limit_s, on_progress=on_round)
     status = full_status(world.coordinator, name)
     if status.state not in ENDED_STATES:

@@ -73,6 +73,7 @@ class RoundSpec:
             "data": {"name": "digits"},
             "train": {"rounds": self.rounds, "batch_size": 8, "lr": 0.05},
             "nodes": {"select": {"names": [NODE, *self.trainers]}},
+            "compression": "none",  # the plain copy moves the same bytes
             **self.job,
         }
 

@@ -189,6 +189,7 @@ def _start_job(world: Simulation, job: JobFile) -> Job:
             "leave the section out, or run the job in the simulator"
         )
     name = world.submit(job_spec(job))
+    world.require_placed(name)
     assert world.coordinator.core is not None
     job_record = world.coordinator.core.job_table[name].job
     world.kernel.run(

@@ -26,7 +26,7 @@ from fog_common.ids import CLOUD_SITE, COORDINATOR
 from fog_common.runtime.checkpoints.record import CheckpointRecord
 from fog_common.wire.api.json_form import reply_to_json
 from fog_common.wire.api.requests import ListJobs, ReadJob
-from fog_common.wire.api.states import ENDED_STATES
+from fog_common.wire.api.states import ENDED_STATES, QUEUED, WAITING
 from fog_common.wire.control.messages import DesiredJob, Profile
 from fog_coordinator.api.job_status import displayed_state
 from fog_coordinator.state.credentials import Credentials
@@ -288,6 +288,20 @@ class Simulation:
         if reply.exit_code:
             raise ConfigError(reply.error)
         return str(reply.body["job"])
+
+    def require_placed(self, job: str) -> None:
+        """Raise ConfigError if a job that was just submitted waits for nodes, which will not come by themselves."""
+        core = self.coordinator.core
+        assert core is not None
+        record = core.job_table[job].job
+        if record.state in (WAITING, QUEUED) and sum(node.online for node in core.node_table) == len(self.nodes):
+            is_too_large = " MB" in record.reason
+            remedy = (
+                "use a smaller model or batch, or cut it with `fcddt`"
+                if is_too_large
+                else "change --nodes or --topology"
+            )
+            raise ConfigError(f"{job} cannot run on the simulated nodes: {record.reason}; {remedy}")
 
     def inject(self, schedule: Schedule) -> None:
         """Schedule the faults relative to now. Raise ConfigError for a node that neither exists nor joins."""

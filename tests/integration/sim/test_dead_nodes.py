@@ -95,7 +95,7 @@ def test_the_death_of_the_server_also_costs_the_start_of_a_worker_and_a_repeated
 
 
 @pytest.mark.parametrize("kind", ["kill_agent", "power_loss"])
-@pytest.mark.parametrize(("upload_s", "min_wait_s", "max_wait_s"), [(7, 9.0, MAX_STALL_S), (25, 115.0, 125.0)])
+@pytest.mark.parametrize(("upload_s", "min_wait_s", "max_wait_s"), [(6, 9.0, MAX_STALL_S), (25, 115.0, 125.0)])
 def test_only_a_slow_transfer_earns_the_long_wait(kind, upload_s, min_wait_s, max_wait_s):
     run = Run(up_bytes_s=80_000 / upload_s, size=10_000)
     node = run.core.node_table.get("node-1")
