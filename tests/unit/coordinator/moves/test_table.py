@@ -79,7 +79,7 @@ def test_an_exited_worker_is_waited_for_and_its_next_incarnation_joins_at_once()
     assert next(peer.incarnation for peer in placement.tasks if peer.task == "trainer-1") == 2
 
 
-@pytest.mark.parametrize(("start_s", "wait_s"), [(None, 10), (3.0, 10), (25.0, 50), (500.0, 120)])
+@pytest.mark.parametrize(("start_s", "wait_s"), [(None, 10), (3.0, 10), (6.0, 12), (25.0, 13)])
 def test_the_wait_for_an_exited_worker_depends_on_its_last_start_up_time(start_s: float | None, wait_s: int):
     world = running_world()
     node = world.nodes["pi-2"]
