@@ -36,7 +36,17 @@ def by(labels: str, inner: str) -> str:
 
 
 def rate(metric: str, labels: str, selector: str) -> str:
-    return by(labels, f"rate({metric}{selector}{NODE_RATE if metric.startswith('fog_node_') else RATE})")
+    """`rate` ignores the first sample of a series, which for a short job or a rare error is all there is.
+
+    So a series that is new in the window counts in full, if the coordinator was already scraped before the window. The
+    series of a node begin with its first heartbeat, and return after an absence with their old totals.
+    """
+    counter = f"{metric}{selector}"
+    if metric.startswith(("fog_node_", "fog_fleet_")):
+        return by(labels, f"rate({counter}{NODE_RATE if metric.startswith('fog_node_') else RATE})")
+    new = f"last_over_time({counter}{RATE}) unless ignoring (instance) {counter} offset $__rate_interval"
+    seconds = "min by (fleet) (time() - timestamp(fog_broker_up offset $__rate_interval))"
+    return by(labels, f"({new}) / on (fleet) group_left () {seconds} or rate({counter}{RATE})")
 
 
 def sent(selector: str, direction: str = "sent") -> str:
@@ -93,7 +103,7 @@ def fleet() -> Json:
             stat("Jobs running", "short", 'fog_jobs{state="running"}'),
             stat("Broker", "bool_on_off", "fog_broker_up", "Whether the coordinator is connected to it.", red_below=1),
             stat("Power", "watt", f"sum(fog_node_power_watts{S})", "Sum over the nodes that report their power."),
-            stat("Traffic", "Bps", f"sum(rate(fog_job_bytes_total{sent('')}{RATE}))", "Payload of all jobs, as sent."),
+            stat("Traffic", "Bps", f"sum(rate(fog_fleet_bytes_total{RATE}))", "Payload of all jobs, as sent."),
             table(
                 "Nodes",
                 {
@@ -121,9 +131,7 @@ def fleet() -> Json:
                 by="job",
             ),
             series("Metrics of the jobs", "short", ("fog_job_headline", "{{job}} {{name}}"), width=24, bottom=None),
-            series(
-                "Traffic by plane", "Bps", (rate("fog_job_bytes_total", "plane", sent("")), "{{plane}}"), stack=True
-            ),
+            series("Traffic by plane", "Bps", (rate("fog_fleet_bytes_total", "plane", ""), "{{plane}}"), stack=True),
             series(
                 "Acknowledgement round trip",
                 "s",
@@ -469,7 +477,7 @@ def energy() -> Json:
             stat(
                 "Sent",
                 "decbytes",
-                f"sum(increase(fog_job_bytes_total{sent('')}[$__range]))",
+                "sum(increase(fog_fleet_bytes_total[$__range]))",
                 "In the selected time range.",
             ),
             stat("Round trip, median", "s", quantile(0.5, "fog_ack_round_trip_seconds")),
@@ -718,7 +726,7 @@ def serving() -> Json:
                 "Energy of a request, now",
                 "joule",
                 (
-                    f"{by('job, source', f'rate({TRAINED}{RATE})')} / on (job) group_left () ({requests} > 0)",
+                    f"{rate(TRAINED, 'job, source', '')} / on (job) group_left () ({requests} > 0)",
                     "{{job}} {{source}}",
                 ),
                 about="Compute and radio, without idle power. Too low if some nodes do not know their energy.",

@@ -238,7 +238,11 @@ groups:
           description: 'They wait on the disk of the node until its queue is full. `fogctl job status {{ $labels.job }}` gives the reason.'
 
       - alert: FogEventsDropped
-        expr: increase(fog_serving_events_dropped_total[15m]) > 0
+        # increase ignores the first sample, so a new series counts in full
+        expr: |
+          increase(fog_serving_events_dropped_total[15m]) > 0
+            or (fog_serving_events_dropped_total > 0 unless ignoring (instance) fog_serving_events_dropped_total offset 15m)
+              and on (fleet) fog_broker_up offset 15m
         labels: {severity: warning}
         annotations:
           summary: 'Events of {{ $labels.source }} on {{ $labels.node }} were lost.'

@@ -369,6 +369,21 @@ tests:
               description: The queue was full, or the broker did not take them. See `fogctl job status washers`.
       - {eval_time: 40m, alertname: FogEventsDropped, exp_alerts: []}
 
+  - name: events that were lost before the first scrape of their source
+    interval: 1m
+    input_series:
+      - {series: fog_broker_up, values: 1x45}
+      - {series: 'fog_serving_events_dropped_total{job="washers", node="pi-1", source="belt"}', values: _x20 4x25}
+    alert_rule_test:
+      - eval_time: 22m
+        alertname: FogEventsDropped
+        exp_alerts:
+          - exp_labels: {severity: warning, job: washers, node: pi-1, source: belt}
+            exp_annotations:
+              summary: Events of belt on pi-1 were lost.
+              description: The queue was full, or the broker did not take them. See `fogctl job status washers`.
+      - {eval_time: 40m, alertname: FogEventsDropped, exp_alerts: []}
+
   - name: drift on one node
     interval: 1m
     input_series:

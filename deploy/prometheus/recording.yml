@@ -3,9 +3,15 @@ groups:
   - name: foglearn
     rules:
       - record: job_plane:fog_job_bytes:rate1m
-        expr: sum by (job, plane) (rate(fog_job_bytes_total{direction="sent"}[1m]))
+        # rate ignores the first sample, which is all of a short job, so a new series counts in full
+        expr: |
+          sum by (job, plane) (
+            (fog_job_bytes_total{direction="sent"} unless ignoring (instance) fog_job_bytes_total offset 1m) / 60
+              and on (fleet) fog_broker_up offset 1m
+            or rate(fog_job_bytes_total{direction="sent"}[1m])
+          )
       - record: fleet:fog_job_bytes:rate1m
-        expr: sum(rate(fog_job_bytes_total{direction="sent"}[1m]))
+        expr: sum(rate(fog_fleet_bytes_total[1m]))
       - record: node:fog_node_power:watts
         expr: sum by (node, site) (rate(fog_node_energy_joules_total[5m]))
       - record: fleet:fog_node_power:watts

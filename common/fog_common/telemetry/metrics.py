@@ -268,6 +268,12 @@ METRICS: Final = (
         ("node",),
     ),
     Metric(
+        "fog_fleet_bytes_total",
+        "counter",
+        "Payload that the workers of all jobs have sent since the coordinator started, by `plane`.",
+        ("plane",),
+    ),
+    Metric(
         "fog_coordinator_bytes_total",
         "counter",
         "Payload that the coordinator has sent and received since it started, including results.",

@@ -177,6 +177,9 @@ class MetricsExporter:
         """The last seen grams of carbon, by node and then by site."""
         self._removed_node_carbon: dict[str, float] = {}
         """The grams of removed nodes by site, without which a site's total would fall."""
+        self._sent_by_job = {entry.job.order: entry.persisted_counters.sent for entry in core.job_table}
+        self._fleet_bytes = dict.fromkeys(PLANES, 0.0)
+        """It begins at 0, because Prometheus's `rate` ignores the first sample, which is all of a short job."""
 
     def collect(
         self, now: float, *, connected: bool, rejected: Mapping[str, int], traffic: Mapping[str, int] | None = None
@@ -214,6 +217,7 @@ class MetricsExporter:
             if job_status.is_recent(job, now):
                 self._add_job(samples, now, job, reporting_nodes)
         self._add_histograms(samples)
+        self._add_fleet_bytes(samples)
         add_alarm_samples(samples, core, now)
         return samples
 
@@ -419,6 +423,13 @@ class MetricsExporter:
             )
 
     # -- the whole fleet -------------------------------------------------------------------
+
+    def _add_fleet_bytes(self, samples: Samples) -> None:
+        before = self._sent_by_job
+        self._sent_by_job = {entry.job.order: entry.persisted_counters.sent for entry in self._core.job_table}
+        for (order, sent), plane in product(self._sent_by_job.items(), PLANES):
+            self._fleet_bytes[plane] += max(0, getattr(sent, plane) - getattr(before.get(order), plane, 0))
+        samples["fog_fleet_bytes_total"] = [((plane,), count) for plane, count in self._fleet_bytes.items()]
 
     def _add_histograms(self, samples: Samples) -> None:
         for entry in self._core.job_table:

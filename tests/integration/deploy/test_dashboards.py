@@ -162,6 +162,27 @@ def test_every_query_parses(tmp_path: Path):
     assert f"{len(rules)} rules found".encode() in checked.stdout
 
 
+@pytest.mark.parametrize(
+    ("scraped", "is_shown"), [("1x8", True), ("_x5 1x3", False)], ids=["a short job", "Prometheus has just started"]
+)
+def test_rates_count_the_first_sample_of_a_new_series(tmp_path: Path, scraped: str, is_shown: bool):
+    """Each counter appears with its last value. If nothing was scraped before, that value may be months old."""
+    counters = {metric.name for metric in METRICS if metric.kind == "counter"}
+    late = {name for name in counters if name.startswith(("fog_job_", "fog_serving_", "fog_coordinator_"))}
+    labels = '{job="j", plane="up", direction="%s", use="compute"}'
+    series = [{"series": name + labels % way, "values": "_x5 600x3"} for name in late for way in ("sent", "received")]
+    rules = yaml.safe_load((RULES / "recording.yml").read_text())["groups"][0]["rules"]
+    expressions = [query.expression.replace("15s", "1m") for query in queries()] + [rule["expr"] for rule in rules]
+    rates = [each for each in expressions if re.search(r"(rate|increase)\(", each) and metric_names(each) & late]
+    assert len(rates) > 15
+    expected = [{"labels": "{}", "value": 1}] * is_shown
+    cases = [{"expr": f"sum(({each}) > 0) > bool 0", "eval_time": "2m", "exp_samples": expected} for each in rates]
+    test = {"interval": "15s", "input_series": [*series, {"series": "fog_broker_up", "values": scraped}]}
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"tests": [test | {"promql_expr_test": cases}]}))
+    checked = promtool("test", "rules", str(tmp_path / "test.yml"))
+    assert checked.returncode == 0, checked.stdout.decode() + checked.stderr.decode()
+
+
 def test_the_configuration_and_its_rules_pass_promtool():
     for arguments in (
         ("check", "config", str(RULES / "prometheus.yml")),

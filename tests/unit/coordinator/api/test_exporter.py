@@ -238,6 +238,18 @@ def test_job_counters_do_not_fall_when_a_worker_restarts():
     assert_grew({key: value for key, value in before.items() if key[0].startswith(("fog_job", "fog_ack"))}, after)
 
 
+def test_the_fleets_bytes_begin_at_zero_and_grow_with_those_of_its_jobs():
+    world = measured_world()
+    world.run(20.0)
+    assert world.core is not None
+    before = collected(MetricsExporter(world.core), world.now)["fog_job_bytes_total"]["digits", "up", "sent"]
+    exporter = MetricsExporter(world.core)
+    assert set(collected(exporter, world.now)["fog_fleet_bytes_total"].values()) == {0.0}
+    world.run(20.0)
+    after = collected(exporter, world.now)
+    assert after["fog_fleet_bytes_total"]["up",] == after["fog_job_bytes_total"]["digits", "up", "sent"] - before > 0
+
+
 def scrape_persisted(world: CoordinatorWorld) -> dict[str, dict[tuple[str, ...], float]]:
     """Collect the samples as the service does, which persists counters before it shows them."""
     assert world.core is not None
