@@ -129,12 +129,18 @@ class Connection:
         self.open = False
         self.session = 0
         """Number of times that the connection came online."""
+        self._was_slowed = False
 
     @property
     def stats(self) -> LinkStats | None:
-        """The connection's measurements of its link, or None unless a `Carrier` models that link."""
-        carrier = self.broker.carriers.get(self.port)
-        return None if carrier is None else carrier.stats(self)
+        """The connection's measurements of its link, or None unless a `Carrier` models it or a fault has slowed it."""
+        if (carrier := self.broker.carriers.get(self.port)) is not None:
+            return carrier.stats(self)
+        link = self.port.link
+        self._was_slowed |= link is not self.port.normal_link
+        return (
+            LinkStats(up_bytes_per_s=link.up_bytes_s, down_bytes_per_s=link.down_bytes_s) if self._was_slowed else None
+        )
 
     def start(self) -> None:
         self.open = True

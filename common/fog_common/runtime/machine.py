@@ -468,6 +468,12 @@ class Machine(Struct, kw_only=True):
         """
         raise TypeError(f"{type(self).__name__} does not define step()")
 
+    def on_job_changed(self, fresh: Any) -> None:
+        """Take from a newly built machine what the coordinator has added to the job since this state was saved.
+
+        The host calls this after it has decoded a checkpoint.
+        """
+
     def waiting(self, now: float) -> Waiting | None:
         """Return what this task is waiting for, or None if it is not waiting. Pure."""
         return None

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from math import inf
 from typing import Any, Final
 
@@ -14,6 +15,8 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.states import ENDED_STATES
+from fog_coordinator.fleet.fleet_state import FleetState
+from fog_coordinator.jobs.pausing import pause, resume
 from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.disk_space import disk_requirement, free_disk_bytes
 from fog_coordinator.planning import planner
@@ -24,15 +27,23 @@ from fog_coordinator.state.jobs.worker_reports import workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import truncate_text
 from fog_learning.compression.descriptor import COMPRESSION_MODEL_COPIES
+from fog_learning.core.costs.codec_levels import level_schemes_of
+from fog_learning.core.costs.codec_sizes import payload_bytes
+from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.costs.large_models import CHECKPOINTS_ON_DISK
 from fog_learning.core.registry import method_of
 from fog_learning.features.batch_shares import min_batch_share
 from fog_learning.job.compression import Compression
+from fog_learning.job.compression_scheme import Scheme
+from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, job_spec
+from fog_learning.protocols.star.server import Server
 from fog_learning.validation.job_reader import job_from
 
 MIN_LEARNER_ROUNDS: Final = 5
 """A Learner with fewer rounds may share statistics, whose rounding no later round corrects."""
+MIN_REMAINING_S: Final = 60.0
+"""A running job is restarted with a codec only if its rounds would otherwise take longer than this."""
 
 
 def stated_spec(job: Job) -> dict[str, Any]:
@@ -79,7 +90,7 @@ def set_pace(job: Job, file: JobFile, node_table: NodeTable) -> JobFile:
             reason = truncate_text(str(error))
     # Asynchronous rounds wait for nobody.
     may_shrink = paced.train.batch_shares is UNSET and paced.rounds is None
-    if may_shrink and (shares := model.batch_shares(paced.compression is not None)):
+    if may_shrink and (shares := model.balance(_byte_fraction(paced))[1]):
         paced = replace(paced, train=replace(paced.train, batch_shares=shares))
         keys.append("train.batch_shares")
     job.pace = Pace(tuple(keys), thin_node, reason)
@@ -87,6 +98,11 @@ def set_pace(job: Job, file: JobFile, node_table: NodeTable) -> JobFile:
         *(file.train.batch_shares or ())
     }:
         return file
+    _replace_file(job, file, paced, model, node_table)
+    return paced
+
+
+def _replace_file(job: Job, file: JobFile, paced: JobFile, model: RoundModel, node_table: NodeTable) -> None:
     added_bytes = _codec_bytes(model.model_bytes) * (bool(paced.compression) - bool(file.compression))
     job.memory_needs = {role: need + added_bytes for role, need in job.memory_needs.items()}
     job.spec = job_spec(paced)
@@ -96,7 +112,6 @@ def set_pace(job: Job, file: JobFile, node_table: NodeTable) -> JobFile:
         ]
     job.plan = by_cost.current_plan(paced, method_of(paced), job, {node.node: node for node in node_table})
     job.runner_up = None
-    return paced
 
 
 def apply_measured_pace(entry: JobEntry, node_table: NodeTable) -> str | None:
@@ -116,8 +131,52 @@ def apply_measured_pace(entry: JobEntry, node_table: NodeTable) -> str | None:
     return "the workers start again with settings for the links and speeds that they have measured"
 
 
-def _round_model(job: Job, file: JobFile, node_table: NodeTable) -> RoundModel | None:
-    """Return None unless the job averages a model of known size over rounds of local steps."""
+def compress_if_link_turned_thin(now: float, entry: JobEntry, fleet_state: FleetState) -> None:
+    """Restart a running star with a codec, if one of its links has become thin and much of the job remains."""
+    job, file, node_table = entry.job, entry.file, fleet_state.node_table
+    last = entry.history.newest_round
+    if file.stated_compression is not None or last - 1 not in entry.history.rounds:
+        return
+    round_s = entry.history.rounds[last].record.closed_at - entry.history.rounds[last - 1].record.closed_at
+    # A restart repeats a round, which must not spend a privacy budget twice.
+    can_switch = any(role.machine is Server for role in entry.method.roles) and not file.privacy.is_enabled
+    if not can_switch or job.cancel_by or job.stop_reason or (job.rounds - last - 2) * round_s < MIN_REMAINING_S:
+        return
+    # A node announces a new rate only rarely, but each heartbeat has what its traffic has shown.
+    rates = {
+        node.node: min(filter(None, (node.link.up_bytes_per_s, node.link.down_bytes_per_s)), default=None)
+        for node in map(node_table.get, job.occupied_nodes())
+        if node is not None and node.link is not None
+    }
+    if (model := _round_model(job, file, node_table, rates)) is None or not (thin_node := model.thin_node()):
+        return
+    if round_s < model.balance(1.0)[0] / 2:  # the rounds do not bear out the rate that the node has reported
+        return
+    try:
+        paced = _with_codec(job, file, model.model_bytes, node_table)
+    except ConfigError as error:
+        job.pace = replace(job.pace, thin_node=thin_node, no_codec_reason=truncate_text(str(error)))
+        return
+    job.pace = Pace(("compression", *job.pace.keys), thin_node, is_final=True)
+    _replace_file(job, file, paced, model, node_table)
+    entry.replace_spec(job.spec)
+    pause(now, job, fleet_state, f"the link of {thin_node} has become thin")
+    resume(now, job, fleet_state, "the workers start again with a codec, from the last round's model")
+
+
+def _byte_fraction(file: JobFile) -> float:
+    """Return what the job's strongest codec leaves of the bytes."""
+    if file.compression is None:
+        return 1.0
+    scheme = file.compression.up_scheme or level_schemes_of(file)[-1]
+    shapes = [(1000, 1000)]
+    return payload_bytes(scheme, shapes, value_bytes(file)) / payload_bytes(Scheme(), shapes, value_bytes(file))
+
+
+def _round_model(
+    job: Job, file: JobFile, node_table: NodeTable, rates: Mapping[str, float | None] = {}
+) -> RoundModel | None:
+    """Return None unless the job averages a model of known size. `rates` replace the announced bandwidths."""
     root = job.assignment_of(job.root)
     if root is None or not job.roster or "compression" not in method_of(file).sections or file.fits_from_sums:
         return None
@@ -127,7 +186,10 @@ def _round_model(job: Job, file: JobFile, node_table: NodeTable) -> RoundModel |
         spec = planner.model_spec_of(file, job.blocks)
     except ConfigError:
         return None
-    root_profile, *profiles = by_cost.node_profiles([root.node, *job.roster], {node.node: node for node in node_table})
+    root_profile, *profiles = (
+        NodeProfile(each.node, replace(each.effective_facts, bandwidth_bytes_s=rates.get(each.node) or each.bytes_s))
+        for each in by_cost.node_profiles([root.node, *job.roster], {node.node: node for node in node_table})
+    )
     return RoundModel(file, spec, profiles, root_profile, min_batch_share(file)) if spec.parameters else None
 
 

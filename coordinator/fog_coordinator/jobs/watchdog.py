@@ -14,6 +14,7 @@ from fog_common.wire.api.states import CANCELLED, PLACED_STATES, PREPARING, QUEU
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs import late_join
 from fog_coordinator.jobs.budgets import enforce_budgets
+from fog_coordinator.jobs.pacing import compress_if_link_turned_thin
 from fog_coordinator.jobs.replan import relocate
 from fog_coordinator.placement.eligible import is_available
 from fog_coordinator.serving.members import update_members
@@ -96,6 +97,8 @@ class Watchdog:
                 self._relocate(now, entry)
             if is_full_check or late_join.free_slots(entry, fleet_state.node_table, rules, now):
                 self._assign_slots(now, entry, fleet_state.node_table.all_except(job.roster))
+            if is_full_check and job.state == RUNNING:
+                compress_if_link_turned_thin(now, entry, fleet_state)
         fleet_state.resend_unconfirmed()
         if self._sweeps % sweep_stride == 0 and any(
             job.state in {WAITING, QUEUED} for job in fleet_state.job_table.jobs

@@ -39,7 +39,7 @@ from fog_common.runtime.host.barrier import CheckpointBarrier
 from fog_common.runtime.host.outbound import OutboundRouter
 from fog_common.runtime.host.state import HostState
 from fog_common.runtime.host.task import RunningTask
-from fog_common.runtime.machine import Finish, Joined, Left, Peer, Restored, Started, TreeChanged
+from fog_common.runtime.machine import Finish, Joined, Left, Machine, Peer, Restored, Started, TreeChanged
 from fog_common.runtime.placement_table import PlacementTable
 from fog_common.wire.control.messages import DesiredJob
 
@@ -354,6 +354,8 @@ class PlacementHandler:
                 spool,
             )
             task.wake_at = record.wake_at
+            if type(task.machine).on_job_changed is not Machine.on_job_changed:
+                task.machine.on_job_changed(host_state.build_machine(peer))
         else:
             host_time, job_time = host_state.clock_anchor
             task = RunningTask(

@@ -203,6 +203,9 @@ class Server(ServerWithChannel):
                 self._set_roster(roster)
                 self.waiting_since = now
                 return [self.channel.first_model_op(("init",), ",".join(self.plan.layers))]
+            case Restored(_, roster) if self.phase == "starting" and self.weights is not None:  # see `on_job_changed`
+                self._set_roster(roster)
+                return [RunOp("code_change", {"weights": self.weights}, ("init",), {"scheme": "none"})]
             # The runtime has repeated the commands that followed the checkpoint, including the calls.
             case Restored(label, roster):
                 previously_live = set(self.trainers.live)
@@ -250,7 +253,8 @@ class Server(ServerWithChannel):
                 return [*self._process_early_updates(now), *self._close_if_ready(now)]
             case OpCompleted(("init",), refs, metrics):
                 self.weights = self.channel.on_first_model(refs, metrics)
-                return [SaveCheckpoint(0), *self._open_round(now)]
+                first_checkpoint = [] if self.round else [SaveCheckpoint(0)]
+                return [*first_checkpoint, *self._open_round(now)]
             case OpCompleted(("granted", round_number), _, metrics) if (
                 self.phase == "open" and round_number == self.round and self.trainers.awaits_grant
             ):
@@ -345,9 +349,19 @@ class Server(ServerWithChannel):
             until,
         )
 
+    def on_job_changed(self, fresh: Server) -> None:
+        """Turn compression on if a link has become thin. The weights become its first model, and the round reopens."""
+        if self.compressed is None and fresh.compressed is not None and self.phase in ("idle", "open"):
+            self.compressed = replace(fresh.compressed, first_model_is_seeded=False)
+            if self.phase == "open":
+                self.round_log.round -= 1
+            self.phase = "starting"
+            if self.compressed.chooser is not None:
+                self.compressed.chooser.closed_round = self.round
+
     def stop(self, reason: str, roster: tuple[Peer, ...], now: float) -> list[Command]:
         skipped_evaluations = self.round_log.skip_evaluations() if self.remote_evaluation else []
-        if not self.channel.rebuilds_models:
+        if not self.channel.rebuilds_models or self.phase == "starting":
             return [*skipped_evaluations, *super().stop(reason, roster, now)]
         self.phase = "stopping"
         self.round_log.over = False

@@ -219,6 +219,12 @@ class Trainer(TrainerWithChannel):
                 return self._on_op_failed(str(op_kind), reason, now)
         return []
 
+    def on_job_changed(self, fresh: Trainer) -> None:
+        """Turn compression on if a link has become thin. The server then repeats the open round's call."""
+        if self.compressed is None and fresh.compressed is not None:
+            self.compressed = replace(fresh.compressed, first_model_done=True)
+            self.current_call = self.next_call = None
+
     def waiting(self, now: float) -> Waiting | None:
         if self.channel.blocked:  # the current call's model is still being fetched or reconstructed
             return Waiting("the model", since=self.waiting_since)
