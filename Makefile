@@ -55,7 +55,7 @@ TIERS ?= demo site test test-rest test-flower test-python310 test-python311 test
 # the tests start hundreds of processes, and each would compile all modules anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python311 test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources bench-node bench-takeover soak-node test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens screenshot bench bench-loop bench-scale bench-peers bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
+.PHONY: help setup demo lint check test pytest-check pytest-test docs site test-rest test-python311 test-python313 test-claims test-ui test-cluster bench-cluster test-sources test-home-assistant bench-sources bench-node bench-takeover soak-node test-tutorials test-flower test-python310 test-python310-torch test-openvino test-models test-floors test-newest digests screens screenshot bench bench-loop bench-scale bench-peers bench-unequal bench-links soak chaos $(CHAOS) attacks packages test-packages arm release-check clean
 
 help:
 	@echo "make setup   build .venv with all extras and tools, in the tested versions (constraints.txt)"
@@ -84,6 +84,7 @@ help:
 	@echo "make screenshot  make the README's picture anew from the sensor demo (apt install chromium)"
 	@echo "make bench   measure against a bare MQTT loop, numpy and torch; writes bench/results/latest.json"
 	@echo "make bench-peers  measure foglearn beside Flower, NVIDIA FLARE, LitServe and BentoML, which go into .peers (ARGS=--help)"
+	@echo "make bench-unequal  the defaults beside exact training and settings by hand, on twenty simulated fleets (about ten minutes; ARGS=--help)"
 	@echo "make bench-links  rounds, bills and serving behind bad links in network namespaces (about 25 minutes; ARGS=\"flap thin\" for some)"
 	@echo "make bench-loop   drift alarms, the gate on labels, and cycles under kills (under an hour; ARGS=gate for one)"
 	@echo "make bench-sources  a camera's lag, CPU, accuracy and recovery, and the throughput of a sensor (about 25 minutes; ARGS=--help)"
@@ -294,6 +295,9 @@ bench: $(READY)
 
 bench-peers: $(READY)
 	$(BIN)/python -m bench.peers --pip-args="$(PIP_ARGS)" $(ARGS)
+
+bench-unequal: $(READY)
+	$(BIN)/python -m bench.unequal $(ARGS)
 
 bench-links: $(READY)
 	$(BIN)/python -m bench.links $(ARGS)

@@ -140,6 +140,7 @@ nav:
       - results/index.md
       - The system:
           - results/flower-and-flare.md
+          - results/unequal-fleets.md
           - results/performance.md
           - results/scale.md
           - results/retraining.md

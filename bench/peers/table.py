@@ -55,7 +55,6 @@ LINK_ROWS: Final = (
 """The rows for bad links. `flap` is a link that keeps going down, and `thin` has a very slow uplink."""
 RACE_ROWS: Final = (
     Row("race", "race_s", f"MNIST to {RACE_TARGET}: time from submitting", "s"),
-    Row("race", "rounds", "… rounds", ""),
     Row("race", "thin_mb", "… bytes on the thin link", "MB"),
 )
 SERVING_ROWS: Final = tuple(
