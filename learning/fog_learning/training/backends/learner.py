@@ -278,9 +278,12 @@ class LearnerBackend(BackendDefaults):
 
     @property
     def untrained_tensors(self) -> frozenset[str]:
-        if self.job.strategy is UNSET:
-            return frozenset(self.shared.buffers)
-        return UntrainedNames(self.shared.buffers)
+        if self.job.strategy is not UNSET:
+            return UntrainedNames(self.shared.buffers)
+        # A job gets this codec without asking, so its Learner may never have needed to declare its buffers.
+        if self.job.compression is not None and self.job.compression.sparse is False:
+            return _BuffersAndStatistics(self.shared.buffers)
+        return frozenset(self.shared.buffers)
 
     def initial_arrays(self) -> Arrays:
         if self._initial_weights is None:
@@ -716,6 +719,14 @@ def _has_grown(weights: Mapping[str, Any], start_weights: Arrays) -> bool:
 
 def _layout_digest(arrays: Arrays) -> str:
     return tensors.layout((name, TYPE_NAMES[array.dtype], array.shape) for name, array in arrays.items())
+
+
+class _BuffersAndStatistics(frozenset[str]):
+    """Also contains the usual names of running statistics, because a rounded variance may be negative."""
+
+    def __contains__(self, name: object) -> bool:
+        is_statistic = str(name).endswith(("running_mean", "running_var", "moving_mean", "moving_variance"))
+        return is_statistic or super().__contains__(name)
 
 
 def _require_finite(arrays: Arrays, buffers: Collection[str], description: str) -> None:

@@ -166,6 +166,9 @@ def test_a_server_without_the_code_checks_initial_weights_and_averages():
     mean = server.run("mean", "server", {"sum": total}, {})[0]["weights"]
     assert all(mean[name].dtype == array.dtype and np.allclose(mean[name], array) for name, array in update.items())
     assert server.untrained_tensors == {"seen"}
+    server = opened({**spec, "compression": {"up": "auto", "sparse": False}}, slots=(), project=None, roles={"server"})
+    server.assign({}, 2, Inputs((), shared=trainer.examples.shared))
+    assert [name in server.untrained_tensors for name in ("seen", "bn.running_var", "w")] == [True, True, False]
 
 
 def test_a_server_that_evaluates_without_data_suggests_federated_evaluation():
