@@ -63,7 +63,7 @@ DeadLink = tuple[PeerInstance, PeerInstance]
 
 
 class SyncAnnouncement(Struct, frozen=True, tag="Here", omit_defaults=True):
-    """Peer -> all peers: the sender's progress, after the membership has changed. A newcomer has finished no round."""
+    """Peer -> leader, and leader -> all peers: the sender's progress in a sync. A newcomer has finished no round."""
 
     membership_id: NonNegativeInt = field(name="crew")
     next_round: Round = field(name="next")
@@ -79,6 +79,23 @@ class SyncAnnouncement(Struct, frozen=True, tag="Here", omit_defaults=True):
     """The sender's example count. From the counts of all, every peer derives the same mixing weights."""
     initial_digest: NonNegativeInt = field(default=0, name="first")
     """With compression, the digest of the sender's model while that is still its initial one. Otherwise it is 0."""
+
+
+class SyncResult(Struct, frozen=True, omit_defaults=True, tag=True):
+    """Leader -> all peers: what follows from the announcements of a sync. Only a peer that waits for it uses it."""
+
+    membership_id: NonNegativeInt
+    sync_number: NonNegativeInt
+    next_round: Round
+    examples: Annotated[tuple[NonNegativeInt, ...], Meta(max_length=MAX_FLEET_ITEMS)]
+    """Every peer's example count, in the order of their task ids."""
+    has_skips: bool = False
+    """Whether any peer has to skip rounds to reach `next_round`."""
+    initial_digest: NonNegativeInt = 0
+    """The `initial_digest` of the announcements if all have the same, and otherwise 0."""
+    donor: ShortStr = ""
+    """The peer that sends its model to the `newcomers`. It is empty if no peer that is up to date has one."""
+    newcomers: Names = ()
 
 
 class ContactReport(Struct, frozen=True, tag="InRange"):

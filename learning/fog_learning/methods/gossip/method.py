@@ -14,8 +14,9 @@ that of the result.
 **Membership.** A membership is the set of live peer instances together with the dead links between them. If a neighbour
 is silent for `stall_s`, a peer broadcasts that to all peers. If the neighbour sent its share (its model for this
 iteration) long ago, the link between the two is dead and is left out. Whenever the membership changes, all peers
-*sync*. Each announces its next round, all continue from the newest round, and a newcomer takes the model of an older
-peer. The exchange that was running restarts from its inputs. Messages of another membership are ignored.
+*sync*. Each announces its next round to the *leader*, the first peer by task id, which broadcasts the result. All
+continue from the newest round, and a newcomer takes the model of an older peer. The exchange that was running restarts
+from its inputs. Messages of another membership are ignored.
 
 **Weighting.** Together the peers minimise sum_i n_i f_i, where peer i has n_i examples, the loss f_i and the weights
 w_i. Its mass is y_i = (n_i + mean of all n) / 2, and x_i = y_i w_i. A round adds n_i (w_i' - w_i) to x_i, where w_i'
@@ -85,6 +86,7 @@ from fog_learning.methods.gossip.messages import (
     RoundReport,
     SilentNeighbours,
     SyncAnnouncement,
+    SyncResult,
 )
 from fog_learning.methods.gossip.observer import Observer
 from fog_learning.methods.gossip.peer import GossipPeer
@@ -265,6 +267,7 @@ METHOD = Method(
     ),
     messages=(
         SyncAnnouncement,
+        SyncResult,
         ContactReport,
         SilentNeighbours,
         NewcomerModel,

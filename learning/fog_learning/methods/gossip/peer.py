@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final, Literal
 
 from msgspec import UNSET, UnsetType, field
@@ -52,6 +53,7 @@ from fog_learning.methods.gossip.messages import (
     RoundReport,
     SilentNeighbours,
     SyncAnnouncement,
+    SyncResult,
 )
 from fog_learning.protocols.evaluator.remote import EvaluationRequest, EvaluationResult
 from fog_learning.protocols.rounds.learner_state import LearnerState
@@ -61,12 +63,14 @@ from fog_learning.protocols.rounds.train_metrics import report_loss, train_metri
 from fog_learning.protocols.tree.consensus_member import ConsensusShare, ConsensusState, Epoch
 from fog_learning.protocols.tree.graphs import (
     Graph,
+    MixingWeights,
     contact_graph,
     make_graph,
     metropolis_weights,
     multi_site_graph,
     remove_edges,
 )
+from fog_learning.protocols.tree.messages import Consensus
 
 TRANSFER_TIMEOUT_FACTOR: Final = 20.0
 """How many times longer than its link's rate suggests a model may take to arrive.
@@ -98,17 +102,33 @@ def membership_id_of(peers: Iterable[Peer], dead_links: Iterable[DeadLink] = ())
     return zlib.crc32(";".join([*parts, *(str(dead_link) for dead_link in sorted(dead_links))]).encode())
 
 
+@lru_cache(maxsize=1)  # all rounds of a membership ask for the same, and so do all peers of a simulation
+def _mixing_weights(
+    settings: Consensus,
+    seed: int,
+    sites: tuple[str, ...],
+    dead_pairs: tuple[tuple[int, int], ...],
+    masses: tuple[float, ...],
+) -> MixingWeights:
+    """Return the mixing weights of peers that do not move. `dead_pairs` are the indices of the dead links' ends."""
+    graph = multi_site_graph(
+        sites, lambda n: make_graph(settings.graph, n, seed, settings.radius, settings.degree, settings.rewire)
+    )
+    return metropolis_weights(remove_edges(graph, {(min(pair), max(pair)) for pair in dead_pairs}), masses)
+
+
 class GossipPeer(MultiTimerMachine, kw_only=True):
     """The state machine of one peer. In each round it trains, averages with its neighbours, and reports.
 
     The *membership* is the set of live peer instances and dead links. Whenever it changes, all peers *sync*: each
-    broadcasts its progress, and they agree on the round from which to continue.
+    announces its progress to the *leader*, which tells all from which round to continue. The leader also broadcasts
+    its own announcement, so that a sync which only one peer has started reaches all.
 
     Phases:
 
     - `starting`: An op creates the initial weights.
-    - `meeting`: A sync is in progress, until every peer has announced its next round. A peer that is behind skips to
-      the newest round. A change of membership returns the peer to this phase.
+    - `meeting`: A sync is in progress, until the leader's result arrives. A peer that is behind skips to the newest
+      round. A change of membership returns the peer to this phase.
     - `fetching`: A newcomer waits for the model of an older peer.
     - `training`: The local training runs.
     - `linking`: Mobile peers broadcast who is in range, until all have done so and the graph is known.
@@ -119,7 +139,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     Invariants:
 
-    - All peers derive the same graph and mixing weights from the membership and the announcements.
+    - All peers derive the same graph and mixing weights from the membership and the result of the sync.
     - Shares and announcements of another membership are not used.
     - The trained weights are kept until the round ends, so an interrupted exchange restarts without training again.
 
@@ -138,7 +158,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     peers: dict[str, Peer] = field(default_factory=dict)
     membership_id: int = field(default=0, name="crew")
     announcements: dict[str, SyncAnnouncement] = field(default_factory=dict, name="here")
-    """Each peer's announcement in the current sync."""
+    """The announcements of the current sync that have arrived. Only the leader gets them all."""
+    peer_examples: tuple[int, ...] = ()
+    """The example counts that the peers announced in the last sync, in the order of `peers`."""
     sync_number: int = field(default=0, name="meeting")
     """The number of the current sync, which is the highest that this peer has started or seen."""
     early_model_requests: dict[int, str] = field(default_factory=dict, name="asked")
@@ -166,7 +188,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     """The (sync number, round, iteration) whose shares this peer is waiting for."""
     shares_awaited_since: float = field(default=0.0, name="waits_since")
     stall_deadline_at: float | None = field(default=None, name="stuck_at")
-    """The job time at which this peer reports its silent neighbours."""
+    """The job time at which this peer reports its silent neighbours, or repeats its announcement."""
     waiting_since: float = field(default=0.0, name="since")
     initial_digest: int = field(default=0, name="first")
     """With compression, the digest of the initial weights. It is 0 once an exchange has changed them."""
@@ -212,6 +234,13 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
                 if announcement.membership_id != self.membership_id:
                     return sync_commands
                 return [*sync_commands, *self._on_announcement(sender, announcement, now)]
+            case Delivered(sender, SyncResult() as result) if (
+                (sender, result.membership_id, result.sync_number)
+                == (self._leader, self.membership_id, self.sync_number)
+                and self.phase == "meeting"
+                and len(result.examples) == len(self.peers)
+            ):
+                return self._finish_sync(result, now)
             case Delivered(sender, SilentNeighbours() as silent) if (
                 silent.membership_id == self.membership_id and self.task_id in silent.missing and sender in self.peers
             ):
@@ -299,6 +328,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def waiting(self, now: float) -> Waiting | None:
         match self.phase:
+            case "meeting" if self.task_id != self._leader:
+                return Waiting("peers to report their progress", since=self.waiting_since)
             case "meeting":
                 awaited_tasks = tuple(name for name in self.peers if name not in self.announcements)
                 return Waiting(
@@ -350,6 +381,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     # -- the membership has changed --------------------------------------------------------
 
+    @property
+    def _leader(self) -> str:
+        return next(iter(self.peers), self.task_id)
+
     def _start_sync(self, now: float, sync_number: int = 0) -> list[Command]:
         """Abandon the running exchange and start a sync. The results of that exchange's ops are ignored.
 
@@ -377,7 +412,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [] if self.weights is None else self._announce_progress(now)
 
     def _announce_progress(self, now: float) -> list[Command]:
-        """Broadcast this peer's progress for the current sync."""
+        """Announce this peer's progress for the current sync."""
         self.phase = "meeting"
         initial_digest = self.initial_digest if self.is_newcomer and not self.rounds_done else 0
         announcement = SyncAnnouncement(
@@ -391,7 +426,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         )
         self.announcements[self.task_id] = announcement
         # With `latest`, this replaces an older announcement that is still queued.
-        return [Broadcast("peer", announcement, latest=True), *self._finish_sync_if_ready(now)]
+        if self.task_id == self._leader:
+            return [Broadcast("peer", announcement, latest=True), *self._lead_sync(now)]
+        self.stall_deadline_at = now + self._stall_s
+        return [Send(self._leader, announcement, latest=True)]
 
     def _on_announcement(self, sender: str, announcement: SyncAnnouncement, now: float) -> list[Command]:
         """Record an announcement, and join its sync if it is later. Perhaps only the sender saw the change."""
@@ -402,23 +440,42 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         if announcement.sync_number > self.sync_number:
             commands += self._start_sync(now, announcement.sync_number)
         self.announcements[sender] = announcement
-        if self.phase == "meeting":
-            commands += self._finish_sync_if_ready(now)
-        return commands
+        return [*commands, *self._lead_sync(now)]
 
-    def _finish_sync_if_ready(self, now: float) -> list[Command]:
-        """Continue from the newest round, once all peers have announced theirs."""
-        if not self.peers.keys() <= self.announcements.keys():
-            return []
-        target_round = max(announcement.next_round for announcement in self.announcements.values())
-        commands: list[Command] = []
-        if self.initial_digest and all(
-            announcement.initial_digest == self.initial_digest for announcement in self.announcements.values()
+    def _lead_sync(self, now: float) -> list[Command]:
+        """As the leader, tell all peers to continue from the newest round, once they have announced theirs."""
+        if (
+            self.phase != "meeting"
+            or self.task_id != self._leader
+            or not self.peers.keys() <= self.announcements.keys()
         ):
+            return []
+        announced = {name: self.announcements[name] for name in self.peers}
+        rounds = {each.next_round for each in announced.values()}
+        digests = {each.initial_digest for each in announced.values()}
+        target_round = max(rounds)
+        donors = (name for name, each in announced.items() if each.next_round == target_round and not each.is_newcomer)
+        result = SyncResult(
+            self.membership_id,
+            self.sync_number,
+            target_round,
+            tuple(each.examples for each in announced.values()),
+            has_skips=len(rounds) > 1,
+            initial_digest=digests.pop() if len(digests) == 1 else 0,
+            donor=next(donors, ""),
+            newcomers=tuple(name for name, each in announced.items() if each.is_newcomer and target_round > 1),
+        )
+        return [Broadcast("peer", result, latest=True), *self._finish_sync(result, now)]
+
+    def _finish_sync(self, result: SyncResult, now: float) -> list[Command]:
+        self.peer_examples = result.examples
+        self.stall_deadline_at = None
+        target_round = result.next_round
+        commands: list[Command] = []
+        if self.initial_digest and result.initial_digest == self.initial_digest:
             # All peers still have the same initial model, so compression can encode changes against it.
             self.consensus.channel.restart(self.weights)
-        # If any peer skips a round, all peers see that and reset their corrections.
-        if any(announcement.next_round < target_round for announcement in self.announcements.values()):
+        if result.has_skips:
             self.correction = None
         # If the other peers are ahead, skip to their round. The unmixed weights become this peer's model.
         if self.rounds_done + 1 < target_round:
@@ -436,16 +493,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             commands += self._send_report(
                 RoundReport(self.rounds_done, 0, Slots(), {}, first_skipped_round=first_skipped_round)
             )
-        donors = [
-            name
-            for name in self.peers
-            if self.announcements[name].next_round == target_round and not self.announcements[name].is_newcomer
-        ]
-        newcomers = [name for name in self.peers if self.announcements[name].is_newcomer and target_round > 1]
-        if donors and donors[0] == self.task_id:
+        if result.donor == self.task_id:
             assert self.weights is not None
-            commands += [Send(name, NewcomerModel(self.membership_id, self.weights)) for name in newcomers]
-        if self.task_id in newcomers and donors and self.received_model is None:
+            commands += [Send(name, NewcomerModel(self.membership_id, self.weights)) for name in result.newcomers]
+        if self.task_id in result.newcomers and result.donor and self.received_model is None:
             self.phase = "fetching"
             self.waiting_since = now
             return commands
@@ -457,7 +508,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
     def _active_dead_links(self) -> list[DeadLink]:
         """Return the dead links whose two ends are both live instances."""
-        live = {instance_of(peer) for peer in self.peers.values()}
+        live = {instance_of(peer) for peer in self.peers.values()} if self.dead_links else set()
         return [dead_link for dead_link in self.dead_links if set(dead_link) <= live]
 
     def _merge_dead_links(self, dead_links: Iterable[DeadLink], now: float) -> list[Command]:
@@ -486,6 +537,9 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         """Report silent neighbours to all peers, and repeat the report while they stay silent."""
         if self.stall_deadline_at is None or now < self.stall_deadline_at:
             return []
+        if self.phase == "meeting":  # the link to the leader may be dead, which does not stop a broadcast
+            self.stall_deadline_at = None
+            return [Broadcast("peer", self.announcements[self.task_id], latest=True)]
         missing = self.consensus.missing_neighbours()
         self.stall_deadline_at = now + self._stall_s if missing else None
         if not missing:
@@ -550,17 +604,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             own_report = ContactReport(self._epoch(), self.nearby.seconds, share_transfer_s)
             return [Broadcast("peer", own_report), *self._on_contact_report(self.task_id, own_report, now)]
         names = list(self.peers)
-        settings = self.plan.consensus
-        sites = [peer.site for peer in self.peers.values()]
-        graph = multi_site_graph(
-            sites, lambda n: make_graph(settings.graph, n, self.seed, settings.radius, settings.degree, settings.rewire)
-        )
-        dead_pairs = [
-            (names.index(task), names.index(other_task))
-            for (task, _, _), (other_task, _, _) in self._active_dead_links()
-        ]
-        graph = remove_edges(graph, {(min(pair), max(pair)) for pair in dead_pairs})
-        return self._start_exchange(graph, now)
+        sites = tuple(peer.site for peer in self.peers.values())
+        dead_pairs = tuple((names.index(one[0]), names.index(other[0])) for one, other in self._active_dead_links())
+        weights = _mixing_weights(self.plan.consensus, self.seed, sites, dead_pairs, self._masses())
+        return self._start_exchange(weights, now)
 
     def _current_contact_reports(self) -> dict[str, ContactReport]:
         return {
@@ -590,7 +637,8 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             return link_s * max_degree
 
         # Contacts are given as the seconds until they end, so the current time is 0.
-        return self._start_exchange(contact_graph(list(self.peers), contacts, 0.0, exchange_seconds), now)
+        graph = contact_graph(list(self.peers), contacts, 0.0, exchange_seconds)
+        return self._start_exchange(metropolis_weights(graph, self._masses()), now)
 
     @property
     def _iterations(self) -> int:
@@ -598,13 +646,12 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             return 0
         return int(self.plan.consensus.turns) or 1  # `turns` is the job file's word for iterations
 
-    def _start_exchange(self, graph: Graph, now: float) -> list[Command]:
+    def _start_exchange(self, mixing_weights: MixingWeights, now: float) -> list[Command]:
         assert self.unmixed_weights is not None
         self.phase = "mixing"
         names = list(self.peers)
         own_index = names.index(self.task_id)
-        mixing_weights = metropolis_weights(graph, self._masses())[own_index]
-        link_weights = {names[j]: mixing_weights[j] for j in graph[own_index]}
+        link_weights = {names[j]: weight for j, weight in mixing_weights[own_index].items() if j != own_index}
         commands = self.consensus.begin_epoch(
             self._epoch(),
             link_weights,
@@ -632,35 +679,36 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         """Whether the id of an exchange equals the current one, apart from its round."""
         return epoch[1:] == self._epoch()[1:]
 
-    def _masses(self) -> list[float]:
+    def _masses(self) -> tuple[float, ...]:
         """Return every peer's mass, which is its weight in the mean that mixing preserves, in the order of `peers`.
 
         Half of the total is divided in proportion to the example counts, and the other half evenly. An announced count
         is capped at the one that the node declared before the job began.
         """
-        examples = [
-            min(self.announcements[name].examples, peer.examples or MAX_EXAMPLES) for name, peer in self.peers.items()
-        ]
-        return [(n + sum(examples) / len(examples)) / 2 for n in examples]
+        peers = self.peers.values()
+        examples = [min(n, peer.examples or MAX_EXAMPLES) for n, peer in zip(self.peer_examples, peers, strict=True)]
+        mean = sum(examples) / len(examples)
+        return tuple((n + mean) / 2 for n in examples)
 
     def _gain(self) -> float:
         """Return the factor that scales the change made by this peer's training.
 
         It is the example count over the mass, so that the mean weighs each change by its examples. It is below 2.
         """
-        examples = self.announcements[self.task_id].examples
-        mass = self._masses()[list(self.peers).index(self.task_id)]
-        return examples / mass
+        own_index = list(self.peers).index(self.task_id)
+        return self.peer_examples[own_index] / self._masses()[own_index]
 
     def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:
         position = (self.sync_number, self.rounds_done + 1, self.consensus.iteration)
-        if self.phase != "mixing" or self.consensus.phase != "waiting":
+        if self.phase != "mixing":  # a share has come early, or an op of an abandoned exchange has ended
+            return commands
+        if self.consensus.phase != "waiting":
             self.stall_deadline_at = None
         elif self.stall_deadline_at is None or self.timed_iteration != position:
             self.timed_iteration = position
             self.shares_awaited_since = now
             self.stall_deadline_at = now + self._stall_s
-        if self.consensus.phase != "settled" or self.phase != "mixing" or self.consensus.value is None:
+        if self.consensus.phase != "settled" or self.consensus.value is None:
             return commands
         self.phase = "settling"
         # The op divides the mixed value by its total weight `m`. Part 0 of 1 is the full model, as opposed to a slice.

@@ -14,12 +14,12 @@ epoch starts from the same inputs and the old values are forgotten, so that no d
 The code does no I/O and returns commands. It holds tensors as references (`Ref`), and works on them through these ops,
 named computations whose results come back with the tag of the request:
 
-| op     | inputs                      | params                      | outputs     | metrics              |
-|--------|-----------------------------|-----------------------------|-------------|----------------------|
-| pair   | weights, before             | n, gain                     | value, sent |                      |
-| mix    | value, sent, from0, from1 … | w0, w1 …, m, m0, m1 …, clip | value, sent | change, kept0 …, bad |
-| sketch | value                       | size, seed                  | sketch      | exact                |
-| settle | value                       | m, part, of                 | weights     |                      |
+| op     | inputs                      | params                            | outputs     | metrics              |
+|--------|-----------------------------|-----------------------------------|-------------|----------------------|
+| pair   | weights, before             | n, gain, last                     | value, sent |                      |
+| mix    | value, sent, from0, from1 … | w0, w1 …, m, m0, m1 …, clip, last | value, sent | change, kept0 …, bad |
+| sketch | value                       | size, seed                        | sketch      | exact                |
+| settle | value                       | m, part, of                       | weights     |                      |
 
 `pair` makes y from the input, and `mix` does one iteration. `sketch` projects y to a few numbers from which the error
 can be estimated, and `settle` returns y / m, or slice `part` out of `of` slices. `sent` is y as it travels, and `from0`
@@ -33,7 +33,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, field
 
-from fog_common.runtime.machine import Command, Handle, OpCompleted, Ref, RunOp, Send
+from fog_common.runtime.machine import Command, Handle, OpCompleted, OpParams, Ref, RunOp, Send
 from fog_common.wire.types import MAX_FLEET_ITEMS, AnyFloat, NonNegativeFloat, NonNegativeInts, Round, ShortStr
 from fog_learning.protocols.tree.share_channel import PLAIN_SHARE_CHANNEL, PublicCopies, ShareChannel
 
@@ -107,6 +107,9 @@ class ConsensusState(Struct):
     Every epoch must then have the same links and run to its end.
     """
 
+    is_final: bool = False
+    """Whether the epoch is one of `gossip`, which is never extended, so that its last op may round the value."""
+
     @property
     def channel(self) -> ShareChannel:
         """Builds the ops for compressed or for plain shares."""
@@ -144,6 +147,7 @@ class ConsensusState(Struct):
         self.iteration = 0
         self.mass = float(n)
         self.max_mass = max_examples * (1 + MASS_TOLERANCE)
+        self.is_final = weights_before is not None
         self.phase = "pairing"
         self.value = None
         self.sent_value = None
@@ -157,7 +161,8 @@ class ConsensusState(Struct):
         if weights_before is None:
             return [RunOp("pair", {"weights": weights}, ("paired", *epoch), {"n": float(n)}, output_handles)]
         inputs = {"weights": weights, "before": weights_before}
-        return [self.channel.pair_op(inputs, ("paired", *epoch), {"n": float(n), "gain": gain}, output_handles)]
+        params: OpParams = {"n": float(n), "gain": gain, "last": int(not iterations)}
+        return [self.channel.pair_op(inputs, ("paired", *epoch), params, output_handles)]
 
     def extend(self, iterations: int) -> list[Command]:
         """Continue until `iterations` iterations are done in total."""
@@ -260,7 +265,7 @@ class ConsensusState(Struct):
         return [(w, share) for name, w in self.link_weights.items() if (share := self._current_share(name)) is not None]
 
     def _mix_if_ready(self) -> list[Command]:
-        shares = self._weighted_shares()
+        shares = self._weighted_shares() if len(self.inbox) >= len(self.link_weights) else []
         if self.phase != "waiting" or len(shares) < len(self.link_weights):
             return []
         assert self.value is not None
@@ -276,6 +281,8 @@ class ConsensusState(Struct):
         params |= {"m": self.mass, **{f"m{i}": share.mass for i, (_, share) in enumerate(shares)}}
         if self.clip:
             params["clip"] = self.clip
+        if self.is_final and self.iteration + 1 >= self.iterations:
+            params["last"] = 1
         return [
             self.channel.mix_op(
                 refs,

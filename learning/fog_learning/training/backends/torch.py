@@ -260,7 +260,8 @@ class TorchBackend:
             backend.models.release_initial_weights()
         for name, value in outputs.items():
             if isinstance(value, Arrays) and name != "result":
-                outputs[name] = inputs[name] if value is arrays.get(name) else as_weights(value)
+                same_input = next((inputs[key] for key in arrays if arrays[key] is value), None)
+                outputs[name] = as_weights(value) if same_input is None else same_input
         return outputs, metrics
 
     def encode(self, value: Weights) -> bytearray | memoryview:

@@ -5,7 +5,9 @@ named output tensors and metrics. A node runs `pair` once, `mix` in each iterati
 leader of its cluster runs `spread` on the sketches to measure the error, and `join` to assemble the result.
 
 A node with weights w and n examples starts with the value y = n·w and the mass m = n. Its estimate of the mean is y/m.
-`value` is y, which is always float64, and `sent` is y in the model's dtype, which is what travels.
+`value` is y in float64, and `sent` is y in the model's dtype, which is what travels. The ops work block by block, so
+that they need no temporary copies. Gossip with one iteration never stores y in float64: `pair` defers it, and with the
+param `last`, which says that no iteration follows, an op returns `sent` as the value too.
 
 An iteration adds sum_j W_ij (sent_j - sent_i). The mixing weights W are symmetric, so one end of a link gains exactly
 what the other loses, and the sum over all nodes is preserved despite rounding on the wire. Tensors are flattened in the
@@ -14,13 +16,14 @@ order of their names.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from hashlib import blake2b
 from math import sqrt
 from typing import Any, Final
 
 import numpy as np
 
+from fog_common.buffers import record_bytes_read
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import TRACKING_PREFIX, Array, Arrays, cast_to, parse_block_names, to_float64
@@ -30,21 +33,33 @@ from fog_learning.strategies.update_checks import require_matching_tensors
 
 SKETCH_BLOCKS: Final = 8
 """The number of blocks in a sketch. With a single block, two values in the same bucket could cancel out."""
+BLOCK_VALUES: Final = 1 << 16
+"""How many values an op handles at a time, and how many a larger model is folded to before it is sketched."""
+_BEFORE, _GAIN = "#before/", "#gain"
+"""A deferred value holds the trained weights, the earlier ones under this prefix, and the pair (gain, n)."""
 
 
 def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Make a node's initial `value` and `sent` from the input `weights` and the example count `n`.
 
     If the input `before`, the weights before local training, is given, the change from it is first scaled by `gain`.
+    The value is then deferred: it only refers to the inputs, and `mix` computes it again.
     """
     n = float(params["n"])
     if not 0 < n < 2**53:
         raise OpError(f"weights of {n:g} examples cannot be averaged")
     weights = inputs["weights"]
     if "before" in inputs:
-        weights = apply_gain(backend, weights, inputs["before"], float(params["gain"]))
-    value = Arrays({name: np.asarray(np.multiply(tensor, n, dtype=np.float64)) for name, tensor in weights.items()})
-    return {"value": value, "sent": _to_wire_dtype(backend, value)}, {}
+        before = {_BEFORE + name: tensor for name, tensor in inputs["before"].items()}
+        value = Arrays({**weights, **before, _GAIN: np.array([float(params["gain"]), n])}, frozen=True)
+    else:
+        value = Arrays(
+            {name: np.asarray(np.multiply(tensor, n, dtype=np.float64), order="C") for name, tensor in weights.items()}
+        )
+    sent = _allocate_sent(backend, weights)
+    for name, block, y in _value_blocks(backend, value):
+        sent[name].reshape(-1)[block] = y
+    return {"value": sent if params.get("last") else value, "sent": sent}, {}
 
 
 def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -63,7 +78,6 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
             require_matching_tensors(other, sent)
         except OpError:
             return {"value": value, "sent": sent}, {"bad": i + 1.0}
-    value = value.own()  # `own` copies the arrays unless they are writable
     clip_factors = {}
     if clip := float(params.get("clip", 0.0)):
         clip_factors = {
@@ -74,21 +88,25 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
             (link_weight * clip_factors[f"kept{i}"], other)
             for i, (link_weight, other) in enumerate(weighted_neighbours)
         ]
+    new_value = new_sent = _allocate_sent(backend, sent)
+    if not params.get("last"):
+        new_value = Arrays({name: np.empty(sent[name].shape) for name in sent}) if _GAIN in value else value.own()
     squared_change = 0.0
-    for name, tensor in value.items():
-        own_sent = to_float64(sent[name])
-        added = np.zeros(tensor.shape)
-        difference = np.empty(tensor.shape)
+    for name, block, y in _value_blocks(backend, value):
+        own_sent = _read_block(sent[name], block)
+        added = np.zeros(len(y))
         for link_weight, other in weighted_neighbours:
-            np.subtract(other[name], own_sent, out=difference)
+            other_sent = _read_block(other[name], block)
+            difference = np.subtract(other_sent, own_sent, dtype=np.float64)
             # An untrained tensor, such as an attention mask, may hold infinity, and inf - inf is NaN.
             if name in backend.untrained_tensors:
-                difference[other[name] == sent[name]] = 0.0
+                difference[other_sent == own_sent] = 0.0
             difference *= link_weight
             added += difference
-        np.add(tensor, added, out=tensor)
         squared_change += _squared_norm(added)
-    return {"value": value, "sent": _to_wire_dtype(backend, value)}, {"change": sqrt(squared_change), **clip_factors}
+        added += y
+        new_value[name].reshape(-1)[block] = new_sent[name].reshape(-1)[block] = added
+    return {"value": new_value, "sent": new_sent}, {"change": sqrt(squared_change), **clip_factors}
 
 
 def _clip_factor(
@@ -115,6 +133,8 @@ def settle(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     slice_count = int(params.get("of", 1))
     value: Arrays = inputs["value"]
     if slice_count == 1:
+        if mass == 1 and value.frozen and all(value[name].dtype == backend.dtype_of(name) for name in value):
+            return {"weights": value}, {}
         weights = Arrays({name: cast_to(tensor / mass, backend.dtype_of(name)) for name, tensor in value.items()})
         return {"weights": weights}, {}
     flat = _flatten(value)
@@ -154,7 +174,8 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     If y has at most `size` values, the sketch is y itself and the metric `exact` is 1. Otherwise it consists of
     SKETCH_BLOCKS equal blocks, and each value is added to one random bucket in every block, with a random sign (Kane
     and Nelson, Sparser Johnson-Lindenstrauss Transforms, J. ACM 2014). Then E|Sy|^2 = |y|^2, with a relative standard
-    deviation of at most sqrt(2 / size), even if y is sparse.
+    deviation of at most sqrt(2 / size), even if y is sparse. That is costly, so a y of more than BLOCK_VALUES is first
+    folded to that many, which adds at most 2 / BLOCK_VALUES to the relative variance.
 
     The param `seed`, a number or a string, fixes the buckets and signs. Sketches that are compared must share it. The
     top-level layers that the param `without` lists are left out.
@@ -165,12 +186,13 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     trained = {
         name: tensor for name, tensor in value.items() if name not in untrained and not name.startswith(TRACKING_PREFIX)
     }
-    y = _flatten(trained)
-    if len(y) <= size:
-        return {"sketch": Arrays({"sketch": y})}, {"exact": 1.0}
+    value_count = sum(tensor.size for tensor in trained.values())
+    if value_count <= size:
+        return {"sketch": Arrays({"sketch": _flatten(trained)})}, {"exact": 1.0}
     block_width = size // SKETCH_BLOCKS
     seed_hash = blake2b(str(params.get("seed", 0)).encode(), digest_size=16).digest()
     rng = np.random.default_rng(int.from_bytes(seed_hash, "big"))
+    y = _flatten(trained) if value_count <= BLOCK_VALUES else _fold(trained, rng)
     sums = np.empty((SKETCH_BLOCKS, block_width))
     for block in sums:
         bucket_and_sign = rng.integers(0, 2 * block_width, len(y), dtype=np.int32)  # the lowest bit is the sign
@@ -178,6 +200,20 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
             bucket_and_sign >> 1, weights=np.where(bucket_and_sign & 1, y, -y), minlength=block_width
         )
     return {"sketch": Arrays({"sketch": sums.reshape(-1) / sqrt(SKETCH_BLOCKS)})}, {"exact": 0.0}
+
+
+def _fold(tensors: Mapping[str, Array], rng: np.random.Generator) -> Array:
+    """Add up all blocks, each rotated at random and with a random sign for every value.
+
+    This is a count sketch: two values share a place with a chance of at most 1 / BLOCK_VALUES, whatever the input.
+    """
+    sums = np.zeros(2 * BLOCK_VALUES)
+    for name in sorted(tensors):
+        for block in _blocks_of(tensors[name]):
+            part = _read_block(tensors[name], block)
+            bits = np.unpackbits(np.frombuffer(rng.bytes(len(part) // 8 + 1), np.uint8), count=len(part))
+            sums[rng.integers(BLOCK_VALUES) :][: len(part)] += part * (2 * bits.view(np.int8) - 1)
+    return sums[:BLOCK_VALUES] + sums[BLOCK_VALUES:]
 
 
 def spread(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -254,13 +290,32 @@ def _squared_norm(tensor: Array) -> float:
     return float(np.square(tensor).sum())
 
 
-def _to_wire_dtype(backend: ArrayBackend, value: Arrays) -> Arrays:
-    """Return a copy in the model's floating-point dtypes. Integer tensors, such as counters, stay float64."""
-    dtypes = {name: backend.dtype_of(name) for name in value}
-    # Copy even if the dtype is the same, because the value changes in place while the sent tensors are in transit.
-    return Arrays(
-        {
-            name: tensor.astype(dtypes[name] if dtypes[name].kind == "f" else tensor.dtype)
-            for name, tensor in value.items()
-        }
+def _blocks_of(tensor: Array) -> Iterator[slice]:
+    return (slice(start, start + BLOCK_VALUES) for start in range(0, tensor.size, BLOCK_VALUES))
+
+
+def _read_block(tensor: Array, block: slice) -> Array:
+    part = tensor.reshape(-1)[block]
+    record_bytes_read(part.nbytes)  # so that the pages of a memory-mapped model are released in time
+    return part
+
+
+def _value_blocks(backend: ArrayBackend, value: Arrays) -> Iterator[tuple[str, slice, Array]]:
+    """Yield y in float64, as a tensor's name, a block of its flattened values, and those values."""
+    for name in (name for name in value if not name.startswith("#")):
+        for block in _blocks_of(value[name]):
+            y = _read_block(value[name], block)
+            if _GAIN in value:
+                gain, n = value[_GAIN]
+                # A tensor that only a neighbour has unfrozen is filled in after `pair`, and has not changed.
+                before = Arrays({name: _read_block(value.get(_BEFORE + name, value[name]), block)})
+                y = apply_gain(backend, Arrays({name: y}), before, gain)[name] * n
+            yield name, block, y
+
+
+def _allocate_sent(backend: ArrayBackend, like: Arrays) -> Arrays:
+    """Allocate a `sent` in the model's floating-point dtypes. Integer tensors, such as counters, travel as float64."""
+    dtypes = {name: backend.dtype_of(name) for name in like}
+    return Arrays.packed(
+        {name: (dtype if dtype.kind == "f" else np.dtype("<f8"), like[name].shape) for name, dtype in dtypes.items()}
     )

@@ -244,7 +244,7 @@ def test_a_step_is_taken_by_its_gain_and_leaves_variances_positive(gain: float):
     after["norm.running_var"] = before["norm.running_var"] * 0.01
     trace = torch.full_like(before["norm.weight"], 2.0)
     inputs = {"weights": Weights({**after, "z/norm.weight": trace}), "before": before}
-    value = backend.run("pair", "t", inputs, {"n": 1, "gain": gain})[0]["value"]
-    assert torch.allclose(value["norm.weight"], before["norm.weight"].double() + gain * 3)
-    assert torch.allclose(value["z/norm.weight"], gain * trace.double())
+    value = backend.run("pair", "t", inputs, {"n": 1, "gain": gain})[0]["sent"]
+    assert torch.allclose(value["norm.weight"], before["norm.weight"] + gain * 3)
+    assert torch.allclose(value["z/norm.weight"], gain * trace)
     assert (value["norm.running_var"] > 0).all()
