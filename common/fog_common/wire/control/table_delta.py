@@ -8,6 +8,7 @@ message authentication code (`mac`) of the job that contains it.
 from __future__ import annotations
 
 import zlib
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -94,16 +95,18 @@ def _changed_entries(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]
     return {key: new.get(key) for key in old | new if old.get(key) != new.get(key)}
 
 
+@lru_cache(maxsize=2)  # the nodes of a simulation then share the rows, of which there may be thousands
+def _decode_delta(delta: bytes) -> tuple[_Delta, tuple[Peer, ...]]:
+    change = msgspec.msgpack.decode(zlib.decompressobj().decompress(delta, MAX_UNPACKED_BYTES), type=_Delta)
+    rows = (zip(change.columns, values, strict=True) for values in zip(*change.columns.values(), strict=True))
+    return change, tuple(
+        msgspec.convert({name: value for name, value in row if value is not None}, Peer) for row in rows
+    )
+
+
 def _apply_delta(job: DesiredJob, old: Placement) -> Placement:
     try:
-        change = msgspec.msgpack.decode(zlib.decompressobj().decompress(job.delta, MAX_UNPACKED_BYTES), type=_Delta)
-        new_row_fields = (
-            dict(zip(change.columns, values, strict=True)) for values in zip(*change.columns.values(), strict=True)
-        )
-        new_rows = (
-            msgspec.convert({name: value for name, value in fields.items() if value is not None}, Peer)
-            for fields in new_row_fields
-        )
+        change, new_rows = _decode_delta(job.delta)
         rows = (*old.tasks, *new_rows)
         ranges_are_valid = all(0 <= start < end <= len(rows) for start, end in change.order)
         if not ranges_are_valid or sum(end - start for start, end in change.order) > len(rows):

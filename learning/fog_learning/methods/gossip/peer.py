@@ -159,8 +159,10 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     membership_id: int = field(default=0, name="crew")
     announcements: dict[str, SyncAnnouncement] = field(default_factory=dict, name="here")
     """The announcements of the current sync that have arrived. Only the leader gets them all."""
-    peer_examples: tuple[int, ...] = ()
-    """The example counts that the peers announced in the last sync, in the order of `peers`."""
+    masses: tuple[float, ...] = ()
+    """Every peer's weight in the mean that mixing preserves, in the order of `peers`."""
+    gain: float = 1.0
+    """The factor of the change made by training: examples over mass, so that the mean weighs it by its examples."""
     sync_number: int = field(default=0, name="meeting")
     """The number of the current sync, which is the highest that this peer has started or seen."""
     early_model_requests: dict[int, str] = field(default_factory=dict, name="asked")
@@ -468,7 +470,12 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         return [Broadcast("peer", result, latest=True), *self._finish_sync(result, now)]
 
     def _finish_sync(self, result: SyncResult, now: float) -> list[Command]:
-        self.peer_examples = result.examples
+        # Half of the total mass is divided by examples, capped at what each node declared, and half evenly.
+        peers = self.peers.values()
+        examples = [min(n, peer.examples or MAX_EXAMPLES) for n, peer in zip(result.examples, peers, strict=True)]
+        mean = sum(examples) / len(examples)
+        self.masses = tuple((n + mean) / 2 for n in examples)
+        self.gain = self.announcements[self.task_id].examples / self.masses[list(self.peers).index(self.task_id)]
         self.stall_deadline_at = None
         target_round = result.next_round
         commands: list[Command] = []
@@ -606,7 +613,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         names = list(self.peers)
         sites = tuple(peer.site for peer in self.peers.values())
         dead_pairs = tuple((names.index(one[0]), names.index(other[0])) for one, other in self._active_dead_links())
-        weights = _mixing_weights(self.plan.consensus, self.seed, sites, dead_pairs, self._masses())
+        weights = _mixing_weights(self.plan.consensus, self.seed, sites, dead_pairs, self.masses)
         return self._start_exchange(weights, now)
 
     def _current_contact_reports(self) -> dict[str, ContactReport]:
@@ -638,7 +645,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
 
         # Contacts are given as the seconds until they end, so the current time is 0.
         graph = contact_graph(list(self.peers), contacts, 0.0, exchange_seconds)
-        return self._start_exchange(metropolis_weights(graph, self._masses()), now)
+        return self._start_exchange(metropolis_weights(graph, self.masses), now)
 
     @property
     def _iterations(self) -> int:
@@ -661,7 +668,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
             n=1,
             max_examples=1,
             weights_before=self.weights,
-            gain=self._gain(),
+            gain=self.gain,
         )
         return self._after_consensus_step(commands, now)
 
@@ -678,25 +685,6 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
     def _is_current_except_round(self, epoch: Epoch) -> bool:
         """Whether the id of an exchange equals the current one, apart from its round."""
         return epoch[1:] == self._epoch()[1:]
-
-    def _masses(self) -> tuple[float, ...]:
-        """Return every peer's mass, which is its weight in the mean that mixing preserves, in the order of `peers`.
-
-        Half of the total is divided in proportion to the example counts, and the other half evenly. An announced count
-        is capped at the one that the node declared before the job began.
-        """
-        peers = self.peers.values()
-        examples = [min(n, peer.examples or MAX_EXAMPLES) for n, peer in zip(self.peer_examples, peers, strict=True)]
-        mean = sum(examples) / len(examples)
-        return tuple((n + mean) / 2 for n in examples)
-
-    def _gain(self) -> float:
-        """Return the factor that scales the change made by this peer's training.
-
-        It is the example count over the mass, so that the mean weighs each change by its examples. It is below 2.
-        """
-        own_index = list(self.peers).index(self.task_id)
-        return self.peer_examples[own_index] / self._masses()[own_index]
 
     def _after_consensus_step(self, commands: list[Command], now: float) -> list[Command]:
         position = (self.sync_number, self.rounds_done + 1, self.consensus.iteration)
@@ -729,7 +717,7 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         refs = {"settled": weights, "trained": self.unmixed_weights}
         if self.correction is not None:
             refs["correction"] = self.correction
-        return [RunOp("track", refs, ("tracked", *self.consensus.epoch), {"gain": self._gain()})]
+        return [RunOp("track", refs, ("tracked", *self.consensus.epoch), {"gain": self.gain})]
 
     def _sketch_or_finish(self, now: float) -> list[Command]:
         needs_sketch = (self.rounds_done + 1) % self.plan.sketch_every == 0 or self.rounds_done + 1 >= self.rounds

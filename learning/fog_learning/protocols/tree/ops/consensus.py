@@ -196,9 +196,8 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     sums = np.empty((SKETCH_BLOCKS, block_width))
     for block in sums:
         bucket_and_sign = rng.integers(0, 2 * block_width, len(y), dtype=np.int32)  # the lowest bit is the sign
-        block[:] = np.bincount(
-            bucket_and_sign >> 1, weights=np.where(bucket_and_sign & 1, y, -y), minlength=block_width
-        )
+        signed_sums = np.bincount(bucket_and_sign, weights=y, minlength=2 * block_width)
+        block[:] = signed_sums[1::2] - signed_sums[::2]
     return {"sketch": Arrays({"sketch": sums.reshape(-1) / sqrt(SKETCH_BLOCKS)})}, {"exact": 0.0}
 
 
