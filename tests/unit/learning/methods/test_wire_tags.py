@@ -20,7 +20,7 @@ TAGS = {
     **dict.fromkeys(("per_fedavg", "ditto", "fedper"), "Round Update Trouble RateModel ModelRated C U Behind CatchUp"),
     "distill": "Round Update Trouble",
     "network_aware": "Round Update Trouble RateModel ModelRated Parcel Used Report Flows C U Behind CatchUp",
-    "gossip": "Here InRange Silent Model Share Report Trouble Ask Told RateModel ModelRated",
+    "gossip": "Here SyncResult InRange Silent Model Share Report Trouble Ask Told RateModel ModelRated",
     "fcddt": "Step Go Rows Features Heads Cut Local Trouble Evaluate HeldRows HeldOutputs Evaluated",
     "centralized": "Ask Samples Trouble RateModel ModelRated",
     "fpl": "Return Here Begin Forward Backward Parameters MeanBranch Trouble",
