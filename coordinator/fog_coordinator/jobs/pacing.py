@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_common.wire.api.states import ENDED_STATES
+from fog_common.wire.text import format_list
 from fog_coordinator.fleet.fleet_state import FleetState
 from fog_coordinator.jobs.pausing import pause, resume
 from fog_coordinator.placement import by_cost
@@ -32,7 +33,7 @@ from fog_learning.core.costs.codec_sizes import payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.costs.large_models import CHECKPOINTS_ON_DISK
 from fog_learning.core.registry import method_of
-from fog_learning.features.batch_shares import min_batch_share
+from fog_learning.features.batch_shares import allows_batch_shares, min_batch_share
 from fog_learning.job.compression import Compression
 from fog_learning.job.compression_scheme import Scheme
 from fog_learning.job.node_profile import NodeProfile
@@ -68,7 +69,7 @@ def job_choices(entry: JobEntry) -> dict[str, Any]:
             rounds = entry.history.rounds_after(0)
             section["schedule"] = to_builtins([change for each in rounds for change in each.record.codecs])
         choices["compression"] = section
-    if min_batch_share(file) < 1:
+    if allows_batch_shares(file):
         choices["train.batch_shares"] = file.train.batch_shares or {}
     return choices
 
@@ -94,9 +95,8 @@ def set_pace(job: Job, file: JobFile, node_table: NodeTable) -> JobFile:
         paced = replace(paced, train=replace(paced.train, batch_shares=shares))
         keys.append("train.batch_shares")
     job.pace = Pace(tuple(keys), thin_node, reason)
-    if paced.compression == file.compression and {*(paced.train.batch_shares or ())} == {
-        *(file.train.batch_shares or ())
-    }:
+    old_slow, new_slow = (set(each.train.batch_shares or ()) for each in (file, paced))
+    if (paced.compression, new_slow) == (file.compression, old_slow):
         return file
     _replace_file(job, file, paced, model, node_table)
     return paced
@@ -117,11 +117,13 @@ def _replace_file(job: Job, file: JobFile, paced: JobFile, model: RoundModel, no
 def apply_measured_pace(entry: JobEntry, node_table: NodeTable) -> str | None:
     """Choose for the last time, now that the workers have measured their nodes and the model.
 
-    Return a line for the job's log if the workers must be replaced.
+    Return a line for the job's log if the workers must be replaced. Raise ConfigError for a share of an unknown node.
     """
     job = entry.job
     if job.pace.is_final:
         return None
+    if unknown := [name for name in entry.file.train.batch_shares or () if node_table.get(name) is None]:
+        raise ConfigError(f"train.batch_shares: this fleet has no node {format_list(unknown, 4)}; see `fogctl nodes`")
     paced = set_pace(job, entry.file, node_table)
     job.pace = replace(job.pace, is_final=True)
     if paced is entry.file:
@@ -190,7 +192,9 @@ def _round_model(
         NodeProfile(each.node, replace(each.effective_facts, bandwidth_bytes_s=rates.get(each.node) or each.bytes_s))
         for each in by_cost.node_profiles([root.node, *job.roster], {node.node: node for node in node_table})
     )
-    return RoundModel(file, spec, profiles, root_profile, min_batch_share(file)) if spec.parameters else None
+    summaries = (worker.examples for worker in workers_of(job, node_table).values() if worker.examples is not None)
+    min_share = min_batch_share(file, [each.costs.min_batch_share for each in summaries if each.costs is not UNSET])
+    return RoundModel(file, spec, profiles, root_profile, min_share) if spec.parameters else None
 
 
 def _with_codec(job: Job, file: JobFile, model_bytes: float, node_table: NodeTable) -> JobFile:

@@ -36,7 +36,6 @@ from typing import Final
 
 from msgspec import UNSET
 
-from fog_learning.core.costs.codec_levels import level_schemes_of
 from fog_learning.core.costs.codec_sizes import TCS_LOCAL_SHARE, payload_bytes
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.op_table import ops_named
@@ -89,9 +88,6 @@ def link_bytes(job: JobFile, spec: ModelSpec, updates: int, layers: Sequence[str
     if job.compression is None:
         return None
     up, down = job.compression.up_scheme, job.compression.down_scheme
-    if up is None and job.compression.sparse is False:  # the thinnest link, which sets the pace, gets this codec
-        up = level_schemes_of(job)[-1]
-        down = down or up
     if up is None or down is None:
         return None
     tensors = spec.parameter_shapes()

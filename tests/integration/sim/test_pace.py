@@ -79,6 +79,12 @@ def test_a_job_that_fits_only_without_a_codec_runs_without_one(limit, reason):
     assert "pi-1" in entry.job.pace.no_codec_reason and reason in entry.job.pace.no_codec_reason
 
 
+def test_a_share_for_a_node_that_the_fleet_lacks_is_refused():
+    world = world_of()
+    status = world.run(world.submit(JOB | {"train": {"batch_shares": {"pi-solw": 0.5}}}), 100.0)
+    assert status["state"] == "failed" and "no node pi-solw" in status["line"]
+
+
 def test_a_setting_that_rules_out_a_codec_is_named():
     entry = run(world_of(edge=THIN), privacy={"secure_aggregation": True})
     assert entry.file.compression is None and "secure_aggregation" in entry.job.pace.no_codec_reason
