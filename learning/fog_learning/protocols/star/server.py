@@ -203,7 +203,9 @@ class Server(ServerWithChannel):
                 self._set_roster(roster)
                 self.waiting_since = now
                 return [self.channel.first_model_op(("init",), ",".join(self.plan.layers))]
-            case Restored(_, roster) if self.phase == "starting" and self.weights is not None:  # see `on_job_changed`
+            case Restored(_, roster) if (
+                self.phase == "starting" and self.weights and self.compressed
+            ):  # `on_job_changed`
                 self._set_roster(roster)
                 return [RunOp("code_change", {"weights": self.weights}, ("init",), {"scheme": "none"})]
             # The runtime has repeated the commands that followed the checkpoint, including the calls.
