@@ -6,6 +6,8 @@ The job is FedAvg with a small model. Every node has the same work at every size
 `digits`. That is the share of one of 100 nodes, so larger fleets repeat examples. The backend `standin` replaces the
 model by a single number, which leaves the cost of the simulator alone.
 
+One more figure compares a ring of 300 peers of `gossip` with FedAvg on the same fleet.
+
 The time includes starting the fleet and the job. It excludes imports, because a fleet of two nodes runs first. Short
 runs are repeated, and the one with the median time counts.
 """
@@ -49,6 +51,7 @@ def measure() -> dict[str, dict[str, Any]]:
     """Return the results by name, each as a dict with its `value` and further details."""
     runs = {nodes: median_run(nodes, ROUNDS, "torch") for nodes in SIZES}
     standin_run = in_fresh_process(1000, ROUNDS, "standin")
+    ring, star = (median_run(300, ROUNDS, "torch", method) for method in ("gossip", "fedavg"))
     times = {f"at_{nodes}": run["node_round_ms"] for nodes, run in runs.items()}
     return {
         "sim_node_ms": {
@@ -58,6 +61,7 @@ def measure() -> dict[str, dict[str, Any]]:
             "links": LINK_DESCRIPTION,
         },
         "sim_growth": {"value": max(times.values()) / min(times.values())},
+        "sim_gossip": {"value": ring["cpu_s"] / star["cpu_s"], "cpu_s": ring["cpu_s"], "fedavg_cpu_s": star["cpu_s"]},
         "sim_node_kb": {"value": standin_run["node_kb"], "with_model_and_rows": runs[1000]["node_kb"]},
         "sim_1000_mb": {"value": runs[1000]["peak_mb"]},
         "sim_10000_mb": {"value": runs[10_000]["peak_mb"]},
@@ -65,20 +69,20 @@ def measure() -> dict[str, dict[str, Any]]:
     }
 
 
-def median_run(nodes: int, rounds: int, backend: str) -> dict[str, float]:
+def median_run(nodes: int, rounds: int, backend: str, method: str = "fedavg") -> dict[str, float]:
     repeats = next((count for max_nodes, count in REPEATS.items() if nodes <= max_nodes), 1)
-    runs = [in_fresh_process(nodes, rounds, backend) for _ in range(repeats)]
+    runs = [in_fresh_process(nodes, rounds, backend, method) for _ in range(repeats)]
     return sorted(runs, key=lambda run: run["cpu_s"])[repeats // 2]
 
 
-def in_fresh_process(nodes: int, rounds: int, backend: str) -> dict[str, float]:
+def in_fresh_process(nodes: int, rounds: int, backend: str, method: str = "fedavg") -> dict[str, float]:
     # With "spawn" instead of "forkserver", the child would inherit the peak memory of this process.
     with (
         tempfile.TemporaryDirectory() as folder,
         ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool,
     ):
         write_rows(Path(folder), nodes)
-        return pool.submit(_measure_simulation, nodes, rounds, backend, folder).result()
+        return pool.submit(_measure_simulation, nodes, rounds, backend, method, folder).result()
 
 
 def write_rows(folder: Path, nodes: int) -> None:
@@ -95,13 +99,13 @@ def write_rows(folder: Path, nodes: int) -> None:
     )
 
 
-def _measure_simulation(nodes: int, rounds: int, backend: str, data: str) -> dict[str, float]:
-    _simulate(2, 2, backend)
+def _measure_simulation(nodes: int, rounds: int, backend: str, method: str, data: str) -> dict[str, float]:
+    _simulate(2, 2, backend, method)
     os.environ["FOGLEARN_DATA"] = data
     baseline_bytes = psutil.Process().memory_info().rss
     started_at = time.monotonic()
     cpu_before = time.process_time()
-    simulation = _simulate(nodes, rounds, backend)
+    simulation = _simulate(nodes, rounds, backend, method)
     cpu_s = time.process_time() - cpu_before
     peak_bytes = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return {
@@ -115,10 +119,10 @@ def _measure_simulation(nodes: int, rounds: int, backend: str, data: str) -> dic
     }
 
 
-def _simulate(nodes: int, rounds: int, backend: str) -> Simulation:
+def _simulate(nodes: int, rounds: int, backend: str, method: str) -> Simulation:
     spec = {
         "name": "many",
-        "method": {"name": "fedavg", "local_steps": 5},
+        "method": {"name": method, "local_steps": 5},
         "model": {"name": "mlp", "hidden": [8]},
         "data": {"name": "digits"},
         "train": {"rounds": rounds},

@@ -428,10 +428,12 @@ class GossipPeer(MultiTimerMachine, kw_only=True):
         )
         self.announcements[self.task_id] = announcement
         # With `latest`, this replaces an older announcement that is still queued.
-        if self.task_id == self._leader:
-            return [Broadcast("peer", announcement, latest=True), *self._lead_sync(now)]
-        self.stall_deadline_at = now + self._stall_s
-        return [Send(self._leader, announcement, latest=True)]
+        if self.task_id != self._leader:
+            self.stall_deadline_at = now + self.plan.consensus.stall_s
+            return [Send(self._leader, announcement, latest=True)]
+        if self.sync_number == 1:  # every peer starts the first sync by itself
+            return self._lead_sync(now)
+        return [Broadcast("peer", announcement, latest=True), *self._lead_sync(now)]
 
     def _on_announcement(self, sender: str, announcement: SyncAnnouncement, now: float) -> list[Command]:
         """Record an announcement, and join its sync if it is later. Perhaps only the sender saw the change."""

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, OpError
 from fog_common.runtime.machine import (
@@ -23,13 +24,15 @@ from fog_common.runtime.machine import (
     Peer,
     RunOp,
     Send,
+    SetTimer,
     Started,
+    TimerFired,
 )
 from fog_common.runtime.ref_traversal import refs_in
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.round_log import RoundLog
 from fog_learning.job.sections import Evaluation, JobFile, Stragglers, Train
-from fog_learning.methods.gossip.messages import ModelReply, ModelRequest, RoundReport, SyncAnnouncement
+from fog_learning.methods.gossip.messages import ModelReply, ModelRequest, RoundReport, SyncAnnouncement, SyncResult
 from fog_learning.methods.gossip.observer import MAX_EVALUATION_LAG, Observer
 from fog_learning.methods.gossip.peer import GossipPeer
 from fog_learning.protocols.tree.consensus_member import ConsensusShare
@@ -240,6 +243,40 @@ def test_a_long_outage_does_not_fill_the_observers_state():
     assert len(measured) == 65 and all(
         len(command.refs) == 2 for command in measured
     )  # never the distance between some of the peers
+
+
+@pytest.mark.parametrize("peers", [4, 16])
+def test_the_messages_of_a_sync_grow_only_linearly_with_the_peers(peers: int):
+    schedule, _ = run(peers, job(rounds=1, consensus={"graph": "ring", "turns": 1, "stall_s": 1e4}))
+    assert schedule.sent["SyncAnnouncement"] == schedule.sent["SyncResult"] == peers - 1
+
+
+def test_a_peer_whose_link_to_the_leader_is_dead_broadcasts_its_announcement():
+    peers = tuple(Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1, since=1) for i in range(2))
+    method, plan = resolve_method(job())
+    peer = method.build(job(), plan, peers[1])
+    peer.step(Started(peers), 0.0)
+    send, timer = peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
+    assert isinstance(send, Send) and send.to == "peer-0" and isinstance(timer, SetTimer)
+    assert peer.step(TimerFired(), timer.when) == [Broadcast("peer", send.message, latest=True)]
+
+
+@pytest.mark.parametrize(
+    ("sender", "change"),
+    [("peer-2", {}), ("peer-0", {"sync_number": 2}), ("peer-0", {"membership_id": 1}), ("peer-0", {"examples": (1,)})],
+)
+def test_only_the_leaders_result_of_the_current_sync_counts_and_only_once(sender: str, change: dict[str, Any]):
+    peers = tuple(Peer(f"peer-{i}", "peer", i, f"n{i}", "s", "edge", incarnation=1, since=1) for i in range(3))
+    method, plan = resolve_method(job())
+    peer = method.build(job(), plan, peers[1])
+    assert isinstance(peer, GossipPeer)
+    peer.step(Started(peers), 0.0)
+    peer.step(OpCompleted(("init",), {"weights": Handle("w")}, {"examples": 1.0}), 0.0)
+    result = SyncResult(peer.membership_id, 1, 1, (1, 1, 1))
+    assert peer.step(Delivered(sender, replace(result, **change)), 1.0) == []
+    (train,) = peer.step(Delivered("peer-0", result), 1.0)
+    assert isinstance(train, RunOp) and train.op == "train"
+    assert peer.step(Delivered("peer-0", result), 1.0) == []
 
 
 def test_a_peer_that_was_presumed_lost_synchronises_with_the_others_again():

@@ -17,6 +17,7 @@ order of their names.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from math import sqrt
 from typing import Any, Final
@@ -189,16 +190,16 @@ def sketch(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Arg
     value_count = sum(tensor.size for tensor in trained.values())
     if value_count <= size:
         return {"sketch": Arrays({"sketch": _flatten(trained)})}, {"exact": 1.0}
-    block_width = size // SKETCH_BLOCKS
-    seed_hash = blake2b(str(params.get("seed", 0)).encode(), digest_size=16).digest()
-    rng = np.random.default_rng(int.from_bytes(seed_hash, "big"))
-    y = _flatten(trained) if value_count <= BLOCK_VALUES else _fold(trained, rng)
-    sums = np.empty((SKETCH_BLOCKS, block_width))
-    for block in sums:
-        bucket_and_sign = rng.integers(0, 2 * block_width, len(y), dtype=np.int32)  # the lowest bit is the sign
-        signed_sums = np.bincount(bucket_and_sign, weights=y, minlength=2 * block_width)
-        block[:] = signed_sums[1::2] - signed_sums[::2]
-    return {"sketch": Arrays({"sketch": sums.reshape(-1) / sqrt(SKETCH_BLOCKS)})}, {"exact": 0.0}
+    seed = int.from_bytes(blake2b(str(params.get("seed", 0)).encode(), digest_size=16).digest(), "big")
+    y = _flatten(trained) if value_count <= BLOCK_VALUES else _fold(trained, np.random.default_rng([seed, 1]))
+    bins = 2 * (size // SKETCH_BLOCKS)  # a bucket has one bin for each sign
+    sums = np.concatenate([np.bincount(row, y, bins) for row in _random_bins(seed, bins, len(y))])
+    return {"sketch": Arrays({"sketch": (sums[1::2] - sums[::2]) / sqrt(SKETCH_BLOCKS)})}, {"exact": 0.0}
+
+
+@lru_cache(maxsize=2)  # the nodes of a simulation all ask for the same
+def _random_bins(seed: int, bins: int, value_count: int) -> Array:
+    return np.random.default_rng(seed).integers(0, bins, (SKETCH_BLOCKS, value_count), dtype=np.int32)
 
 
 def _fold(tensors: Mapping[str, Array], rng: np.random.Generator) -> Array:

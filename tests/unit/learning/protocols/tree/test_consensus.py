@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import tracemalloc
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from fog_learning.protocols.tree.graphs import (
     ring_graph,
     second_eigenvalue,
 )
+from fog_learning.protocols.tree.ops.consensus import BLOCK_VALUES
 from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.validation.job_reader import job_from
 from support.few import tiered_cases
@@ -169,6 +171,49 @@ def test_the_bound_holds_where_the_members_differ_in_few_values(backend: TorchBa
     bounds = np.array([reported(backend, values, masses, 128, f"draw/{draw}") for draw in range(400)])
     assert true * (1 - 1e-9) <= bounds.min()
     assert bounds.max() <= 2 * true * (1 + 1e-9)
+
+
+@pytest.mark.parametrize("stride", [1, BLOCK_VALUES, 3 * BLOCK_VALUES], ids=["all", "one a block", "one"])
+def test_the_bound_holds_for_a_model_that_is_folded(backend: TorchBackend, stride: int):
+    """Equal values in the same place of each block would add up or cancel out if the blocks were simply summed."""
+    apart = torch.zeros(2 * BLOCK_VALUES + 5, dtype=torch.float64)
+    apart[::stride] = 1.0
+    common = torch.linspace(-100, 100, len(apart), dtype=torch.float64)
+    values, masses = [Weights({"w": 3 * common}), Weights({"w": common + apart})], [3.0, 1.0]
+    true = true_error(values, masses)
+    assert all(true <= reported(backend, values, masses, 128, draw) <= 2 * true for draw in range(10))
+
+
+def gossip_round(backend: TorchBackend, trained: Weights, before: Weights, other: Weights, turns: int) -> Weights:
+    """Run a peer's ops of one round, with the gain 1.25 and a neighbour of weight 0.5 that always sends `other`."""
+    state = backend.run("pair", "t", {"weights": trained, "before": before}, {"n": 1, "gain": 1.25})[0]
+    for turn in range(1, turns + 1):
+        state = backend.run("mix", "t", {**state, "from0": other}, {"w0": 0.5, "last": int(turn == turns)})[0]
+    weights = settled(backend, state["value"], 1.0)
+    backend.run("sketch", "t", {"value": state["value"]}, {"size": 128})
+    return weights
+
+
+@pytest.mark.parametrize("turns", [1, 3])
+def test_gossip_in_blocks_equals_the_plain_formula_bit_for_bit(backend: TorchBackend, turns: int):
+    trained, before, other = torch.randn(3, 2, BLOCK_VALUES + 7, generator=torch.Generator().manual_seed(0))
+    y = trained.double() + 0.25 * (trained.double() - before.double())
+    for _ in range(turns):
+        y += 0.5 * (other.double() - y.float().double())
+    inputs = (Weights({"w": each}) for each in (trained, before, other))
+    assert torch.equal(gossip_round(backend, *inputs, turns=turns)["w"], y.float())
+
+
+def test_a_round_of_gossip_allocates_two_models_and_a_few_blocks(backend: TorchBackend):
+    """They are the share and the new weights. The model is small enough for tracemalloc to see its buffers."""
+    model = Weights({"w": torch.ones(30 * BLOCK_VALUES)})
+    tracemalloc.start()
+    try:
+        gossip_round(backend, model, model, model, 1)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert 2 <= peak_bytes / model["w"].nbytes <= 3
 
 
 def test_sketch_positions_and_signs_depend_on_the_seed(backend: TorchBackend):
