@@ -1,6 +1,6 @@
 """How many rows a slow node's batches have. A Learner's own Python imports this too, so it needs no library.
 
-The limits are those at which one slow node of four costs less than a point of accuracy (docs/results/slow-nodes.md).
+The limits are those at which one slow node of four costs less than a point of accuracy (ADR 109).
 """
 
 from __future__ import annotations
