@@ -123,7 +123,9 @@ def apply_measured_pace(entry: JobEntry, node_table: NodeTable) -> str | None:
     if job.pace.is_final:
         return None
     if unknown := [name for name in entry.file.train.batch_shares or () if node_table.get(name) is None]:
-        raise ConfigError(f"train.batch_shares: this fleet has no node {format_list(unknown, 4)}; see `fogctl nodes`")
+        raise ConfigError(
+            f"train.batch_shares: this fleet has no node {format_list(unknown, 4)}; see `fogctl node list`"
+        )
     paced = set_pace(job, entry.file, node_table)
     job.pace = replace(job.pace, is_final=True)
     if paced is entry.file:
