@@ -36,7 +36,7 @@ def can_be_written(setting: str) -> bool:
     types = [inspect.type_info(JobFile)]
     for name in key.split("."):
         structs = [each for each in types if isinstance(each, inspect.StructType)]
-        found = [field.type for struct in structs for field in struct.fields if field.name == name]
+        found = [field.type for struct in structs for field in struct.fields if field.encode_name == name]
         types = members([each.type if isinstance(each, inspect.Metadata) else each for each in found])
     words = [value for each in types if isinstance(each, inspect.LiteralType) for value in each.values]
     return bool(types) and (not word or not words or word in words)
