@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 
 from fog_common.disclosure import public
-from fog_common.errors import OpError
+from fog_common.errors import ConfigError, OpError
 from fog_learning.job.label_hints import measurement_hint
 from fog_learning.job.sums import MIN_EXAMPLES, small_classes_reason
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT, RANDOM_BIAS, RANDOM_WEIGHT
@@ -26,6 +26,8 @@ from fog_learning.sums.ridge_moments import NOISE, SUM_SCALE, Scaling, moments_o
 from fog_learning.sums.ridge_solution import solve_ridge
 
 PHOTO_DIMENSIONS: Final = 3
+MAX_CLASSES: Final = 2000
+"""The server's memory grows with the square of the classes, and its time with their cube."""
 
 
 class Ridge(SumsModel):
@@ -42,6 +44,9 @@ class Ridge(SumsModel):
     """The fewest examples that a class may have on all nodes together."""
 
     def initial_weights(self) -> Arrays:
+        if not self.regression and self.spec.classes > MAX_CLASSES:
+            remedy = "check that the label is the right column, merge classes, or use the model `mlp`"
+            raise ConfigError(public(f"`ridge` takes {MAX_CLASSES} classes, not {self.spec.classes}; {remedy}"))
         weights = super().initial_weights()
         if RANDOM_WEIGHT in weights:
             weights[RANDOM_WEIGHT], weights[RANDOM_BIAS] = random_layer(weights[RANDOM_WEIGHT].shape, self.seed)
