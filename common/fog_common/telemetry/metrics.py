@@ -696,7 +696,11 @@ def add_node_samples(
         if (value := gauges.get(name)) is not None:
             samples.setdefault(metric, []).append((labels, value))
     sums: dict[tuple[str, tuple[str, ...]], float] = {}
-    for name, value in totals.items():
+    # What only a job adds to begins at 0, because Prometheus's `rate` ignores a series' first sample.
+    sources = [source for source in ENERGY_SOURCES if joules_counter(source, "idle") in totals]
+    zeros = [joules_counter(source, use) for source in sources for use in ("compute", "send", "receive")]
+    zeros += [f"data_{direction}_bytes" for direction in DIRECTIONS if f"ctl_{direction}_bytes" in totals]
+    for name, value in {**dict.fromkeys(zeros, 0.0), **totals}.items():
         if (series := NODE_COUNTERS.get(name)) is not None:
             sums[series] = sums.get(series, 0.0) + value
     for (metric, extra_labels), value in sums.items():
