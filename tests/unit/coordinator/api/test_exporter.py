@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from fog_common.identity.interfaces import CertificateHolder
 from fog_common.telemetry.exposition import render
-from fog_common.telemetry.metrics import METRICS, METRICS_BY_NAME, SERVING_METRICS, Samples
+from fog_common.telemetry.metrics import METRICS, METRICS_BY_NAME, SERVING_METRICS, Samples, add_node_samples
 from fog_common.wire.control import messages
 from fog_common.wire.control.messages import Announce, Heartbeat, Presence
 from fog_coordinator.api.job_status import SHOW_ENDED_FOR_S
@@ -184,6 +184,15 @@ def counter_values(samples: dict[str, dict[tuple[str, ...], float]]) -> dict[tup
 def assert_grew(before: dict[tuple[str, ...], float], after: dict[tuple[str, ...], float]) -> None:
     assert before
     assert not {key: (value, after.get(key)) for key, value in before.items() if after.get(key, -1.0) < value}
+
+
+def test_the_counters_that_only_a_job_raises_begin_at_zero():
+    samples = {}
+    add_node_samples(samples, "n0", "home", {}, {"ctl_sent_bytes": 5.0, "joules/modelled/idle": 7.0})
+    sent = {labels[2:]: value for labels, value in samples["fog_node_bytes_total"]}
+    assert sent == {("ctl", "sent"): 5.0, ("data", "sent"): 0.0}
+    joules = {labels[-1]: value for labels, value in samples["fog_node_energy_joules_total"]}
+    assert joules == {"idle": 7.0, "compute": 0.0, "send": 0.0, "receive": 0.0}
 
 
 def test_node_counters_do_not_fall_when_an_agent_restarts():

@@ -7,7 +7,7 @@ import pytest
 from sklearn.datasets import load_digits, load_iris
 
 from fog_common.disclosure import problem_of
-from fog_common.errors import OpError
+from fog_common.errors import ConfigError, OpError
 from fog_learning.job.sums import RidgeParameters
 from fog_learning.models.sums import LINEAR_BIAS, LINEAR_WEIGHT, ridge_spec
 from fog_learning.models.sums_outputs import outputs_of, with_random_features
@@ -180,6 +180,13 @@ def test_a_class_between_two_others_is_found():
     x, y = load_iris(return_X_y=True)
     petal_width = x[:, 3:]
     assert accuracy_of(fit(petal_width, y), petal_width[y == 1], 1) > 0.9
+
+
+def test_too_many_classes_are_refused_with_their_number_but_many_numbers_are_not():
+    spec = ridge_spec(RidgeParameters(features="values"), (2,), 5000)
+    with pytest.raises(ConfigError, match="takes 2000 classes, not 5000"):
+        Ridge(spec).initial_weights()
+    assert Ridge(spec, regression=True).initial_weights()[LINEAR_BIAS].shape == (5000,)
 
 
 def test_a_rare_class_is_found():
