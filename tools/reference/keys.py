@@ -50,7 +50,7 @@ def walk_keys(
         nested = [
             (path_suffix, type_info)
             for path_suffix, type_info in _nested_structs(introspection.type_info(field.type))
-            if type_info.cls not in (*ancestors, struct)
+            if type_info.cls not in (*ancestors, struct) and not type_info.array_like
         ]
         description = descriptions.get(field.name)
         if not description and nested:
