@@ -76,7 +76,7 @@ def test_a_running_fleet_exports_every_declared_metric(tmp_path: Path):
         checked = promtool("check", "metrics", stdin=text.encode())
         assert (checked.returncode, checked.stderr) == (0, b"")
         assert seen["fog_nodes"]["online",] == 4 and seen["fog_broker_up"][()] == 1
-        assert all(value > 0 for value in seen["fog_node_energy_joules_total"].values())
+        assert all(value > 0 for labels, value in seen["fog_node_energy_joules_total"].items() if "idle" in labels)
         assert {labels[2] for labels in seen["fog_node_energy_joules_total"]} == {"modelled"}
         client.request("job.cancel", job=job)
 

@@ -100,6 +100,7 @@ STAR_JOB: Final = {
     "method": {"name": "fedavg", "local_steps": 1},
     "model": {"name": "mlp"},
     "train": {"rounds": 2},
+    "compression": "none",
 }
 # "fog" is hierarchical averaging. In its "vertical" mode, the members of a cluster send their models to its head.
 TREE_JOB: Final = STAR_JOB | {
