@@ -68,4 +68,4 @@ class ExactBackend(TorchBackend):
         return full_value
 
     def _sketch_digest(self, sketch: Any) -> bytes:
-        return blake2b(self.encode(sketch), digest_size=16).digest()
+        return blake2b(sketch["sketch"].numpy().tobytes(), digest_size=16).digest()

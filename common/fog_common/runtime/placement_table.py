@@ -139,10 +139,13 @@ class PlacementTable:
         They are the nodes of the tasks that may broadcast, and those tasks' replica holders, where a task continues if
         its node is lost. Above `MAX_NAMED_BROADCASTERS` nodes the result is `{""}`, which stands for any node.
         """
-        tasks = [peer for peer in self.peers.values() if may_broadcast(peer.role, role)]
-        nodes = {node for peer in tasks for node in (peer.node, self.placement.buddies.get(peer.task, "")) if node}
-        nodes.discard(self._me.node)
-        return nodes if len(nodes) <= MAX_NAMED_BROADCASTERS else {""}
+        nodes: set[str] = set()
+        for peer in self.peers.values():
+            if may_broadcast(peer.role, role):
+                nodes |= {peer.node, self.placement.buddies.get(peer.task, "")} - {"", self._me.node}
+                if len(nodes) > MAX_NAMED_BROADCASTERS:
+                    return {""}
+        return nodes
 
     def likely_senders(self) -> list[Address]:
         """Return the hosts to notify after a reconnection, because their messages to this node may have been lost.

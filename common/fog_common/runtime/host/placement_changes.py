@@ -123,7 +123,7 @@ class PlacementHandler:
             receivers = placement.tasks if has_returned else joined
             self._outbound.resend_spooled(now, name, {peer.task for peer in receivers})
         self._outbound.retry_refused(now)
-        for peer in joined:
+        for peer in joined if old_table.view else ():
             self._outbound.send_undelivered(now, peer)
 
         # 8 and 9. Bring replicas, subscriptions and the job's end up to date.
@@ -143,7 +143,7 @@ class PlacementHandler:
             unacked = host_state.outbox.abandon_messages_to(old_peer.node, old_peer.task, old_peer.role)
             host_state.undelivered.on_task_silent(old_peer, peers.get(old_peer.task), unacked)
         host_state.undelivered.forget_moved(peers)
-        live_workers = {(peer.node, peer.incarnation) for peer in peers.values() if peer.live}
+        live_workers = {(peer.node, peer.incarnation) for peer in peers.values() if peer.live} if departed else set()
         lost_nodes = {peer.node for peer in departed if (peer.node, peer.incarnation) not in live_workers}
         for node in sorted(lost_nodes - {host_state.me.node}):
             host_state.endpoint.forget_peer(node)

@@ -67,7 +67,7 @@ from collections.abc import Iterator
 from fog_common.errors import ConfigError
 from fog_common.runtime.machine import Machine, Peer
 from fog_learning.compression.descriptor import COMPRESSION_MODEL_COPIES
-from fog_learning.core.costs.large_models import MIXING_COPIES, training_copies
+from fog_learning.core.costs.large_models import training_copies
 from fog_learning.core.method import EVALUATION_METRICS, LOSS, Method, Role, round_log_of
 from fog_learning.core.op_table import ops_named
 from fog_learning.features.aggregation import check_decentralised_rule
@@ -230,7 +230,13 @@ def variant(job: JobFile) -> Method | None:
 
 def _peer_copies(job: JobFile, spec: ModelSpec) -> float:
     """Return the memory that a peer needs for a large model, in copies of the model."""
-    return training_copies(job, spec) + MIXING_COPIES + 4  # 4 for shares of neighbours that are a round ahead
+    # The earlier weights, its share and the new weights, and two shares of each of two neighbours, which may be a round
+    # ahead. Further iterations need the value in float64 and the next share, and tracking doubles all that is sent.
+    has_one_iteration = job.method.get("consensus", {}).get("turns", 1) <= 1
+    mixing_copies = (7 if has_one_iteration else 10) * (2 if job.method.get("tracking") else 1)
+    clipping_copies = 6 if job.averaging.clip else 0  # it compares whole tensors in float64
+    compression_copies = 0 if _compression_scheme(job) is None else COMPRESSION_MODEL_COPIES
+    return training_copies(job, spec) + mixing_copies + clipping_copies + compression_copies
 
 
 # In a Role, `bound` places the tasks: one with each slot, or anywhere ("free"). `light` tasks run without torch.

@@ -7,7 +7,7 @@ leader of its cluster runs `spread` on the sketches to measure the error, and `j
 A node with weights w and n examples starts with the value y = n·w and the mass m = n. Its estimate of the mean is y/m.
 `value` is y in float64, and `sent` is y in the model's dtype, which is what travels. The ops work block by block, so
 that they need no temporary copies. Gossip with one iteration never stores y in float64: `pair` defers it, and with the
-param `last`, which says that no iteration follows, an op returns `sent` as the value too.
+param `last`, which says that no iteration follows, an op returns the new weights as both `value` and `sent`.
 
 An iteration adds sum_j W_ij (sent_j - sent_i). The mixing weights W are symmetric, so one end of a link gains exactly
 what the other loses, and the sum over all nodes is preserved despite rounding on the wire. Tensors are flattened in the
@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fog_common.buffers import record_bytes_read
+from fog_common.buffers import is_large, record_bytes_read
 from fog_common.errors import OpError
 from fog_learning.core.array_backend import ArrayBackend
 from fog_learning.core.arrays import TRACKING_PREFIX, Array, Arrays, cast_to, parse_block_names, to_float64
@@ -44,22 +44,24 @@ def pair(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argum
     """Make a node's initial `value` and `sent` from the input `weights` and the example count `n`.
 
     If the input `before`, the weights before local training, is given, the change from it is first scaled by `gain`.
-    The value is then deferred: it only refers to the inputs, and `mix` computes it again.
+    The value of a larger model is then deferred: it only refers to the inputs, and `mix` computes it again.
     """
     n = float(params["n"])
     if not 0 < n < 2**53:
         raise OpError(f"weights of {n:g} examples cannot be averaged")
     weights = inputs["weights"]
-    if "before" in inputs:
+    if "before" in inputs and weights.size_bytes > 8 * BLOCK_VALUES:
         before = {_BEFORE + name: tensor for name, tensor in inputs["before"].items()}
         value = Arrays({**weights, **before, _GAIN: np.array([float(params["gain"]), n])}, frozen=True)
     else:
+        if "before" in inputs:
+            weights = apply_gain(backend, weights, inputs["before"], float(params["gain"]))
         value = Arrays(
-            {name: np.asarray(np.multiply(tensor, n, dtype=np.float64), order="C") for name, tensor in weights.items()}
+            {name: np.asarray(np.multiply(w, n, dtype=np.float64), order="C") for name, w in weights.items()}
         )
-    sent = _allocate_sent(backend, weights)
+    sent = _allocate_sent(backend, weights, params)
     for name, block, y in _value_blocks(backend, value):
-        sent[name].reshape(-1)[block] = y
+        _write_block(sent[name], block, y)
     return {"value": sent if params.get("last") else value, "sent": sent}, {}
 
 
@@ -89,7 +91,7 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
             (link_weight * clip_factors[f"kept{i}"], other)
             for i, (link_weight, other) in enumerate(weighted_neighbours)
         ]
-    new_value = new_sent = _allocate_sent(backend, sent)
+    new_value = new_sent = _allocate_sent(backend, sent, params)
     if not params.get("last"):
         new_value = Arrays({name: np.empty(sent[name].shape) for name in sent}) if _GAIN in value else value.own()
     squared_change = 0.0
@@ -106,7 +108,9 @@ def mix(backend: ArrayBackend, task: str, inputs: dict[str, Any], params: Argume
             added += difference
         squared_change += _squared_norm(added)
         added += y
-        new_value[name].reshape(-1)[block] = new_sent[name].reshape(-1)[block] = added
+        _write_block(new_sent[name], block, added)
+        if new_value is not new_sent:
+            _write_block(new_value[name], block, added)
     return {"value": new_value, "sent": new_sent}, {"change": sqrt(squared_change), **clip_factors}
 
 
@@ -300,6 +304,10 @@ def _read_block(tensor: Array, block: slice) -> Array:
     return part
 
 
+def _write_block(tensor: Array, block: slice, values: Array) -> None:
+    tensor.reshape(-1)[block] = values if tensor.dtype.kind == "f" else np.rint(values)
+
+
 def _value_blocks(backend: ArrayBackend, value: Arrays) -> Iterator[tuple[str, slice, Array]]:
     """Yield y in float64, as a tensor's name, a block of its flattened values, and those values."""
     for name in (name for name in value if not name.startswith("#")):
@@ -313,9 +321,13 @@ def _value_blocks(backend: ArrayBackend, value: Arrays) -> Iterator[tuple[str, s
             yield name, block, y
 
 
-def _allocate_sent(backend: ArrayBackend, like: Arrays) -> Arrays:
-    """Allocate a `sent` in the model's floating-point dtypes. Integer tensors, such as counters, travel as float64."""
+def _allocate_sent(backend: ArrayBackend, like: Arrays, params: Arguments) -> Arrays:
+    """Allocate a `sent` in the model's dtypes. Until the last op, integer tensors, such as counters, stay float64."""
     dtypes = {name: backend.dtype_of(name) for name in like}
-    return Arrays.packed(
-        {name: (dtype if dtype.kind == "f" else np.dtype("<f8"), like[name].shape) for name, dtype in dtypes.items()}
-    )
+    forms = {
+        name: (dtype if dtype.kind == "f" or params.get("last") else np.dtype("<f8"), like[name].shape)
+        for name, dtype in dtypes.items()
+    }
+    if is_large(like.size_bytes):
+        return Arrays.packed(forms)
+    return Arrays({name: np.empty(shape, dtype) for name, (dtype, shape) in forms.items()}, frozen=True)

@@ -204,6 +204,17 @@ def test_gossip_in_blocks_equals_the_plain_formula_bit_for_bit(backend: TorchBac
     assert torch.equal(gossip_round(backend, *inputs, turns=turns)["w"], y.float())
 
 
+def test_the_last_op_of_gossip_rounds_counters_to_their_type():
+    factory = "support.modules:Normalised"
+    spec = {"name": "t", "method": {"name": "gossip"}, "model": {"import": factory}, "data": {"name": "digits"}}
+    backend = TorchBackend(job_from(spec), {}, 1, threads=1, allow_models=(factory,))
+    own = backend.models.initial_weights()
+    ahead = Weights({name: tensor + 7 for name, tensor in own.items()})
+    other = backend.run("pair", "t", {"weights": ahead}, {"n": 1})[0]["sent"]
+    counter = gossip_round(backend, own, own, other, 1)["norm.num_batches_tracked"]
+    assert counter.dtype == torch.int64 and counter == 4  # 3.5, rounded to even
+
+
 def test_a_round_of_gossip_allocates_two_models_and_a_few_blocks(backend: TorchBackend):
     """They are the share and the new weights. The model is small enough for tracemalloc to see its buffers."""
     model = Weights({"w": torch.ones(30 * BLOCK_VALUES)})
