@@ -5,6 +5,7 @@ The limits are those at which one slow node of four costs less than a point of a
 
 from __future__ import annotations
 
+from math import sqrt
 from typing import Any, Final
 
 MIN_BATCH_ROWS: Final = 4
@@ -17,6 +18,14 @@ def batch_rows(batch_size: int, share: float, module: Any = None) -> int:
     """Return the rows of a batch at this share. A torch `module` with BatchNorm gets enough for its statistics."""
     has_batch_norm = module is not None and any(hasattr(layer, "running_mean") for layer in module.modules())
     return min(batch_size, max(round(share * batch_size), MIN_BATCH_NORM_ROWS if has_batch_norm else 1))
+
+
+def calm_lr(sgd_lr: float, momentum: float, share: float) -> float:
+    """Return the learning rate of SGD on smaller batches.
+
+    A rate above MAX_CALM_RATE falls towards it, but no further than to where the noise is that of full batches.
+    """
+    return max(sgd_lr * sqrt(share), min(sgd_lr, MAX_CALM_RATE * (1 - momentum)))
 
 
 def min_safe_share(batch_size: int, sgd_lr: float | None, momentum: float = 0.0, module: Any = None) -> float:

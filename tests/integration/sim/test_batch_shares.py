@@ -13,7 +13,7 @@ from fog_common.errors import ConfigError
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.training_cost import compute_s
 from fog_learning.features.batch_shares import min_batch_share
-from fog_learning.job.batch_rows import batch_rows
+from fog_learning.job.batch_rows import batch_rows, calm_lr
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import Train
 from fog_learning.training.backends.batch_order import BatchOrder
@@ -99,6 +99,11 @@ def test_epochs_give_the_same_steps_and_weight_and_the_batches_come_to_all_rows(
 )
 def test_batch_norm_keeps_enough_rows(size, layer, rows):
     assert batch_rows(size, 0.01, nn.Sequential(layer)) == rows
+
+
+@pytest.mark.parametrize(("lr", "momentum", "expected"), [(0.1, 0.0, 0.1), (0.3, 0.0, 0.2), (0.1, 0.9, 0.05)])
+def test_small_batches_lower_only_a_high_learning_rate(lr, momentum, expected):
+    assert calm_lr(lr, momentum, 0.25) == pytest.approx(expected)
 
 
 def test_the_plan_and_the_simulator_keep_the_fixed_cost_of_a_step():

@@ -31,7 +31,7 @@ from fog_learning.core.registry import method_of, plan_of
 from fog_learning.core.torch_weights import DTYPE_NAMES, Weights, as_arrays, as_weights, decode, encode
 from fog_learning.data.loading import load_dataset
 from fog_learning.data.private_sets import load_in_hash_order, load_without_holdout
-from fog_learning.job.batch_rows import batch_rows
+from fog_learning.job.batch_rows import batch_rows, calm_lr
 from fog_learning.job.pretrained import is_pretrained, pretrained_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models.groups import MODEL_GROUP_PARAM, job_for_group
@@ -342,12 +342,15 @@ class TorchBackend:
         return backend_copy
 
     def with_batch_share(self, share: float) -> TorchBackend:
-        """Return a backend that draws smaller batches. Its job is the same, so `local_epochs` gives the same steps."""
+        """Return a backend that draws smaller batches. Its job keeps `batch_size`, so `local_epochs` gives the same steps."""
         if share == 1:
             return self
         backend_copy = copy(self)
         rows = batch_rows(self.job.train.batch_size, share, self.models.module())
         backend_copy.batches = self.with_batch_size(rows).batches
+        if (train := self.job.train).optimizer == "sgd":
+            lr = calm_lr(train.lr, train.momentum, rows / train.batch_size)
+            backend_copy.job = replace(self.job, train=replace(train, lr=lr))
         return backend_copy
 
     def slot_of(self, task: str, params: Arguments) -> int:
