@@ -111,6 +111,7 @@ BOUNDS: Final[dict[str, Bound]] = {
     # Each node runs a real agent and worker, which encode and decode every message. This was measured on busy cores.
     "sim_node_ms": guard_rise(11.1, 0.2, "simulator: CPU ms a node and round, worst of 100, 1 000, 10 000 nodes"),
     "sim_growth": at_most(1.3, "simulator: worst / best of these"),
+    "sim_gossip": at_most(1.6, "simulator: CPU of a ring of 300 gossip peers / that of FedAvg, with imports"),
     # The memory is spread over the state of agent, worker and coordinator. The largest part, decoded messages, is 7 %.
     "sim_node_kb": guard_rise(107, 0.1, "simulator: kB a node without a model, 1 000 nodes"),
     "sim_1000_mb": guard_rise(427, 0.1, "simulator: peak MB, 1 000 nodes"),

@@ -6,10 +6,11 @@ The job is FedAvg with a small model. Every node has the same work at every size
 `digits`. That is the share of one of 100 nodes, so larger fleets repeat examples. The backend `standin` replaces the
 model by a single number, which leaves the cost of the simulator alone.
 
-One more figure compares a ring of 300 peers of `gossip` with FedAvg on the same fleet.
+One more figure compares two rounds on a ring of 300 peers of `gossip` with FedAvg. It counts the whole process, as a
+user of `fogctl sim` waits for it.
 
-The time includes starting the fleet and the job. It excludes imports, because a fleet of two nodes runs first. Short
-runs are repeated, and the one with the median time counts.
+The other times include starting the fleet and the job. They exclude imports, because a fleet of two nodes runs first.
+Short runs are repeated, and the one with the median time counts.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def measure() -> dict[str, dict[str, Any]]:
     """Return the results by name, each as a dict with its `value` and further details."""
     runs = {nodes: median_run(nodes, ROUNDS, "torch") for nodes in SIZES}
     standin_run = in_fresh_process(1000, ROUNDS, "standin")
-    ring, star = (median_run(300, ROUNDS, "torch", method) for method in ("gossip", "fedavg"))
+    ring, star = (median_run(300, 2, "torch", method) for method in ("gossip", "fedavg"))
     times = {f"at_{nodes}": run["node_round_ms"] for nodes, run in runs.items()}
     return {
         "sim_node_ms": {
@@ -61,7 +62,10 @@ def measure() -> dict[str, dict[str, Any]]:
             "links": LINK_DESCRIPTION,
         },
         "sim_growth": {"value": max(times.values()) / min(times.values())},
-        "sim_gossip": {"value": ring["cpu_s"] / star["cpu_s"], "cpu_s": ring["cpu_s"], "fedavg_cpu_s": star["cpu_s"]},
+        "sim_gossip": {
+            "value": ring["process_cpu_s"] / star["process_cpu_s"],
+            "without_imports": ring["cpu_s"] / star["cpu_s"],
+        },
         "sim_node_kb": {"value": standin_run["node_kb"], "with_model_and_rows": runs[1000]["node_kb"]},
         "sim_1000_mb": {"value": runs[1000]["peak_mb"]},
         "sim_10000_mb": {"value": runs[10_000]["peak_mb"]},
@@ -111,6 +115,7 @@ def _measure_simulation(nodes: int, rounds: int, backend: str, method: str, data
     return {
         "node_round_ms": 1e3 * cpu_s / nodes / rounds,
         "cpu_s": cpu_s,
+        "process_cpu_s": time.process_time(),
         "wall_s": time.monotonic() - started_at,
         "peak_mb": peak_bytes / 1e6,
         "node_kb": (peak_bytes - baseline_bytes) / 1e3 / nodes,

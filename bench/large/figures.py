@@ -43,6 +43,8 @@ BOUNDS: Final[dict[str, tuple[str, float, str]]] = {
     "large_raw_cpu": ("at most", 1.5, "CPU of a round with one step / bare paho loop over TLS, each with its broker"),
     "large_plan_least": ("at least", 1.0, "the planner's memory / measured peak, lowest"),
     "large_plan_most": ("at most", 1.3, "the same, highest"),
+    "large_gossip_cpu": ("at most", 1.5, "CPU of a round of two gossip peers / that of FedAvg, at 25 M"),
+    "large_gossip_memory": ("at most", 2.0, "peak memory of such a peer / that of a trainer, with their libraries"),
     "huge_result_gib": ("at least", 2.0, "downloaded result of 600 M parameters on one node, GiB"),
 }
 """For each figure: the kind of its bound ('' for none), the bound, and a description."""
@@ -60,23 +62,36 @@ process, it has the `peak` memory, and the `cpu_s` and `written` bytes of one ro
 """
 
 
-def job_spec(millions: float, rounds: int) -> dict[str, Any]:
-    """Return a FedAvg job with one step of plain SGD a round, whose model has about `millions` million parameters.
+def job_spec(millions: float, rounds: int, method: str = "fedavg") -> dict[str, Any]:
+    """Return a job with one step of plain SGD a round, whose model has about `millions` million parameters.
 
     Two hidden layers of width w have w² + 76 w parameters, which is (w + 38)² - 38².
     """
     width = int(sqrt(1e6 * millions + 38**2)) - 38
-    return {**JOB, "model": {"name": "mlp", "hidden": [width, width]}, "train": {**JOB["train"], "rounds": rounds}}
+    return {
+        **JOB,
+        "method": {**JOB["method"], "name": method},
+        "model": {"name": "mlp", "hidden": [width, width]},
+        "train": {**JOB["train"], "rounds": rounds},
+    }
 
 
-def run_trial(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT) -> Trial:
+def run_trial(millions: float, rounds: int, nodes: int = 2, tree: Path = ROOT, method: str = "fedavg") -> Trial:
     """Run one trial with the code of a source tree. If the job ends before it is measured, try once more."""
     commit_text = "" if tree == ROOT else f", at {REFERENCE_COMMIT}"
     sys.stderr.write(f"{millions:g} M parameters on {nodes} nodes{commit_text}\n")
     path = os.pathsep.join(
         str(tree / folder) for folder in ("common", "learning", "agent", "coordinator", "sim", "api", "lab", "fogctl")
     )
-    command = [sys.executable, "-P", "-W", "ignore", trial.__file__, str(nodes), json.dumps(job_spec(millions, rounds))]
+    command = [
+        sys.executable,
+        "-P",
+        "-W",
+        "ignore",
+        trial.__file__,
+        str(nodes),
+        json.dumps(job_spec(millions, rounds, method)),
+    ]
     for _ in range(2):
         process = subprocess.run(
             command,
@@ -133,8 +148,21 @@ def measure() -> dict[str, dict[str, Any]]:
         "large_cpu_1m": _summarise_ratios({1: cpu_ratios.pop(1)}),
         "large_cpu": _summarise_ratios(cpu_ratios),
         "large_raw_cpu": _summarise_ratios(raw_ratios),
+        **_compare_gossip(trials_by_size[25]),
         "large_plan_least": {"value": min(plan_ratios.values()), **plan_ratios},
         "large_plan_most": {"value": max(plan_ratios.values())},
+    }
+
+
+def _compare_gossip(fedavg_trials: list[Trial]) -> dict[str, dict[str, float]]:
+    """Run gossip as often as these trials of FedAvg at 25 M, and return its costs relative to theirs."""
+    gossip_trials = [run_trial(25, ROUNDS[25], method="gossip") for _ in fedavg_trials]
+    both = (gossip_trials, fedavg_trials)
+    cpu_s, fedavg_cpu_s = (median(sum(result["cpu_s"].values()) for result in trials) for trials in both)
+    peak, fedavg_peak = (max(result["peak"][node] for result in trials for node in TRAINERS) for trials in both)
+    return {
+        "large_gossip_cpu": {"value": cpu_s / fedavg_cpu_s, "cpu_s": cpu_s, "fedavg_cpu_s": fedavg_cpu_s},
+        "large_gossip_memory": {"value": peak / fedavg_peak, "mb": peak / 1e6, "fedavg_mb": fedavg_peak / 1e6},
     }
 
 

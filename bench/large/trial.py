@@ -69,7 +69,7 @@ def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
     holder = ""
     while True:
         saved = max(
-            (int(path.stem) for path in (fleet.folder / SERVER / "jobs" / job).glob("saves/server/*.save")), default=-1
+            (int(path.stem) for path in (fleet.folder / SERVER / "jobs" / job).glob("saves/*/*.save")), default=-1
         )
         if saved >= 0 and SERVER not in pids:
             pids |= {node: min(fleet.workers_of(node)) for node in (SERVER, *fleet.agents)}
@@ -127,7 +127,11 @@ def measure(fleet: Any, client: Any, spec: dict[str, Any]) -> dict[str, Any]:
 
 def main(nodes: int, spec: dict[str, Any]) -> None:
     with tempfile.TemporaryDirectory(prefix="foglearn-bench-") as folder:
-        fleet = import_module("fogctl.fleet.tls_fleet").TlsFleet(Path(folder), nodes, agent_options={"spawner": ""})
+        try:
+            fleets = import_module("fogctl.fleet.tls_fleet")  # its place in the older commit
+        except ModuleNotFoundError:
+            fleets = import_module("fog_testkit.fleets.tls")
+        fleet = fleets.TlsFleet(Path(folder), nodes, agent_options={"spawner": ""})
         with fleet, fleet.client(60.0) as client:
             fleet.wait_for_nodes(client, nodes + 1)
             json.dump(measure(fleet, client, spec), sys.stdout)
