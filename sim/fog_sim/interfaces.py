@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from fog_common.energy.hardware import resolve_radio
 from fog_common.energy.model import EnergyBreakdown
@@ -19,6 +20,9 @@ from fog_common.energy.radio_tail import RadioTail
 from fog_sim.cell import Band, BlockAllowance, Terminal
 from fog_sim.links import LinkModel
 from fog_sim.virtual_time import Action, Kernel
+
+MAX_CONTROL_WAIT_S: Final = 2.0
+"""How long a control message waits behind a job's data. A real one has its own connection, and shares the link."""
 
 
 class NetworkInterface:
@@ -35,6 +39,7 @@ class NetworkInterface:
         self.radio = resolve_radio(self.link.radio)
         self.up_free_at = 0.0
         self.down_free_at = 0.0
+        self._control_free_at = 0.0
         self.sent_bytes = 0
         self.received_bytes = 0
         self.transfer_j = 0.0
@@ -73,7 +78,11 @@ class NetworkInterface:
         self.up_free_at = max(self.up_free_at, kernel.now) + seconds
         self.tail.record_transfer(kernel.now, self.up_free_at)
         if self.terminal is None:
-            kernel.at(self.up_free_at + self.link.latency_s, on_arrival)
+            sent_at = self.up_free_at
+            if not is_task_data:
+                overtaken_at = max(self._control_free_at, kernel.now + MAX_CONTROL_WAIT_S) + seconds
+                sent_at = self._control_free_at = max(self._control_free_at, min(sent_at, overtaken_at))
+            kernel.at(sent_at + self.link.latency_s, on_arrival)
             return
         send_shared = partial(
             self._carry_on_band, kernel, self.terminal.cell.up, lambda link: shared_bytes / link.up_bytes_s, on_arrival

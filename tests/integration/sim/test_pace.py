@@ -79,6 +79,12 @@ def test_a_job_that_fits_only_without_a_codec_runs_without_one(limit, reason):
     assert "pi-1" in entry.job.pace.no_codec_reason and reason in entry.job.pace.no_codec_reason
 
 
+def test_a_node_whose_update_fills_its_link_for_long_still_counts():
+    crawling = TierModel(link=LinkModel(up_bytes_s=4e3, down_bytes_s=4e3, latency_s=0.04))
+    entry = run(world_of(edge=crawling), **EXACT)
+    assert [each.record.updates for each in entry.history.rounds_after(0)] == [4, 4, 4]
+
+
 def test_a_share_for_a_node_that_the_fleet_lacks_is_refused():
     world = world_of()
     status = world.run(world.submit(JOB | {"train": {"batch_shares": {"pi-solw": 0.5}}}), 100.0)
