@@ -165,7 +165,7 @@ def _outage_wait_s(job: Job, node: Node, rules: Rules) -> float:
         or node.outages.stalled_connections >= MAX_STALLED_CONNECTIONS
     ):
         return 0.0
-    wait_s = MAX_RETURN_WAIT_S if any(each.job == job.id and link.is_slow(each) for each in link.transfers) else 0.0
+    wait_s = MAX_RETURN_WAIT_S if any(each.job == job.id and each.is_slow for each in link.transfers) else 0.0
     # The node is at fault if the coordinator itself stayed connected throughout the outage.
     if link.recent_outage_s is not None and node.outages.node_at_fault:
         wait_s = max(wait_s, min(1.5 * link.recent_outage_s + rules.offline_after_s, MAX_OUTAGE_WAIT_S))

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from fog_common.wire.control.link_report import LinkReport, TransferState
+from fog_common.wire.control.link_report import TransferState
 from fog_sim import worker
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
@@ -104,19 +104,9 @@ def test_only_a_slow_transfer_earns_the_long_wait(kind, upload_s, min_wait_s, ma
     assert min_wait_s <= run.until(lambda: not run.job.assignment_of("trainer-0").incarnation) <= max_wait_s
 
 
-@pytest.mark.parametrize(
-    ("done_bytes", "left_s", "rate", "is_slow"),
-    [
-        (0, None, None, True),
-        (0, None, 50.0, True),
-        (0, None, 500.0, False),
-        (900, 2.0, 500.0, True),
-        (500, 2.0, None, False),
-    ],
-)
-def test_a_transfer_is_slow_by_its_whole_duration(done_bytes, left_s, rate, is_slow):
-    transfer = TransferState("job", "cloud-1", True, done_bytes, 1000, left_s)
-    assert LinkReport(up_bytes_per_s=rate).is_slow(transfer) == is_slow
+@pytest.mark.parametrize(("done_bytes", "left_s", "is_slow"), [(0, None, True), (900, 2.0, True), (500, 2.0, False)])
+def test_a_transfer_is_slow_by_its_whole_duration(done_bytes, left_s, is_slow):
+    assert TransferState("job", "cloud-1", True, done_bytes, 1000, left_s).is_slow == is_slow
 
 
 def test_a_link_that_has_broken_before_earns_a_longer_wait():

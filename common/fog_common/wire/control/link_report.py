@@ -43,6 +43,14 @@ class TransferState(Struct, frozen=True):
     left_s: NonNegativeFloat | None = None
     """The time left at its mean rate so far, outages included; null before any progress."""
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether all of it takes more than `SLOW_TRANSFER_S` at its rate so far."""
+        if self.left_s is None:
+            return True
+        rate = (self.size_bytes - self.done_bytes) / max(self.left_s, 0.25)  # `left_s` is rounded to whole seconds
+        return self.size_bytes > SLOW_TRANSFER_S * rate
+
 
 class LinkReport(Struct, frozen=True, kw_only=True):
     """Statistics of a node's link to its broker, over the connections of its agent and all its workers.
@@ -72,13 +80,6 @@ class LinkReport(Struct, frozen=True, kw_only=True):
     """Why the node was last away, such as 'the machine rebooted'; '' if it never was."""
     transfers: Annotated[tuple[TransferState, ...], Meta(max_length=MAX_TRANSFERS)] = ()
     """The transfers with the most bytes left."""
-
-    def is_slow(self, transfer: TransferState) -> bool:
-        """Whether the whole transfer takes more than `SLOW_TRANSFER_S`, at its rate so far or else at the link's."""
-        rate = self.up_bytes_per_s if transfer.sending else self.down_bytes_per_s
-        if transfer.left_s is not None:  # it is rounded to whole seconds
-            rate = (transfer.size_bytes - transfer.done_bytes) / max(transfer.left_s, 0.25)
-        return transfer.size_bytes > SLOW_TRANSFER_S * (rate or 0.0)
 
     @property
     def month_used_up(self) -> bool:

@@ -342,7 +342,7 @@ class Node(Struct):
         """Whether the node's link or its load would explain a silence."""
         link = self.link or LinkReport()
         has_broken = link.recent_outage_s is not None and self.outages.node_at_fault
-        return has_broken or now < self.late_until or any(map(link.is_slow, link.transfers))
+        return has_broken or now < self.late_until or any(each.is_slow for each in link.transfers)
 
     @property
     def leaving(self) -> bool:

@@ -10,7 +10,7 @@ This module does no I/O. Changes are returned as rows for the journal, the coord
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import takewhile
 from math import inf
@@ -311,6 +311,8 @@ class NodeTable:
             for nodes in self._by_last_seen.values()
             for node in takewhile(lambda node: now > self.offline_deadline(node), nodes.values())
         ]
+        if any(node.max_silence_s < self.offline_after_s for node in expired):
+            expired = self._without_cut_sites(now, expired)
         for node in expired:
             if node.shown_state == ONLINE:
                 reason = f"no heartbeat for {node.max_silence_s:.0f} s"
@@ -318,6 +320,19 @@ class NodeTable:
                 reason = "not seen since the coordinator started"
             self._set_offline(now, node, reason, node.silent_since)
         return sorted(expired, key=lambda node: node.node)
+
+    def _without_cut_sites(self, now: float, expired: list[Node]) -> list[Node]:
+        """Spare the nodes of a site that has fallen silent as a whole until the usual timeout, since its link may heal."""
+        online = [node for nodes in self._by_last_seen.values() for node in nodes.values()]
+        silent_s = LATE_SHARE * self.min_offline_after_s
+        heard_sites = {node.profile.site for node in online if now - node.silent_since < silent_s}
+        sizes = Counter(node.profile.site for node in online)
+        cut_sites = {site for site, size in sizes.items() if size > 1} - heard_sites
+        return [
+            node
+            for node in expired
+            if node.profile.site not in cut_sites or now > node.silent_since + self.offline_after_s
+        ]
 
     def _on_new_connection(self, now: float, node: Node, nonce: str) -> None:
         # An earlier connection can replace a newer one only if two machines use this node id.
