@@ -32,8 +32,6 @@ EXACT: Final[Keys] = {"compression": "none", "train.batch_shares": {}}
 TIERS: Final = ("fog", "edge", "thing")
 TARGET_SHARE: Final = 0.95
 """The target as a share of the exact job's final accuracy. Closer to that, noise would decide who is first."""
-MIN_BYTES_S: Final = 4e4
-"""On a thinner link, a simulated chunk delays the heartbeats until the node counts as lost."""
 MAX_SLOWDOWN, MAX_LOSS = 1.1, 0.01
 
 
@@ -54,7 +52,7 @@ def draw(seed: int) -> Case:
     is_equal, flops, tiers = rng.random() < 0.15, between(1e9, 8e9), {}
     for tier, thin_chance, slow_chance in zip(TIERS, (0.1, 0.8, 0.25), (0.0, 0.25, 0.8), strict=True):
         is_thin, is_slow = (not is_equal and rng.random() < chance for chance in (thin_chance, slow_chance))
-        rate, latency_s = (between(MIN_BYTES_S, 7e5), between(0.02, 0.3)) if is_thin else (3e6, 0.004)
+        rate, latency_s = (between(4e4, 7e5), between(0.02, 0.3)) if is_thin else (3e6, 0.004)
         link = {
             "up_bytes_s": rate,
             "down_bytes_s": rate * (rng.choice((1, 2, 5)) if is_thin else 1),
