@@ -231,7 +231,7 @@ def _with_codec(job: Job, file: JobFile, model_bytes: float, node_table: NodeTab
     try:
         return job_from(spec | {"compression": {"up": "auto", "sparse": False}})
     except ConfigError:  # gossip and asynchronous rounds have nobody who could choose for each round
-        return job_from(spec | {"compression": {"up": {"quantize": 8}}})
+        return job_from(spec | {"compression": {"up": {"quantize": 4}}})
 
 
 def _codec_bytes(model_bytes: float) -> int:

@@ -13,6 +13,8 @@ from fog_learning.job.batch_rows import MIN_BATCH_NORM_ROWS, min_safe_share
 from fog_learning.job.sections import JobFile
 from fog_learning.models import is_custom_model
 
+MIN_ROUNDS_TO_RECOVER: Final = 20
+"""A shorter job ends before it has made up for the noise of the smallest batches."""
 _LOCAL_TRAINING_OPS: Final = ("training.ops:train", "ditto.ops:train_both", "per_fedavg.ops:train_meta")
 
 FEATURE: Final = Feature(
@@ -47,10 +49,13 @@ def min_batch_share(job: JobFile, learner_shares: Iterable[float] = ()) -> float
     """
     if not allows_batch_shares(job):
         return 1.0
-    if job.learner is not UNSET:
-        return max(learner_shares, default=1.0)
     train = job.train
-    is_plain_sgd = train.optimizer == "sgd" and train.clip_norm is UNSET
-    share = min_safe_share(train.batch_size, train.lr if is_plain_sgd else None, train.momentum)
+    if job.learner is not UNSET:
+        share = max(learner_shares, default=1.0)
+    else:
+        is_plain_sgd = train.optimizer == "sgd" and train.clip_norm is UNSET
+        share = min_safe_share(train.batch_size, train.lr if is_plain_sgd else None, train.momentum)
+    if train.rounds < MIN_ROUNDS_TO_RECOVER:
+        share = max(share, min(2 * share, 0.5))
     # Only the nodes can tell whether a custom module has BatchNorm.
     return min(1.0, max(share, MIN_BATCH_NORM_ROWS / train.batch_size)) if is_custom_model(job.model) else share
