@@ -52,7 +52,7 @@ def draw(seed: int) -> Case:
     is_equal, flops, tiers = rng.random() < 0.15, between(1e9, 8e9), {}
     for tier, thin_chance, slow_chance in zip(TIERS, (0.1, 0.8, 0.25), (0.0, 0.25, 0.8), strict=True):
         is_thin, is_slow = (not is_equal and rng.random() < chance for chance in (thin_chance, slow_chance))
-        rate, latency_s = (between(4e4, 7e5), between(0.02, 0.3)) if is_thin else (3e6, 0.004)
+        rate, latency_s = (between(2e4, 7e5), between(0.02, 0.3)) if is_thin else (3e6, 0.004)
         link = {
             "up_bytes_s": rate,
             "down_bytes_s": rate * (rng.choice((1, 2, 5)) if is_thin else 1),
@@ -133,12 +133,12 @@ def seconds_to(target: float, curve: Curve) -> float:
 
 
 def final_accuracy(curve: Curve) -> float:
-    return statistics.fmean(accuracy for _, accuracy in curve[-3:])
+    return curve[-1][1]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("first_seed", type=int, nargs="?", default=100)
+    parser.add_argument("first_seed", type=int, nargs="?", default=1000)
     parser.add_argument("--fleets", type=int, default=20)
     parser.add_argument("--cache", type=Path, help="an existing folder that keeps all runs but those of the defaults")
     options = parser.parse_args()

@@ -5,6 +5,8 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
+from fog_learning.features.batch_shares import min_batch_share
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, Schedule
 from fog_sim.links import PRESETS, Fleet, LinkModel, NodeModel, TierModel
@@ -60,6 +62,11 @@ def test_an_unequal_fleet_is_fast_without_a_key(changes):
 def test_an_equal_fleet_on_fast_links_stays_exact(links):
     default, exact = (run(Simulation(NODES, PRESETS[links], torch_backend), **keys) for keys in ({}, EXACT))
     assert default.job.digest == exact.job.digest
+
+
+@pytest.mark.parametrize(("rounds", "share"), [(19, 1 / 4), (20, 1 / 8)])
+def test_a_short_job_keeps_larger_batches(rounds, share):
+    assert min_batch_share(job_from(JOB | {"train": {"rounds": rounds, "lr": 0.1}})) == share
 
 
 def test_a_slow_node_keeps_its_batches_while_a_thin_link_sets_the_pace():
