@@ -53,7 +53,7 @@ class Fetching:
         core = self.world.coordinator.core
         add = type(core).add_job
         core.add_job = lambda now, job: (setattr(job, "files", (FILE,)), add(core, now, job))
-        return self.world.submit({**chaos.JOB, "train": {"rounds": 1}}, after_s=0.0)
+        return self.world.submit({**chaos.JOB, "train": {"rounds": 1}, "compression": "none"}, after_s=0.0)
 
     def lacks(self, job: str) -> tuple[FileState, ...]:
         return self.world.coordinator.core.node_table.get("node-1").workers[job].fetching
