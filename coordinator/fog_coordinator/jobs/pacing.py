@@ -22,7 +22,7 @@ from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.disk_space import disk_requirement, free_disk_bytes
 from fog_coordinator.planning import planner
 from fog_coordinator.planning.pace import Pace, RoundModel
-from fog_coordinator.state.jobs.job import Job
+from fog_coordinator.state.jobs.job import Job, JobNote
 from fog_coordinator.state.jobs.job_table import JobEntry
 from fog_coordinator.state.jobs.worker_reports import workers_of
 from fog_coordinator.state.nodes.node_table import NodeTable
@@ -161,7 +161,10 @@ def compress_if_link_turned_thin(now: float, entry: JobEntry, fleet_state: Fleet
     except ConfigError as error:
         job.pace = replace(job.pace, thin_node=thin_node, no_codec_reason=truncate_text(str(error)))
         return
-    job.pace = Pace(("compression", *job.pace.keys), thin_node, is_final=True)
+    job.pace = Pace(("compression", *job.pace.keys), thin_node, is_final=True, has_late_codec=True)
+    # It goes last, because a client that follows the job shows only the notes that are added at the end.
+    text = f"its link has become slow, so the job is compressed after round {last}, and cannot be repeated bit for bit"
+    job.notes.append(JobNote(f"{text}; `compression: none` keeps a job exact", [thin_node]))
     _replace_file(job, file, paced, model, node_table)
     entry.replace_spec(job.spec)
     pause(now, job, fleet_state, f"the link of {thin_node} has become thin")

@@ -46,6 +46,8 @@ class Pace(Struct, frozen=True, omit_defaults=True):
     """Why the job has no codec although it has a `thin_node`."""
     is_final: bool = False
     """Whether the choice was made with the workers' measurements."""
+    has_late_codec: bool = False
+    """Whether the codec came while the job was running."""
 
 
 def _saves_enough(before_s: float, after_s: float) -> bool:

@@ -5,6 +5,7 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
+from fog_coordinator.state.jobs.job import JobNote
 from fog_learning.features.batch_shares import min_batch_share
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
@@ -113,9 +114,12 @@ def test_a_link_that_turns_thin_gets_a_codec(changes):
     name = world.submit(JOB | changes | {"train": {"rounds": 25}})
     entry = world.coordinator.core.job_table[name]
     world.kernel.run(100.0, lambda: entry.history.newest_round >= 3)
+    entry.job.notes.append(JobNote("an earlier note", ["pi-1"]))
     world.inject(Schedule([Fault(0.0, "slow", "pi-2", 3000.0)]))
     status = world.run(name, 3000.0)
     assert (status["state"], entry.job.pace.keys) == ("finished", ("compression",)), status["line"]
+    earlier, late = status["notes"]
+    assert earlier == "pi-1: an earlier note" and late.startswith("pi-2: its link has become slow")
     records = [each.record for each in entry.history.rounds_after(0)]
     assert [record.round for record in records] == list(range(1, 26))
     assert all(record.updates == 4 for record in records)

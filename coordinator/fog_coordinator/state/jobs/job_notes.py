@@ -49,9 +49,9 @@ def record_notes(job: Job, node: str, texts: Sequence[str]) -> list[str]:
 
 
 def choice_notes(job: Job) -> tuple[str, ...]:
-    """Return 'NODES: TEXT' for each key that the coordinator has chosen for the job."""
+    """Return 'NODES: TEXT' for each key that the coordinator has chosen before the job began."""
     notes = []
-    if "compression" in job.pace.keys:
+    if "compression" in job.pace.keys and not job.pace.has_late_codec:
         notes.append(
             f"{job.pace.thin_node}: its link is slow, so the job is compressed, which changes the model slightly; "
             "`compression: none` keeps it exact"
