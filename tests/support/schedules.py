@@ -298,7 +298,7 @@ class RandomSchedule:
                 host.clock_origin = self.now
             host.machine = self.method.build(self.job, self.plan, host.peer)
             host.history = []
-            self._step(host, Started(self._roster()))
+            self._step(host, Started(self._roster(), reason))
             return
         record = host.records[-1]
         host.history = list(host.histories[record.label])

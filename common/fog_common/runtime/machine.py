@@ -148,6 +148,8 @@ class Started(Struct, frozen=True, tag="Started"):
     """
 
     roster: tuple[Peer, ...] = ()
+    why: str = ""
+    """The reason of a `RollBack` that found no checkpoint."""
 
 
 class Delivered(Struct, frozen=True, tag="Delivered"):
@@ -380,6 +382,8 @@ class SaveCheckpoint(Struct, frozen=True, tag="Save"):
     """
 
     label: CheckpointLabel
+    anchors: tuple[CheckpointLabel, ...] | None = None
+    """If given, only checkpoints with these labels are replicated, and the task retains them beside its newest two."""
 
 
 class RollBack(Struct, frozen=True, tag="Rewind"):
@@ -397,7 +401,7 @@ class RollBack(Struct, frozen=True, tag="Rewind"):
 
     label: CheckpointLabel
     why: Text = ""
-    """The reason, which the restored machine receives as `Restored.why`."""
+    """The reason, which the restored machine receives as `Restored.why` or `Started.why`."""
 
 
 class CloseRound(Struct, frozen=True, tag="Close"):

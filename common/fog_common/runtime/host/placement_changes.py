@@ -373,8 +373,9 @@ class PlacementHandler:
             host_state.checkpoint_index.add(record, replica=False)
             task.checkpoint_label = record.label
             host_state.replication.enqueue(record)
+        rollback_reason = previous.pending_rollback.why if previous and previous.pending_rollback else ""
         if record is None or not has_state:
-            host_state.post(name, Started(host_state.table.live_peers()))
+            host_state.post(name, Started(host_state.table.live_peers(), rollback_reason))
             self._post_tree_changed(name)
             host_state.post_early_events(name)  # what other local tasks sent before this one had started
             return
@@ -387,7 +388,6 @@ class PlacementHandler:
         if task.pending_rollback is not None:
             self.roll_back(now, task)
             return
-        rollback_reason = previous.pending_rollback.why if previous and previous.pending_rollback else ""
         host_state.post(name, Restored(record.label, host_state.table.live_peers(), rollback_reason))
         self._post_tree_changed(name)
         host_state.count("restored_total")
