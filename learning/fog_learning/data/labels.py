@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 CLASS_INDEX_LIMIT: Final = 10_000
 """Integer labels below this are class indices. Larger ones are treated as class names."""
+IGNORED_LABEL: Final = -100
+"""Marks a token or pixel whose label does not count, such as padding. It is torch's `ignore_index`."""
 _INTEGER_PATTERN: Final = re.compile(r"-?[0-9]{1,100}")
 _NUMBER_PATTERN: Final = re.compile(r"[+-]?(?:(?:\d+\.\d*|\.\d+)(?:[eE][+-]?\d+)?|\d+(?:[eE][+-]\d+)?)")
 """Matches a number as programs write it. `float` would also accept codes such as `1_12`, `2E5` and `inf`."""

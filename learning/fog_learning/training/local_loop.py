@@ -19,7 +19,6 @@ from typing import Any, ClassVar, Final
 import torch
 from msgspec import UNSET, structs
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
 
 from fog_common.disclosure import Problem, join_problems, public
 from fog_common.errors import ConfigError, OpError
@@ -46,7 +45,7 @@ from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.baselines import class_shares, forecast_errors
 from fog_learning.training.batch_size import evaluation_batch_size
 from fog_learning.training.learner import Arrays, Context, Learner, Round
-from fog_learning.training.losses import LossFn
+from fog_learning.training.losses import LossFn, cross_entropy
 from fog_learning.training.metrics import class_counts, to_op_metrics
 from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step
 from fog_learning.training.throttling import pause_if_throttled

@@ -9,20 +9,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy as torch_cross_entropy
 
 from fog_common.runtime.machine import Metrics
 from fog_learning.core.evaluation.anomaly_scores import scores_partial_result
 from fog_learning.core.evaluation.evaluation_sums import regression_partial_result
+from fog_learning.data.labels import IGNORED_LABEL
 from fog_learning.models.anomalies import anomaly_scores
 from fog_learning.models.build import BranchedNetwork
 
 LossFn = Callable[[Tensor, Tensor], Tensor]
-"""Takes outputs (B, K) and targets (B,) or (B, K), and returns a differentiable scalar."""
+"""Takes outputs (B, K) and targets (B,) or (B, K), and returns a differentiable scalar. See also `one_label_per_row`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +31,13 @@ class Loss:
     """A loss function and the evaluation metrics that belong to it."""
 
     mean: LossFn
-    """Mean over the B rows."""
+    """`total` divided by `count`, or 0 if no label counts."""
     total: LossFn
-    """Sum over the B rows."""
+    """Sum over the labels that count."""
     compute_metrics: Callable[[Tensor, Tensor], Metrics]
     """Returns means over B > 0 rows, as a partial result. Outputs and targets must be in the data's original units."""
+    count: Callable[[Tensor], int] = len
+    """The number of labels that count in the targets of a batch. It can be 0 if each token or pixel has a label."""
     is_reconstruction: bool = False
     """Whether the model is an autoencoder that detects anomalies.
 
@@ -56,6 +59,23 @@ class Loss:
         if self.is_reconstruction:
             return float(self.total(output, x)), anomaly_scores(output, x)
         return float(self.total(output, y)), output
+
+
+def count_labels(y: Tensor) -> int:
+    return len(y) if y.ndim == 1 else int((y != IGNORED_LABEL).sum())
+
+
+def one_label_per_row(outputs: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    """Make a row of each token or pixel. For labels (B, *places), outputs are (B, *places, K) or (B, K, *places)."""
+    if y.ndim == 1:
+        return outputs, y
+    return (outputs if outputs.shape[:-1] == y.shape else outputs.movedim(1, -1)).flatten(0, -2), y.flatten()
+
+
+def cross_entropy(outputs: Tensor, y: Tensor, reduction: str = "mean", **options: Any) -> Tensor:
+    """Like torch's, but it takes the classes on the last axis too, and gives 0 instead of NaN if no label counts."""
+    reduction = reduction if count_labels(y) else "sum"
+    return torch_cross_entropy(*one_label_per_row(outputs, y), reduction=reduction, **options)
 
 
 def count_correct_rows(outputs: Tensor, targets: Tensor) -> int:
@@ -86,7 +106,7 @@ def regression_metrics(outputs: Tensor, targets: Tensor) -> Metrics:
 
 
 LOSSES: Final = {
-    "cross_entropy": Loss(cross_entropy, partial(cross_entropy, reduction="sum"), accuracy_metrics),
+    "cross_entropy": Loss(cross_entropy, partial(cross_entropy, reduction="sum"), accuracy_metrics, count_labels),
     "mse": Loss(mean_squared_error, total_squared_error, regression_metrics),
     "reconstruction": Loss(
         mean_squared_error,

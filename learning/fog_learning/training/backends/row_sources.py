@@ -16,6 +16,7 @@ from torch import Tensor
 from fog_common.errors import OpError
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.data import Dataset
+from fog_learning.data.labels import IGNORED_LABEL
 from fog_learning.data.lazy import LazyRows, iter_row_blocks
 from fog_learning.job.sections import JobFile
 from fog_learning.training.backends.device import Device
@@ -119,7 +120,23 @@ def to_wire_targets(y: Tensor, outputs: int) -> Tensor:
 
     Regression targets stay unchanged.
     """
-    return y if y.is_floating_point() else y.to(torch.uint8 if outputs <= 256 else torch.int32)
+    if y.is_floating_point():
+        return y
+    byte = torch.uint8 if y.ndim == 1 else torch.int8  # IGNORED_LABEL needs a sign
+    return y.to(byte if outputs <= torch.iinfo(byte).max + 1 else torch.int32)
+
+
+def from_wire_targets(y: Tensor, rows: int, outputs: int, sender: str) -> Tensor:
+    """Undo `to_wire_targets` for `rows` rows. Raises OpError, which names the `sender`, if the labels do not fit."""
+    if y.shape[:1] != (rows,):
+        raise OpError(f"{sender} sent {len(y) if y.ndim else 0} labels for {rows} rows")
+    if y.is_floating_point():
+        return y
+    y = y.to(torch.int64)
+    labels = y[y != IGNORED_LABEL] if y.ndim > 1 else y
+    if len(invalid := labels[(labels < 0) | (labels >= outputs)]):
+        raise OpError(f"{sender} sent label {int(invalid.max())}, the model has {outputs} outputs")
+    return y
 
 
 class BatchSource(Protocol):
@@ -157,15 +174,9 @@ class ReceivedRows:
         self._rows: dict[int, Examples] = {}
         for slot, value in rows_by_slot.items():
             x, y, shift, divide = (value[name] for name in ("x", "y", "shift", "divide"))
-            if y.is_floating_point():
-                target_scale = value["target_shift"], value["target_divide"]
-                self._rows[slot] = Examples(x, y, shift, divide, dtype, target_scale, device)
-                continue
-            extreme_labels = (int(y.max()), int(y.min())) if len(y) else ()
-            for label in extreme_labels:
-                if not 0 <= label < classes:
-                    raise OpError(f"slot {slot} sent label {label}, the model has {classes} outputs")
-            self._rows[slot] = Examples(x, y.to(torch.int64), shift, divide, dtype, device=device)
+            y = from_wire_targets(y, len(x), classes, f"slot {slot}")
+            target_scale = (value["target_shift"], value["target_divide"]) if y.is_floating_point() else None
+            self._rows[slot] = Examples(x, y, shift, divide, dtype, target_scale, device)
 
     def train(self, slot: int) -> Examples:
         return self._rows[slot]
