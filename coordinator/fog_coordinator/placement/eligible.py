@@ -139,13 +139,7 @@ def needs_of_task(job: Job, assignment: Assignment) -> TaskNeeds:
         constraints = NodeConstraints(
             tier=[] if select.names else select.tier, site=select.site, names=select.names, labels=select.labels or {}
         )
-    return TaskNeeds(
-        assignment.role,
-        assignment.binding,
-        job.memory_needs.get(assignment.memory_key, 0),
-        constraints,
-        assignment.task,
-    )
+    return TaskNeeds(assignment.role, assignment.binding, job.memory_of(assignment), constraints, assignment.task)
 
 
 def constraints_of(file: JobFile, role: str) -> NodeConstraints | None:
@@ -317,7 +311,7 @@ def memory_refusal(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
         return None
     # The other tasks that are moving to this node (their `successor`), or are placed on it but have not started.
     task_bytes = [
-        job.memory_needs.get(assignment.memory_key, 0)
+        job.memory_of(assignment)
         for assignment in job.assignment_index.involving(node.node)
         if assignment.task != task.task
         and (assignment.successor == node.node or (assignment.node == node.node and not assignment.incarnation))

@@ -7,10 +7,11 @@ does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fog_learning.core.costs.demands import WORKER_BYTES, interpreter_bytes
 from fog_learning.core.method import Method, Role
@@ -44,6 +45,11 @@ def free_tasks(file: JobFile, method: Method) -> tuple[FreeTask, ...]:
                 FreeTask(role, index, role.name if count == 1 else f"{role.name}-{index}") for index in range(count)
             ]
     return tuple(tasks)
+
+
+def with_settings(file: JobFile, settings: Mapping[str, Any]) -> JobFile:
+    """Return the file with the keys of its `method` section that a plan has chosen. They may change its tasks."""
+    return replace(file, method={**file.method, **settings})
 
 
 def worker_bytes(needs: Iterable[int]) -> int:

@@ -123,6 +123,7 @@ class PlacementPlan(Struct, frozen=True):
     """The energy parameters that nobody has configured, such as '3 W idle: pi-1, pi-2'."""
     messaging_s: AnyFloat = 0.0
     """The part of `seconds` that is the fixed overhead of messages."""
+    micro_batches: NonNegativeInt = 1
 
 
 class PlanningResult(Struct, frozen=True):

@@ -206,7 +206,7 @@ class Job(Struct, dict=True):
     memory_needs: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = field(
         default={}, name="needs"
     )
-    """The bytes of memory that placement has assumed, by `Assignment.memory_key`. A missing key means unknown."""
+    """The bytes of memory that placement has assumed, by task or `Assignment.memory_key`. See `memory_of`."""
     assignments: Annotated[list[Assignment], Meta(max_length=MAX_FLEET_ITEMS)] = field(default=[], name="seats")
     view: NonNegativeInt = 0
     replica_holders: Annotated[dict[Task, Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="buddies")
@@ -336,6 +336,7 @@ class Job(Struct, dict=True):
         self.sample_receiving_roles = [role.name for role in method.roles if role.insight]
         self.shared_dataset = file.data.name if file.data.may_move_rows else ""
         self.serves = method.serves
+        self.lockstep = method.lockstep
         self.root_role = "" if method.serves else method.root
         model = registered_model(file)
         self.pinned_model = (model.name, model.version) if model is not None else None
@@ -411,13 +412,17 @@ class Job(Struct, dict=True):
         """The largest batch of a serving job."""
         return int(self.spec["method"].get("max_batch", DEFAULT_MAX_BATCH))
 
+    def memory_of(self, assignment: Assignment) -> int:
+        """Return the bytes that a worker with only this task should need, or 0 if unknown."""
+        return self.memory_needs.get(assignment.task) or self.memory_needs.get(assignment.memory_key, 0)
+
     def memory_on(self, node: str) -> int:
         """Return the bytes that the job's worker on a node should need, or 0 if unknown or the node has no task."""
         assignments = self.assignment_index.on_node(node)
         if self.serves and assignments:
             needed_bytes = self.serving_bytes(node)
         else:
-            needed_bytes = worker_bytes(self.memory_needs.get(assignment.memory_key, 0) for assignment in assignments)
+            needed_bytes = worker_bytes(map(self.memory_of, assignments))
         return min(MAX_SAFE_INTEGER, needed_bytes)
 
     @property

@@ -22,6 +22,7 @@ from fog_common.wire.api.states import ENDED_STATES, FAILED, PLACED_STATES
 from fog_common.wire.byte_counters import BytesByPlane
 from fog_common.wire.control.messages import DesiredJob
 from fog_common.wire.text import format_list, mask_paths_and_numbers
+from fog_coordinator.planning.free_tasks import with_settings
 from fog_coordinator.state.counters import WorkerCounters
 from fog_coordinator.state.effects import JournalRow, JournalTables
 from fog_coordinator.state.jobs.assignments import Assignment
@@ -32,6 +33,7 @@ from fog_coordinator.state.jobs.usage import RoundUsage
 from fog_coordinator.state.problem_texts import SimilarProblems, truncate_text
 from fog_coordinator.state.serving.activity import ServingActivity
 from fog_learning.core.method import Method
+from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
 
 MAX_JOB_ID_CHARS: Final = 32
@@ -167,8 +169,9 @@ class JobEntry:
 
     @property
     def method(self) -> Method:
-        """The job's method, such as FedAvg. Raises `ConfigError` as `file` does."""
-        return self._parse()[1]
+        """The job's method, in the variant for the planned settings. Raises `ConfigError` as `file` does."""
+        file, method = self._parse()
+        return method_of(with_settings(file, self.job.planned_settings)) if self.job.planned_settings else method
 
     def total_load(self, node: str) -> NodeLoad:
         """Return what a node has computed and transferred for the job so far."""
