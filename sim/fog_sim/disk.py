@@ -106,8 +106,7 @@ class JobDisk:
         other_tasks_records = [(old, is_replica) for old, is_replica in self.records if old.task != record.task]
         by_label = {old.label: (old, is_replica) for old, is_replica in self.records if old.task == record.task}
         by_label[record.label] = (record, replica)
-        # The task that leads the job may roll all tasks back to around `root_safe_label`, so those checkpoints stay.
-        kept_labels = labels_to_keep(by_label, record.label, record.root_safe_label)
+        kept_labels = labels_to_keep(by_label, record.label, record.root_safe_label, record.anchors)
         self.records[:] = [*other_tasks_records, *(by_label[label] for label in kept_labels)]
         needed = {digest for old, _ in self.records for digest in old.digests()}
         for digest in [digest for digest in self.blobs if digest not in needed]:

@@ -425,7 +425,9 @@ class RandomSchedule:
         host.ops.popleft()
         self._step(host, OpCompleted(run.tag, refs, metrics))
 
-    def _take_checkpoint(self, host: TaskHost, label: int, remaining_commands: list[Command]) -> None:
+    def _take_checkpoint(self, host: TaskHost, save: SaveCheckpoint, remaining_commands: list[Command]) -> None:
+        label = save.label
+
         def if_known(ref: Ref) -> Ref:
             return ref if isinstance(ref, Handle) and ref.name not in host.values else self._blob(host, ref)
 
@@ -441,7 +443,7 @@ class RandomSchedule:
         record = self.codebook.encode_record(
             host.peer.task, host.peer.role, label, now, machine, commands, list(host.spooled_sends), host.timer_at
         )
-        host.pending_checkpoints.append(record)
+        host.pending_checkpoints.append(msgspec.structs.replace(record, anchors=save.anchors))
         host.histories[label] = list(host.history)
         taken, written = host.checkpoint_counts
         host.checkpoint_counts = (taken + 1, written)
@@ -452,7 +454,9 @@ class RandomSchedule:
         records = {old.label: old for old in (*host.records, record)}
         host.records = [
             records[label]
-            for label in labels_to_keep(records, record.label, self.root_saved if self.method.lockstep else None)
+            for label in labels_to_keep(
+                records, record.label, self.root_saved if self.method.lockstep else None, record.anchors
+            )
         ]
         taken, written = host.checkpoint_counts
         written += 1
@@ -530,8 +534,8 @@ class RandomSchedule:
                 case SetTimer(when):
                     host.timer_at = when
                     host.timer_lost = False
-                case SaveCheckpoint(label):
-                    self._take_checkpoint(host, label, commands[index + 1 :])
+                case SaveCheckpoint():
+                    self._take_checkpoint(host, command, commands[index + 1 :])
                 case RollBack():
                     host.pending_rollback = command
                     return

@@ -256,8 +256,7 @@ class CheckpointStore:
         record_folder.sync()
         self._verified_blobs |= record.digests()
         labels = {name: int(match[1]) for name in record_folder.names() if (match := _RECORD_NAME.fullmatch(name))}
-        # The job's root (its aggregating task) may roll all tasks back to about `root_safe_label`, so those stay too.
-        kept_labels = labels_to_keep(labels.values(), record.label, record.root_safe_label)
+        kept_labels = labels_to_keep(labels.values(), record.label, record.root_safe_label, record.anchors)
         for name, label in labels.items():
             # The new record also replaces the other file of its label: a .save replaces a .replica, and vice versa.
             is_superseded = label not in kept_labels or label == record.label

@@ -8,7 +8,7 @@ learning method, all tasks must resume from the same label, so they retain more 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final
 
 from fog_common.runtime.checkpoints.record import CheckpointRecord
@@ -19,7 +19,9 @@ MAX_LOCKSTEP_CHECKPOINTS: Final = 16
 """The most checkpoints that a task of a lockstep method retains."""
 
 
-def labels_to_keep(labels: Iterable[int], written_label: int, root_safe_label: int | None = None) -> tuple[int, ...]:
+def labels_to_keep(
+    labels: Iterable[int], written_label: int, root_safe_label: int | None = None, anchors: Container[int] | None = None
+) -> tuple[int, ...]:
     """Return the labels that a task retains after writing a checkpoint, oldest first.
 
     Args:
@@ -29,10 +31,11 @@ def labels_to_keep(labels: Iterable[int], written_label: int, root_safe_label: i
             restart from there. If another task lacks that label, all tasks go back one checkpoint further, so
             everything from that earlier checkpoint on is retained. If that exceeds `MAX_LOCKSTEP_CHECKPOINTS`, the two
             oldest stay, and the newest fill the remaining places.
+        anchors: If given, these stay beside the newest two, and no others.
     """
     retained = tuple(sorted({label for label in labels if label <= written_label} | {written_label}))
-    if root_safe_label is None:
-        return retained[-KEPT_CHECKPOINTS:]
+    if root_safe_label is None or anchors is not None:
+        return tuple(label for label in retained if label in retained[-KEPT_CHECKPOINTS:] or label in (anchors or ()))
     safe_index = max((index for index, label in enumerate(retained) if label <= root_safe_label), default=0)
     first_index = max(0, min(safe_index - 1, len(retained) - KEPT_CHECKPOINTS))
     retained = retained[first_index:]
@@ -55,7 +58,7 @@ class CheckpointIndex:
     def add(self, record: CheckpointRecord, replica: bool) -> None:
         record_by_label = self._records.setdefault(record.task, {})
         record_by_label[record.label] = record
-        kept_labels = labels_to_keep(record_by_label, record.label, record.root_safe_label)
+        kept_labels = labels_to_keep(record_by_label, record.label, record.root_safe_label, record.anchors)
         self._records[record.task] = {label: record_by_label[label] for label in kept_labels}
         if replica:
             self._replica_tasks.add(record.task)
@@ -73,9 +76,14 @@ class CheckpointIndex:
         labels = [label for label in self._records.get(task, {}) if at_most is None or label <= at_most]
         return self._records[task][max(labels)] if labels else None
 
-    def oldest_between(self, task: str, after: int, before: int) -> CheckpointRecord | None:
-        """Return the task's oldest checkpoint strictly between two labels, or None."""
-        labels = [label for label in self._records.get(task, {}) if after < label < before]
+    def newest_anchor(self, task: str) -> CheckpointRecord | None:
+        anchors = (record for record in self._records.get(task, {}).values() if record.is_replicated)
+        return max(anchors, key=lambda record: record.label, default=None)
+
+    def oldest_between(self, task: str, after: int, before: int, replicated: bool = False) -> CheckpointRecord | None:
+        """Return the task's oldest checkpoint strictly between two labels. With `replicated`, it must be an anchor."""
+        records = self._records.get(task, {})
+        labels = [each for each in records if after < each < before and (records[each].is_replicated or not replicated)]
         return self._records[task][min(labels)] if labels else None
 
     def drop_above(self, task: str, above: int) -> None:
@@ -93,7 +101,7 @@ class CheckpointIndex:
 
     def total_bytes_with(self, record: CheckpointRecord, tasks: set[str]) -> int:
         """Return the total size of the distinct blobs in these tasks' checkpoints once `record` has been added."""
-        kept_labels = labels_to_keep(self._records.get(record.task, {}), record.label, record.root_safe_label)
+        kept_labels = labels_to_keep(self.labels(record.task), record.label, record.root_safe_label, record.anchors)
         other_tasks_records = [
             stored for task in tasks - {record.task} for stored in self._records.get(task, {}).values()
         ]

@@ -43,6 +43,7 @@ from fog_common.transfer.blobs import Blobs, MemoryBlobs
 from fog_common.transfer.frames import is_hash
 from fog_common.wire.types import (
     MAX_FLEET_ITEMS,
+    MAX_ITEMS,
     CheckpointLabel,
     Finite,
     NonNegativeFloat,
@@ -136,9 +137,22 @@ class CheckpointRecord(Struct, frozen=True, omit_defaults=True):
     """The blobs that the replica leaves out."""
     format: NonNegativeInt = 0
     """The format version. It is 0 in versions 1 and 2, which `fog_learning.migrations` tells apart."""
+    anchors: Annotated[tuple[CheckpointLabel, ...], Meta(max_length=MAX_ITEMS)] | None = None
+    """See `SaveCheckpoint.anchors`."""
+
+    @property
+    def is_replicated(self) -> bool:
+        return self.anchors is None or self.label in self.anchors
 
     def digests(self) -> set[str]:
         return {blob.digest for blob in self.blobs}
+
+
+def empty_record(task: str, role: str, root_safe_label: int | None = None) -> CheckpointRecord:
+    """Return the record of a task without state. A disk that stores it drops the task's other checkpoints."""
+    return CheckpointRecord(
+        task, role, -1, 0.0, b"", b"", b"", (), root_safe_label=root_safe_label, format=CHECKPOINT_FORMAT
+    )
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -18,9 +18,8 @@ from typing import Any
 
 import msgspec
 
-from fog_common.compat.formats import CHECKPOINT_FORMAT
 from fog_common.errors import OpError
-from fog_common.runtime.checkpoints.record import CheckpointRecord
+from fog_common.runtime.checkpoints.record import CheckpointRecord, empty_record
 from fog_common.runtime.effects import Compute, Persist, SafeLabelNotice, WithdrawCompute
 from fog_common.runtime.host.outbound import OutboundRouter
 from fog_common.runtime.host.serving import ServingHandler
@@ -75,6 +74,7 @@ class CheckpointBarrier:
 
     - With `Program.replicate_first`, held commands wait for the replica as well.
     - With `Program.paces_replicas`, a large checkpoint that its holder cannot afford is safe once it is durable.
+      So is one that is not among its `SaveCheckpoint.anchors`.
     - With `Program.checkpoint_interval_s`, a checkpoint of the root that comes too early is *deferred*: it stays in
       memory and holds nothing back. The newest one is written when the interval has passed, or when the root finishes,
       moves or is stopped. After a crash the root then goes back further, as it does when it continues from a replica.
@@ -143,8 +143,8 @@ class CheckpointBarrier:
                         host_state.emit(WithdrawCompute(serial))
                 case SetTimer(when):
                     task.wake_at = when
-                case SaveCheckpoint(label):
-                    self._checkpoint(now, task, label, commands[index + 1 :])
+                case SaveCheckpoint():
+                    self._checkpoint(now, task, command, commands[index + 1 :])
                 case RollBack():
                     if not (task.stopping or task.finished):
                         task.pending_rollback = command
@@ -158,10 +158,10 @@ class CheckpointBarrier:
 
     # -- checkpoints -----------------------------------------------------------------------
 
-    def _checkpoint(self, now: float, task: RunningTask, label: int, later_commands: list[Command]) -> None:
+    def _checkpoint(self, now: float, task: RunningTask, save: SaveCheckpoint, later_commands: list[Command]) -> None:
         """Build the record of a checkpoint, and begin or defer its write. `later_commands` follow it in the step."""
         refs = self._host_state.refs
-        name = task.peer.task
+        name, label = task.peer.task, save.label
 
         def to_durable(ref: Ref) -> Ref:
             return ref if is_transient(ref) else refs.blob(name, ref)
@@ -209,6 +209,7 @@ class CheckpointBarrier:
         record = codec.encode_record(
             name, role, label, job_now, machine, commands, spool, task.wake_at, rounds, spool_pages, root_safe_label
         )
+        record = msgspec.structs.replace(record, anchors=save.anchors)
         if self._host_state.program.checkpoint_interval_s and name == self._host_state.table.root:
             task.deferred_checkpoint = record
             refs.blobs.pin(record.blobs)  # a blob on the disk may be deleted with an older checkpoint
@@ -249,18 +250,7 @@ class CheckpointBarrier:
         task.pending_writes = previous.pending_writes
         task.writes_begun = len(previous.pending_writes)
         if record is None:
-            record = CheckpointRecord(
-                task=task.peer.task,
-                role=task.peer.role,
-                label=-1,
-                job_now=0.0,
-                machine=b"",
-                pending_commands=b"",
-                spool=b"",
-                blobs=(),
-                root_safe_label=self._host_state.lockstep_safe_label,
-                format=CHECKPOINT_FORMAT,
-            )
+            record = empty_record(task.peer.task, task.peer.role, self._host_state.lockstep_safe_label)
         task.checkpoint_label = record.label
         if not task.pending_writes:
             # Write a copy, because writes in progress are told apart by the identity of their records.

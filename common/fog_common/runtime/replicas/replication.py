@@ -8,7 +8,7 @@ record and of blobs (encoded tensors, named by their digest), and its *label* is
 from __future__ import annotations
 
 from fog_common.runtime.checkpoints.index import CheckpointIndex
-from fog_common.runtime.checkpoints.record import CheckpointRecord
+from fog_common.runtime.checkpoints.record import CheckpointRecord, empty_record
 from fog_common.runtime.delivery.unacknowledged import HostOutbox, MessageKey
 from fog_common.runtime.placement_table import PlacementTable
 from fog_common.runtime.refs import BlobTable
@@ -34,7 +34,7 @@ class Replication:
 
     - At most one replica of a task is in flight, and a newer checkpoint does not replace it.
     - Normally only the newest checkpoint is sent next. In a *lockstep* learning method, all tasks must resume from the
-      same label, so every checkpoint is sent, oldest first.
+      same label, so every checkpoint is sent, oldest first. If they name anchors, only those are sent.
     - A holder that refuses a replica or makes no progress (see `replicas.timeouts`) is no longer waited for. It is
       still offered replicas, after a refusal only from the next view on. Once it stores one, it is waited for
       again.
@@ -85,6 +85,13 @@ class Replication:
         `resend` cancels a replica in flight, which may have been lost with its receiver when the table changed. Return
         whether the host must wait for the holder's acknowledgement before it treats the checkpoint as safe from loss.
         """
+        if not record.is_replicated:
+            confirmed = self._last_replica_at(table.replica_holder(record.task), record.task)
+            if resend or not (confirmed or self.has_unconfirmed(record.task)):
+                # The holder may lack the newest anchor, or have one that a rollback has undone.
+                anchor = self._checkpoint_index.newest_anchor(record.task)
+                self.offer(now, table, anchor or empty_record(record.task, record.role), resend)
+            return False
         is_repeated = resend and self.has_unconfirmed(record.task)
         if not is_repeated and self.pacing.skips(table, record):
             return False
@@ -158,6 +165,8 @@ class Replication:
     def drop(self, task: str) -> None:
         """Forget a task that has left this node. Its new host fetches the newest checkpoint."""
         self._waiting.pop(task, None)
+        if task in self._last_confirmed and self._last_confirmed[task][1].anchors is not None:
+            del self._last_confirmed[task]  # so that the newest anchor is sent again after a rollback
         self._cancel(task)
         self.timeouts.end(task)
 
@@ -198,11 +207,12 @@ class Replication:
 
     def _older_unreplicated(self, record: CheckpointRecord, replica_holder: str) -> CheckpointRecord | None:
         """Return the checkpoint that a lockstep method must replicate before this one, or None."""
-        if record.root_safe_label is None:  # only lockstep methods set it
-            return None
         confirmed = self._last_replica_at(replica_holder, record.task)
+        # Only lockstep methods set `root_safe_label`. With anchors, a holder begins with the newest.
+        if record.root_safe_label is None or (confirmed is None and record.anchors is not None):
+            return None
         confirmed_label = -1 if confirmed is None else confirmed.label
-        return self._checkpoint_index.oldest_between(record.task, confirmed_label, record.label)
+        return self._checkpoint_index.oldest_between(record.task, confirmed_label, record.label, replicated=True)
 
     def _last_replica_at(self, replica_holder: str, task: str) -> CheckpointRecord | None:
         node, record = self._last_confirmed.get(task, ("", None))
