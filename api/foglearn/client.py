@@ -27,7 +27,17 @@ from msgspec.structs import replace
 from fog_common import config
 from fog_common.bus.base import ALL_REFUSED_RETRY_S, Bus, BusEvent, Connected, Disconnected, OnEvent, Received
 from fog_common.compat.version import VERSION
-from fog_common.errors import ConfigError, FogError, JobFailed, Refused, TimedOut, TooLarge, Unreachable, WireError
+from fog_common.errors import (
+    ConfigError,
+    FogError,
+    JobFailed,
+    Refused,
+    StillPlanning,
+    TimedOut,
+    TooLarge,
+    Unreachable,
+    WireError,
+)
 from fog_common.identity.interfaces import CertificateHolder, IdentityKeys
 from fog_common.identity.signed_requests import open_reply, sign_request
 from fog_common.ids import CLOUD_SITE, COORDINATOR
@@ -126,6 +136,9 @@ class Signer:
         return content.reply
 
 
+PLAN_POLL_S = 0.3
+MAX_PLANNING_S = 120.0
+"""How long beyond its timeout a request is repeated while the coordinator says that it is still planning."""
 RESEND_INTERVAL_S = 2.0
 SILENCE_CHECK_INTERVAL_S = 0.125
 """Seconds between two checks for a silent broker or coordinator."""
@@ -263,6 +276,7 @@ class Client:
         request = Request(secrets.token_hex(8), api_request.command, msgspec.to_builtins(api_request))
         topic = topics.REQUEST.format(fleet=self.settings.fleet, sender=self.user, kind=f"request~{self.session}")
         deadline = time.monotonic() + timeout_s
+        planned_by = deadline + MAX_PLANNING_S
         resend_at = 0.0
         while (now := time.monotonic()) < deadline:
             # With a long timeout, the request waits for the bus's next attempt.
@@ -287,7 +301,9 @@ class Client:
                     if self.signer.timestamp != timestamp:
                         resend_at = 0.0  # resend at once, with the coordinator's new timestamp
                     continue
-            return reply_body(reply)
+            if reply.exit_code != StillPlanning.exit_code or now >= planned_by:
+                return reply_body(reply)
+            resend_at, deadline = time.monotonic() + PLAN_POLL_S, time.monotonic() + PLAN_POLL_S + timeout_s
         if not self._connected or self._silent_party == "broker":
             raise self._unreachable_error()
         raise Unreachable(

@@ -63,6 +63,10 @@ class TimedOut(FogError):
     exit_code = 5
 
 
+class StillPlanning(TimedOut):
+    """The coordinator searches for a plan in the background. The same question will have an answer later."""
+
+
 class JobFailed(FogError):
     """A job ended without its result."""
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
 from msgspec import UNSET
 
 from fog_common.errors import ConfigError, Refused
@@ -20,13 +19,12 @@ from fog_common.wire.api.states import CANCELLED, ENDED_STATES, FAILED, FINISHED
 from fog_common.wire.data.inputs import Inputs
 from fog_common.wire.security.privacy import ZERO_RDP
 from fog_common.wire.text import format_list
-from fog_coordinator.api import job_status
+from fog_coordinator.api import job_status, plans
 from fog_coordinator.api.models import check_name_owner, check_owner
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.pacing import stated_spec
 from fog_coordinator.jobs.upgrade_pause import PAUSED_FOR_UPGRADE, uninformed_nodes
 from fog_coordinator.jobs.version_pinning import inherited_base, inherited_inputs, pin_versions, unpinned_spec
-from fog_coordinator.planning import planner
 from fog_coordinator.registry.lineage import inherited_account
 from fog_coordinator.registry.projects import check_files
 from fog_coordinator.serving.lifecycle import check_serving_job
@@ -37,7 +35,6 @@ from fog_learning.job.flower import without_added_strategy
 from fog_learning.job.registry_model import registered_model
 from fog_learning.job.sections import job_spec
 
-MAX_SPEC_BYTES: Final = 64 * 1024
 MAX_UNENDED_JOBS: Final = 1000
 """While this many jobs have not ended, new ones are refused."""
 
@@ -54,10 +51,7 @@ def submit(core: Core, now: float, user: str, request_id: str, request: SubmitJo
     if len(request.token) > 64:
         raise ConfigError(f"token: {len(request.token)} characters, at most 64")
     token = f"{user}/{request.token}" if request.token else f"{user}/request/{request_id}"
-    if len(msgspec.msgpack.encode(request.spec)) > MAX_SPEC_BYTES:
-        raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a job file")
-    job_file, method = core.check_job(request.spec)
-    planner.check_plannable(job_file, method)
+    job_file, method = plans.checked_job(core, request.spec)
     for job in core.job_table.jobs:
         if job.token == token:
             # Compare what the user wrote, without the model versions and the Flower strategy that were filled in.

@@ -12,8 +12,10 @@ blocks. The nodes that one request passes through form a *chain*.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from fog_common.errors import ConfigError, Refused
@@ -62,8 +64,18 @@ from fog_learning.job.sections import JobFile, PlacementSection, job_spec
 from fog_learning.protocols.rounds.local_steps import local_steps_of
 from fog_learning.validation.job_reader import resolve_method
 
+MAX_SPEC_BYTES: Final = 64 * 1024
 MAX_DRY_RUN_ENTRIES: Final = 100
 """The most entry nodes of a serving job for which a dry run chooses helpers."""
+
+
+def checked_job(core: Core, spec: Mapping[str, Any]) -> tuple[JobFile, Method]:
+    """Parse a job that is to be planned or submitted, or raise ConfigError."""
+    if len(msgspec.msgpack.encode(spec)) > MAX_SPEC_BYTES:
+        raise ConfigError(f"spec: larger than {MAX_SPEC_BYTES // 1024} KiB: too large for a job file")
+    file, method = core.check_job(spec)
+    planner.check_plannable(file, method)
+    return file, method
 
 
 def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[BlockReport, ...] = ()) -> DryRun:
@@ -78,8 +90,7 @@ def dry_run(core: Core, now: float, spec: Mapping[str, Any], blocks: tuple[Block
         ConfigError: The job file is invalid.
         Refused: The fleet could not run the job now.
     """
-    file, method = core.check_job(spec)
-    planner.check_plannable(file, method)
+    file, method = checked_job(core, spec)
     file, _ = pin_versions(file, method, core.models)  # resolves references to the model registry
     serving = check_serving_job(file, core.job_table, core.models, core.node_table) if method.serves else None
     is_cut_module = method.segments is not None and planner.needs_measurement(file)
@@ -223,6 +234,7 @@ def _faster_plan_by_placement(core: Core, job: Job) -> PlacementPlan | None:
             candidates,
             job.memory_needs,
             block_reports=job.blocks,
+            search=partial(core.node_table.search, job.id),
         )
     except ConfigError:
         return None

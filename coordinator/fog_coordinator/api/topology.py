@@ -17,6 +17,7 @@ from fog_common.wire.api.fleet import TreeEntry, TreeReply
 from fog_common.wire.api.requests import ReadTree
 from fog_common.wire.api.states import ENDED_STATES, UNKNOWN
 from fog_coordinator.api.job_status import require_job, task_info
+from fog_coordinator.api.plans import checked_job
 from fog_coordinator.api.usage import usage_by_node
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.admission import dry_run
@@ -33,7 +34,7 @@ def read_tree(core: Core, now: float, request: ReadTree) -> TreeReply:
     if request.job and request.spec is not None:
         raise ConfigError("spec: either a job or a job file, not both")
     if request.spec is not None:
-        file, method = core.check_job(request.spec)
+        file, method = checked_job(core, request.spec)
         job = _dry_run(core, file, method)
         return TreeReply(
             now=now,

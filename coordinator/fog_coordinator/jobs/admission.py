@@ -14,11 +14,13 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.errors import StillPlanning
 from fog_common.wire.api.states import PREPARING, QUEUED, WAITING
 from fog_common.wire.text import format_list
 from fog_coordinator.jobs.pacing import set_pace
@@ -102,7 +104,10 @@ def admit_waiting_jobs(
                         f"{format_list(unadmitted_names)} must be admitted again (`fogctl node admit`), or revoked"
                     )
         elif job.roster or choose_slots(job, file, method, node_table, busy_nodes):
-            job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
+            try:
+                job.state, reason = place_tasks(job, file, method, node_table, busy_nodes)
+            except StillPlanning as planning:  # a queued job keeps its reason while it is planned anew
+                reason = job.reason or str(planning)
             job.reason = reason or ""
             if job.state == PREPARING and set_pace(job, file, node_table) is not file:
                 entry.replace_spec(job.spec)
@@ -264,8 +269,9 @@ def place_tasks(
             is not None
         )
         return WAITING, "; ".join([f"no node is online that could run {role}", *refusal_lines])
+    search = partial(node_table.search, job.id)
     choice = by_cost.choose_placement(
-        file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, fallback_node, job.blocks
+        file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, fallback_node, job.blocks, search
     )
     if choice.reason:
         return QUEUED, choice.reason

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from itertools import chain
 
-from fog_common.errors import ConfigError
+from fog_common.errors import ConfigError, StillPlanning
 from fog_common.wire.api.states import FAILED, PLACED_STATES, PREPARING, RUNNING
 from fog_common.wire.types import MAX_ITEMS
 from fog_coordinator.fleet.fleet_state import FleetState
@@ -161,9 +161,12 @@ class Reconciler:
         skipped_nodes = skippable_nodes(now, job, entry.file, pending, fleet_state.rules)
         if skipped_nodes is not None and not problems:  # None means that the job must wait for the pending nodes
             # The workers' measurements may show that another placement, or another cut of the model, is better.
-            if log_line := replan(
-                job, entry.file, entry.method, fleet_state.node_table, fleet_state.occupied_by_others(job)
-            ):
+            busy_nodes = fleet_state.occupied_by_others(job)
+            try:
+                log_line = replan(job, entry.file, entry.method, fleet_state.node_table, busy_nodes)
+            except StillPlanning:
+                return True
+            if log_line:
                 fleet_state.raise_view(now, job, log_line)  # the workers' job file has changed, if not their table
                 return True
             if problems := measured_memory_problems(job, entry.method, fleet_state.node_table):

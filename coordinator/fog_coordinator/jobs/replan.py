@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from fog_common.errors import StillPlanning
 from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.eligible import eligible_nodes, needs_of_task
 from fog_coordinator.planning import planner
@@ -53,11 +54,11 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
         job.blocks = next((worker.blocks for worker in workers_of(job, node_table).values() if worker.blocks), ())
     if job.replanned or (job.plan is None and not planner.can_plan(file, job.blocks)):
         return ""
-    job.replanned = True
     nodes_by_name = {node.node: node for node in node_table}
     current_plan, better_plan = by_cost.replan_before_start(
-        file, method, job, nodes_by_name, _candidates_by_task(job, node_table, busy_nodes)
+        file, method, job, node_table, _candidates_by_task(job, node_table, busy_nodes)
     )
+    job.replanned = True
     job.plan = current_plan or job.plan
     if current_plan is not None and job.blocks:  # only now is the size of the model known
         job.memory_needs = {**job.memory_needs, **current_plan.memory}
@@ -127,9 +128,11 @@ def relocate(
         job.plan.node_by_task.get(assignment.task) != assignment.node for assignment in assignments
     ):
         job.plan = by_cost.current_plan(file, method, job, nodes_by_name) or job.plan
-    moves = by_cost.moves_while_running(
-        now, file, method, job, nodes_by_name, _candidates_by_task(job, node_table, busy_nodes)
-    )
+    candidates = _candidates_by_task(job, node_table, busy_nodes)
+    try:
+        moves = by_cost.moves_while_running(now, file, method, job, node_table, candidates)
+    except StillPlanning:
+        return ""
     for assignment in assignments:
         assignment.preferred_node = moves.get(assignment.task, "")
     return "; ".join(

@@ -14,7 +14,8 @@ Throughout, `file` is the job file. This module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -27,6 +28,7 @@ from fog_coordinator.planning.greedy import find_feasible_assignment
 from fog_coordinator.planning.planner import PlacementPlan
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
+from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_learning.core.method import Method
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, PlacementSection
@@ -122,6 +124,8 @@ def _place_jointly(
 
 CandidatesByTask = Mapping[str, Sequence[Node]]
 """Maps a task id to the nodes that may take the task now."""
+Search = Callable[[object, Callable[[], planner.PlanningResult]], planner.PlanningResult]
+"""`NodeTable.search` for one job. A function that takes it changes nothing before it may raise StillPlanning."""
 
 
 class PlacementChoice(Struct, frozen=True):
@@ -144,6 +148,7 @@ def choose_placement(
     needs: Mapping[str, int],
     fallback_node: Node | None = None,
     block_reports: planner.BlockReports = (),
+    search: Search = lambda _, find: find(),
 ) -> PlacementChoice:
     """Choose the nodes of the free `tasks` before the job starts.
 
@@ -173,14 +178,8 @@ def choose_placement(
         candidates_by_task = {task: [node] for task, node in ranked_nodes.items()}
     # With `models`, data nodes may train other models than the default one, which is all that the planner can size.
     data_profiles = _lift_memory_limits(node_profiles(roster, nodes_by_name), set(roster) if file.models else set())
-    result = planner.best_plans(
-        file,
-        method,
-        data_profiles,
-        _candidate_profiles(candidates_by_task),
-        block_reports=block_reports,
-        allowed_nodes=_candidate_names(candidates_by_task),
-    )
+    candidates = _candidate_profiles(candidates_by_task)
+    result = _best_plans(search, file, method, data_profiles, candidates, 2, block_reports, candidates_by_task)
     if not result.plans:
         # The planner words a shortage of memory as "... needs N MB".
         lacks_memory = result.reason is not None and " needs " in result.reason
@@ -194,6 +193,22 @@ def choose_placement(
         best,
         result.plans[1] if len(result.plans) > 1 else None,
     )
+
+
+def _best_plans(
+    search: Search,
+    file: JobFile,
+    method: Method,
+    roster: Sequence[NodeProfile],
+    candidates: Sequence[NodeProfile],
+    keep: int,
+    blocks: planner.BlockReports,
+    candidates_by_task: CandidatesByTask,
+) -> planner.PlanningResult:
+    allowed = _candidate_names(candidates_by_task)
+    # The question lacks the measurements, which change with every heartbeat, but has all that permits a node.
+    question = (file, [profile.node for profile in roster], allowed, keep, blocks)
+    return search(question, partial(planner.best_plans, file, method, roster, candidates, keep, blocks, allowed))
 
 
 def node_profiles(roster: Sequence[str], nodes_by_name: Mapping[str, Node]) -> list[NodeProfile]:
@@ -243,12 +258,13 @@ def current_plan(file: JobFile, method: Method, job: Job, nodes_by_name: Mapping
 
 
 def replan_before_start(
-    file: JobFile, method: Method, job: Job, nodes_by_name: Mapping[str, Node], candidates_by_task: CandidatesByTask
+    file: JobFile, method: Method, job: Job, node_table: NodeTable, candidates_by_task: CandidatesByTask
 ) -> tuple[PlacementPlan | None, PlacementPlan | None]:
     """Return the current plan with updated costs, and a clearly better plan or None.
 
     `candidates_by_task` must include the nodes that the tasks are on now.
     """
+    nodes_by_name = {node.node: node for node in node_table}
     current = current_plan(file, method, job, nodes_by_name)
     if current is None or not planner.is_automatic(file):
         return current, None
@@ -258,7 +274,7 @@ def replan_before_start(
             for assignment in job.assignments
             if assignment.binding == "free"
         }
-    best = _best_plan(file, method, job, nodes_by_name, candidates_by_task)
+    best = _best_plan(file, method, job, node_table, candidates_by_task)
     if best is None or (best.settings, best.node_by_task) == (current.settings, current.node_by_task):
         return current, None
     margin, _ = (file.placement or PlacementSection()).hysteresis()
@@ -267,12 +283,7 @@ def replan_before_start(
 
 
 def moves_while_running(
-    now: float,
-    file: JobFile,
-    method: Method,
-    job: Job,
-    nodes_by_name: Mapping[str, Node],
-    candidates_by_task: CandidatesByTask,
+    now: float, file: JobFile, method: Method, job: Job, node_table: NodeTable, candidates_by_task: CandidatesByTask
 ) -> dict[str, str]:
     """Return the tasks that should move now, each with its new node.
 
@@ -281,8 +292,8 @@ def moves_while_running(
     if file.placement is None or job.plan is None:
         return {}
     pinned_file = replace(file, method={**file.method, **job.planned_settings})
-    current = current_plan(pinned_file, method, job, nodes_by_name)
-    best = _best_plan(pinned_file, method, job, nodes_by_name, candidates_by_task)
+    current = current_plan(pinned_file, method, job, {node.node: node for node in node_table})
+    best = _best_plan(pinned_file, method, job, node_table, candidates_by_task)
     if current is None or best is None:
         return {}
     moves = {task: node for task, node in best.node_by_task.items() if current.node_by_task.get(task) != node}
@@ -295,17 +306,10 @@ def moves_while_running(
 
 
 def _best_plan(
-    file: JobFile, method: Method, job: Job, nodes_by_name: Mapping[str, Node], candidates_by_task: CandidatesByTask
+    file: JobFile, method: Method, job: Job, node_table: NodeTable, candidates_by_task: CandidatesByTask
 ) -> PlacementPlan | None:
+    nodes_by_name, search = {node.node: node for node in node_table}, partial(node_table.search, job.id)
     data_profiles = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
     candidates = _lift_memory_limits(_candidate_profiles(candidates_by_task), job.participants())
-    result = planner.best_plans(
-        file,
-        method,
-        data_profiles,
-        candidates,
-        keep=1,
-        block_reports=job.blocks,
-        allowed_nodes=_candidate_names(candidates_by_task),
-    )
+    result = _best_plans(search, file, method, data_profiles, candidates, 1, job.blocks, candidates_by_task)
     return result.plans[0] if result.plans else None

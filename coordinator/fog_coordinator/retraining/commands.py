@@ -17,8 +17,8 @@ from fog_common import config
 from fog_common.errors import ConfigError, Refused
 from fog_common.wire.api.requests import StartLoop
 from fog_common.wire.api.retraining import LoopFile, LoopList, LoopStatus
-from fog_coordinator.api.job_commands import MAX_SPEC_BYTES
 from fog_coordinator.api.models import check_name_owner, check_owner
+from fog_coordinator.api.plans import MAX_SPEC_BYTES
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.version_pinning import pin_versions
 from fog_coordinator.registry.projects import check_files

@@ -53,6 +53,7 @@ from fog_coordinator.shell.message_sender import MessageOutcome, MessageSender
 from fog_coordinator.shell.metrics_page import ScrapeRequest, ScrapeResult
 from fog_coordinator.shell.rabbitmq import RabbitMQUsers
 from fog_coordinator.shell.result_folder import ResultFolder
+from fog_coordinator.shell.search_thread import SearchThread
 from fog_coordinator.shell.shared_files import StoreSynced
 from fog_coordinator.state.disk_status import DiskStatus
 from fog_coordinator.state.effects import (
@@ -174,6 +175,7 @@ class Service:
         self._alarm_watcher = alarm_watcher
         self._message_sender = message_sender or MessageSender()
         core.alarms.notifier.addresses = self._message_sender.addresses
+        core.node_table.search = SearchThread().search
         core.term = LeaderTerm(journal.term)
         core.journal_warnings = journal.warnings
         self._incarnation = incarnation(clock(), journal.start_count)
@@ -345,6 +347,7 @@ class Service:
         self._core = core = self._make_core(tables)
         core.refused_senders = old_core.refused_senders
         core.alarms.notifier.addresses = self._message_sender.addresses
+        core.node_table.search = old_core.node_table.search
         core.term = old_core.term
         core.journal_warnings = old_core.journal_warnings
         self._unshared_results = {}

@@ -13,8 +13,8 @@ from fog_common.wire.api.alarms import DEFAULT_LEARNING_S, WatchList, WatchStatu
 from fog_common.wire.api.requests import StartWatch
 from fog_common.wire.text import format_list
 from fog_coordinator.alarms.watch_table import SourceWatch
-from fog_coordinator.api.job_commands import MAX_SPEC_BYTES
 from fog_coordinator.api.models import check_owner
+from fog_coordinator.api.plans import MAX_SPEC_BYTES
 from fog_coordinator.core import Core
 from fog_coordinator.jobs.version_pinning import pin_versions
 from fog_coordinator.serving.sources import check_source_names

@@ -13,6 +13,7 @@ from typing import Any, Literal
 from msgspec import Struct
 
 from fog_common.errors import ConfigError
+from fog_common.wire.types import MAX_ITEMS
 from fog_learning.models.layers import Conv, Flatten, GroupNorm, Layer, Linear, MaxPool, Relu, Shape
 from fog_learning.models.spec import Block, ModelSpec
 
@@ -213,6 +214,8 @@ def vgg16(parameters: Any, input_shape: Shape, classes: int) -> ModelSpec:
 
 
 def _check_positive(key: str, *values: int) -> None:
+    if len(values) > MAX_ITEMS:  # the coordinator walks through all layers for each request about the job
+        raise ConfigError(f"{key} may list at most {MAX_ITEMS} layers, got {len(values)}")
     for value in values:
         if value < 1:
             raise ConfigError(f"{key} must be at least 1, got {value}")

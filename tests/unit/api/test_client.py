@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from fog_common.bus.base import BusEvent, Connected, Disconnected, OnEvent, Received
-from fog_common.errors import ConfigError, JobFailed, Refused, TimedOut, Unreachable, WireError
+from fog_common.errors import ConfigError, JobFailed, Refused, StillPlanning, TimedOut, Unreachable, WireError
 from fog_common.wire import topics
 from fog_common.wire.api.fleet import Pong
 from fog_common.wire.api.jobs import JobStateReply
@@ -82,6 +82,19 @@ def test_an_unanswered_request_is_resent_with_the_same_id(monkeypatch: pytest.Mo
     assert coordinator.requests[0].arguments == {"job": "digits-1", "keep": False}
 
 
+def test_a_request_is_repeated_while_the_coordinator_is_planning_but_not_for_ever(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("foglearn.client.PLAN_POLL_S", 0.0)
+    planning = Reply("", None, StillPlanning.exit_code, "still searching")
+    answer = Reply("", JobStateReply(job="a", state="cancelled"))
+    with Client(Settings(), connect=FakeCoordinator(job_cancel=[planning, planning, answer, planning])) as client:
+        assert client.request("job.cancel", job="a")["state"] == "cancelled"
+        monkeypatch.setattr("foglearn.client.MAX_PLANNING_S", -math.inf)
+        with pytest.raises(TimedOut, match="still searching"):
+            client.request("job.cancel", job="a")
+
+
 def test_the_watchdog_can_end_an_unlimited_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("foglearn.client.WATCHDOG_INTERVAL_S", 0.01)
     silences: list[float] = []
@@ -100,7 +113,7 @@ def test_the_watchdog_can_end_an_unlimited_wait(monkeypatch: pytest.MonkeyPatch)
     assert len(silences) > 2
 
 
-@pytest.mark.parametrize(("code", "kind"), [(1, JobFailed), (2, ConfigError), (4, Refused), (5, TimedOut)])
+@pytest.mark.parametrize(("code", "kind"), [(1, JobFailed), (2, ConfigError), (4, Refused)])
 def test_the_coordinators_refusal_keeps_its_exit_code(code: int, kind: type[Exception]) -> None:
     with (
         Client(Settings(), connect=FakeCoordinator(ping=[Reply("", {}, code, "because")])) as client,

@@ -78,7 +78,6 @@ from fog_common.wire.serving.alarms import HoldTime, ThresholdFactor
 from fog_common.wire.serving.deployment import Precision, StoredFile
 from fog_common.wire.serving.verdicts import GivenVerdict
 from fog_common.wire.types import (
-    MAX_FLEET_ITEMS,
     MAX_ITEMS,
     CertificateBytes,
     Hash,
@@ -121,8 +120,8 @@ class PlanJob(ApiRequest[DryRun], frozen=True):
 
     command, reply_type = "job.plan", DryRun
     spec: dict[str, Any]
-    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_FLEET_ITEMS)] | UnsetType = UNSET
-    """The measured blocks of a module that the job cuts, without which its costs are not known. This is internal."""
+    blocks: Annotated[tuple[BlockReport, ...], Meta(max_length=MAX_ITEMS)] | UnsetType = UNSET
+    """The measured blocks of the job's module, without which its costs are not known. This is internal."""
 
 
 class ListJobs(ApiRequest[JobList], frozen=True):

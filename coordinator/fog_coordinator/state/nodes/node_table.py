@@ -11,7 +11,7 @@ This module does no I/O. Changes are returned as rows for the journal, the coord
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import takewhile
 from math import inf
 from typing import Final
@@ -23,6 +23,7 @@ from fog_common.wire.api.access_control import NodeRecord
 from fog_common.wire.api.states import OFFLINE, ONLINE, UNKNOWN
 from fog_common.wire.control.messages import Announce, Heartbeat, Presence, Profile
 from fog_common.wire.protocol import PROTOCOL
+from fog_coordinator.planning.planner import PlanningResult
 from fog_coordinator.state.credentials import Credentials
 from fog_coordinator.state.effects import JournalRow
 from fog_coordinator.state.nodes.node import REVOKED, STOPPED, Node, decode_node
@@ -59,6 +60,8 @@ class NodeTable:
         self._credentials = credentials
         self.seals_jobs = credentials.seals_jobs
         """Whether new jobs are encrypted end to end, so that their nodes need certificates."""
+        self.search: Callable[[str, object, Callable[[], PlanningResult]], PlanningResult] = lambda _, __, find: find()
+        """Runs a job's search for a plan over these nodes. The shell's is a `SearchThread`, and may raise StillPlanning."""
         self.listening_since = 0.0
         """The time at which the coordinator last connected to the broker, or could hear it again."""
         self.records = records or OperatorRecords()
