@@ -182,6 +182,10 @@ def _choose_backend(setup: WorkerSetup, job: JobFile, desired: DesiredJob) -> Ba
         # `knows_model` is false if only torch can tell which tensors the model has.
         if numpy_backend.knows_model or find_spec("torch") is None:
             return numpy_backend
+    if is_pretrained(job.model) and method_of(job).segments is not None and find_spec("torch"):
+        from fog_learning.models.pretrained.lean_import import import_lean_transformers
+
+        import_lean_transformers()
     return open_backend("torch", job, local_slots, slot_count, **options)
 
 

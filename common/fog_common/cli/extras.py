@@ -26,7 +26,6 @@ EXTRA_BY_LIBRARY: Final = {
     "onnxscript": "export-torch",
     "opacus": "privacy",
     "ortools": "planner",
-    "peft": "models",
     "pettingzoo": "rl",
     "PIL": "serve",
     "psycopg": "cluster",

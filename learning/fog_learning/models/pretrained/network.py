@@ -48,7 +48,12 @@ class Backbone(nn.Module):
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(0)  # tensors that the checkpoint lacks get the same values on every node
             model, report = MODEL_MAPPING[type(config)].from_pretrained(
-                None, config=config, state_dict=dict(state), dtype=torch.float32, output_loading_info=True
+                None,
+                config=config,
+                state_dict=dict(state),
+                dtype=torch.float32,
+                output_loading_info=True,
+                use_kernels=False,
             )
         missing = sorted(name for name in report["missing_keys"] if not name.endswith(OPTIONAL_TENSORS))
         if missing_required := [name for name in missing if not name.startswith("pooler.")]:
@@ -114,8 +119,7 @@ class PretrainedNetwork(nn.Module):
         self.backbone = load_backbone(section, files).requires_grad_(not self._frozen)
         self.head = nn.Sequential(OrderedDict(linear=nn.Linear(section.pinned.width, classes)))
         if section.train == "lora":
-            with translate_transformers_errors(section.source):
-                _add_adapters(self.backbone.model, section.lora_rank)
+            _add_adapters(self.backbone.model, section.lora_rank)
         trainable = {name for name, tensor in self.named_parameters(remove_duplicate=False) if tensor.requires_grad}
         self.left_out = frozenset(self.state_dict().keys() - trainable if self._frozen else ())
         self.register_state_dict_post_hook(_drop_frozen_keys)
@@ -132,9 +136,9 @@ class PretrainedNetwork(nn.Module):
 
     def merge_adapters(self) -> None:
         """Fold the LoRA adapters into the base's weights to make them free at inference. Training cannot continue."""
-        for layer in self.modules():
-            if hasattr(layer, "lora_A"):
-                layer.merge()
+        for name, layer in list(self.named_modules()):
+            if isinstance(layer, _Adapted):
+                self.set_submodule(name, layer.merged())
 
 
 def _drop_frozen_keys(network: PretrainedNetwork, state: dict[str, Tensor], prefix: str, metadata: Any) -> None:
@@ -149,15 +153,47 @@ def _allow_missing_frozen_keys(network: PretrainedNetwork, keys: Any) -> None:
     ]
 
 
+class _Adapted(nn.Module):
+    """A layer with a LoRA adapter. The names and the random draws are those of peft, which stored models have."""
+
+    def __init__(self, layer: Any, rank: int) -> None:
+        super().__init__()
+        down: nn.Linear | nn.Conv2d
+        up: nn.Linear | nn.Conv2d
+        self._is_transposed = not isinstance(layer, nn.Linear | nn.Conv2d)  # as the Conv1D of transformers is
+        outputs, inputs = (layer.weight.T if self._is_transposed else layer.weight).shape[:2]
+        if isinstance(layer, nn.Conv2d):
+            geometry = {key: getattr(layer, key) for key in ("kernel_size", "stride", "padding", "dilation")}
+            down = nn.Conv2d(inputs, rank, **geometry, padding_mode=layer.padding_mode, bias=False)
+            up = nn.Conv2d(rank, outputs, 1, bias=False)
+        else:
+            down, up = nn.Linear(inputs, rank, bias=False), nn.Linear(rank, outputs, bias=False)
+        down.reset_parameters()
+        nn.init.zeros_(up.weight)
+        self.base_layer = layer
+        self.lora_A, self.lora_B = nn.ModuleDict({"default": down}), nn.ModuleDict({"default": up})
+
+    weight = property(lambda self: self.base_layer.weight)
+    bias = property(lambda self: self.base_layer.bias)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.base_layer(x) + self.lora_B["default"](self.lora_A["default"](x))
+
+    def merged(self) -> Any:
+        down, up = (part.get_parameter("default.weight").detach().flatten(1) for part in (self.lora_A, self.lora_B))
+        self.weight.data += (up @ down).T if self._is_transposed else (up @ down).view_as(self.weight)
+        return self.base_layer
+
+
 def _add_adapters(model: nn.Module, rank: int) -> None:
     """Add LoRA adapters to every linear layer or, if there is none, to every ungrouped convolution."""
-    from peft import LoraConfig, inject_adapter_in_model
     from transformers.pytorch_utils import Conv1D
 
     targets = [name for name, layer in model.named_modules() if type(layer) in (nn.Linear, Conv1D)]
     if not targets:
         targets = [name for name, layer in model.named_modules() if type(layer) is nn.Conv2d and layer.groups == 1]
-    inject_adapter_in_model(LoraConfig(r=rank, lora_alpha=rank, target_modules=targets), model)
+    for name in targets:
+        model.set_submodule(name, _Adapted(model.get_submodule(name), rank).eval())
 
 
 def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
@@ -257,10 +293,8 @@ def safe_config(config: Mapping[str, Any]) -> Any:
 @contextmanager
 def translate_transformers_errors(title: str) -> Iterator[None]:
     """Silence transformers, and turn its exceptions into a `ConfigError` that names the model as `title`."""
-    if missing_packages := [name for name in ("transformers", "peft") if find_spec(name) is None]:
-        raise ConfigError(
-            f"a pretrained model needs {' and '.join(missing_packages)} here: pip install 'foglearn[models]'"
-        )
+    if find_spec("transformers") is None:
+        raise ConfigError("a pretrained model needs transformers here: pip install 'foglearn[models]'")
     from transformers.utils import logging
 
     level = logging.get_verbosity()
