@@ -88,7 +88,8 @@ def test_a_holder_forgets_an_anchor_that_a_rollback_has_undone(newest: int, back
 def test_a_moved_task_fetches_all_that_the_other_node_has(source: str, fetched: tuple[int, ...]):
     net = Chain(leaf="n")
     net.tell("leaf", *range(9))
-    net.publish_placement(ROOT, moved_peer(LEAF, "o", 2), OTHER, buddies={"leaf": "n"}, fetch={"leaf": source})
+    table = {"buddies": {"leaf": "n"}, "fetch": {"leaf": source}, "places": {"m": ("s", "edge")}}
+    net.publish_placement(ROOT, moved_peer(LEAF, "o", 2), OTHER, **table)
     net.finish_writes()
     assert net.labels("o") == fetched and net.received_by("leaf")[-1] == f"Restored {fetched[-1]}"
 
