@@ -8,8 +8,9 @@ module*, which is a user's `nn.Module`.
 
 from __future__ import annotations
 
+import inspect
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
@@ -199,16 +200,28 @@ def _build_pretrained(spec: ModelSpec, seed: int) -> nn.Module:
 
 
 def _build_custom(spec: ModelSpec, seed: int, mode: AbstractContextManager[object]) -> nn.Module:
-    """Build a custom module by calling `Factory(input_shape=…, classes=…, **arguments)`."""
+    """Call the factory with `spec.arguments`, and with `input_shape` and `classes` if it takes them."""
     factory = import_factory(spec)
-    with torch.random.fork_rng(devices=[]):
+    taken = inspect.signature(factory).parameters
+    offered = {"input_shape": spec.input_shape, "classes": spec.classes}
+
+    def call(names: Collection[str]) -> object:
         torch.manual_seed(seed)
+        with mode:
+            return factory(**{name: value for name, value in offered.items() if name in names} | spec.arguments)
+
+    with torch.random.fork_rng(devices=[]):
         try:
-            with mode:
-                module = factory(input_shape=spec.input_shape, classes=spec.classes, **spec.arguments)
-        except TypeError as error:
+            try:
+                module = call(offered if any(each.kind is each.VAR_KEYWORD for each in taken.values()) else taken)
+            except TypeError as error:
+                if not any(f"unexpected keyword argument '{name}'" in str(error) for name in offered):
+                    raise
+                module = call(taken)  # it has passed its **kwargs on to something that does not take them
+        except (TypeError, AttributeError) as error:
             raise ConfigError(
-                f"model {spec.factory} must take input_shape=, classes= and model.arguments: {error}"
+                f"model {spec.factory} cannot be made from model.arguments: {error}; correct those, or if it needs an "
+                "object such as a config, name a function of your module that takes plain values and returns the model"
             ) from None
         except Exception as error:  # a user's module may raise any exception
             raise ConfigError(f"model {spec.factory} cannot be made: {type(error).__name__}: {error}") from None

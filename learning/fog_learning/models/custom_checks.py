@@ -10,15 +10,18 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from fog_common.errors import ConfigError
+from fog_learning.models.call_interception import tensors_in
 from fog_learning.models.layers import Shape
 
 
 def prepare_custom_module(module: nn.Module, input_shape: Shape) -> None:
-    """Initialise lazy layers, and cast the inputs to integers if an embedding needs that.
+    """Initialise lazy layers, cast the inputs to integers if an embedding needs that, and unwrap the output.
 
     Raises:
         ConfigError: The module cannot be trained across several nodes.
     """
+    if not isinstance(module, torch.jit.ScriptModule):
+        module.register_forward_hook(_unwrap_scores)
     if _first_lazy_tensor(module) or any(
         isinstance(layer, nn.Embedding | nn.EmbeddingBag) for layer in module.modules()
     ):
@@ -69,6 +72,12 @@ def _run_first_forward(module: nn.Module, input_shape: Shape) -> None:
 
 def _cast_inputs_to_long(module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
     return tuple(tensor.long() for tensor in inputs)
+
+
+def _unwrap_scores(module: nn.Module, inputs: object, output: object) -> object:
+    """Take the field `logits`, or the only tensor of an output such as `(scores, None)`."""
+    tensors = tensors_in(getattr(output, "logits", output))
+    return tensors[0] if len(tensors) == 1 else output
 
 
 def _first_lazy_tensor(module: nn.Module) -> str:

@@ -78,6 +78,7 @@ def trial_run(input_shape: Shape) -> Iterator[None]:
     had_onednn, torch.backends.mkldnn.enabled = torch.backends.mkldnn.enabled, False
     try:
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
+            torch.manual_seed(0)
             yield
     except Exception as error:  # a user's module may raise any exception
         raise ConfigError(f"the module does not take examples of shape {tuple(input_shape)}: {error}") from None

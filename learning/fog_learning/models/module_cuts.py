@@ -23,6 +23,7 @@ from fog_learning.models.call_interception import VALUE_READS, as_if_compiling
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import nested_blocks, probe_examples
 from fog_learning.models.module_costs import measure_blocks
+from fog_learning.models.module_effects import UNCUT_REMEDY
 from fog_learning.models.module_outline import Flow, ModuleOutline, outline_module
 from fog_learning.models.module_segment import Segment
 from fog_learning.models.spec import BlockFacts
@@ -31,7 +32,6 @@ CutProblem = Callable[[int], str]
 """Gives the reason why a cut does not work, or '' if it does."""
 MAX_TRIED_CUTS: Final = 8
 """How many other cuts are tried for a refusal, the nearest first."""
-UNCUT_REMEDY: Final = "choose a method that trains it uncut"
 
 
 def check_cut(outline: ModuleOutline, cut: int, problem_of: CutProblem) -> None:
@@ -53,7 +53,6 @@ def survey_cuts(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFacts
     outline = outline_module(module, input_shape, nested_blocks(module))
     blocks = measure_blocks(module, outline)
     try:
-        check_no_tied_weights(module)
         trial = CutTrial(module, outline)
         problems = [trial.problem(cut) for cut in range(1, len(blocks))]
     except ConfigError as error:
@@ -63,21 +62,10 @@ def survey_cuts(module: nn.Module, input_shape: Shape) -> tuple[tuple[BlockFacts
     return tuple(without_cut(block) if block.name in reasons else block for block in blocks), reasons
 
 
-def check_no_tied_weights(module: nn.Module) -> None:
-    # By default `named_parameters` lists a tensor only once, so the names that it omits are those of tied weights.
-    tied = dict(module.named_parameters(remove_duplicate=False)).keys() - dict(module.named_parameters()).keys()
-    if tied:
-        raise ConfigError(
-            f"the module cannot be cut: {min(tied)} is another name of a weight (tied weights); "
-            f"give each layer one name and weights of its own, or {UNCUT_REMEDY}"
-        )
-
-
 def cut_problem(outline: ModuleOutline, cut: int) -> str:
     """Return what the outline shows to be wrong with a cut, or ''."""
-    shared = outline.tensor_names(0, cut) & outline.tensor_names(cut, len(outline.blocks))
-    if trained := shared - (outline.buffer_names - outline.statistics):
-        return f"{min(trained)} is used on both sides"
+    if statistics := outline.shared_names(cut) & outline.statistics:
+        return f"{min(statistics)} changes in training, and is used on both sides"
     if problem := _flow_problem(outline, outline.training, cut) or _flow_problem(outline, outline.evaluation, cut):
         return problem
     training, evaluation = (
@@ -116,14 +104,16 @@ class CutTrial:
         self._outline = outline
         examples = probe_examples(module, outline.input_shape, 3)
         # Two nodes' batches. The examples of the second end in zeros, as padded sequences do.
-        self._batches = examples[:1], _padded(examples[1:])
+        self._batches: tuple[Tensor, ...] = examples[:1], _padded(examples[1:])
         self._union = torch.cat(self._batches)
+        if any(outline.mixing):  # such a module is never given a part of a batch, unless the job asks for that
+            self._batches = (self._union,)
         self._weights = {name: weight for name, weight in module.named_parameters() if weight.requires_grad}
         with _same_random_numbers(), torch.no_grad():
             module.eval()
             self._expected = module(self._union.clone())
             apart = torch.cat([module(batch.clone()) for batch in self._batches])
-        if not _is_close(apart, self._expected):
+        if not _is_close(apart, self._expected) or not (any(outline.mixing) or self._keeps_rows_apart()):
             raise ConfigError(
                 "the module cannot be cut: what it gives for an example depends on the other examples of the batch; "
                 f"{UNCUT_REMEDY}"
@@ -135,6 +125,15 @@ class CutTrial:
         self._weights = {name: weight.detach().requires_grad_() for name, weight in self._weights.items()}
         for name, weight in self._weights.items():
             module.get_parameter(name).data = weight.new_zeros(()).expand(weight.shape)
+
+    def _keeps_rows_apart(self) -> bool:
+        """Check in training what the outline may have missed, where weights without values gave NaN."""
+        first_rows, other = [], self._union.clone()
+        other[1:] += other[1:].frac()  # ids and padding stay, since the number of random draws may depend on them
+        for batch in (self._union.clone(), other):
+            with _same_random_numbers(), torch.no_grad(), as_if_compiling():
+                first_rows.append(self._module.train()(batch)[0])
+        return _is_close(*first_rows)
 
     def problem(self, cut: int) -> str:
         """Return why the two segments compute something else than the whole, or ''."""

@@ -10,18 +10,20 @@ that a mask which `forward` derives late is still computed where the examples ar
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
-from math import prod
+from math import nan, prod
 from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import TreeSpec, tree_flatten
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.utils._pytree import TreeSpec, tree_flatten, tree_map_only
 
-from fog_common.errors import ConfigError
 from fog_learning.models.call_interception import VALUE_READS, Arguments, CallInterceptor, operands, tensors_in
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import probe_examples, trial_run
+from fog_learning.models.module_effects import named_tensors, uncuttable, undone_changes
 
 RECORDED_BATCH_SIZE: Final = 2
 INPUT: Final = 0
@@ -71,7 +73,7 @@ class Operand(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call that uses a value or a parameter."""
+    """A call that uses a value, a parameter or a statistic."""
 
     name: str
     block: int
@@ -95,10 +97,16 @@ class Flow:
     values: list[Value] = field(default_factory=list)
     outputs: tuple[int, ...] = ()
     loose_names: set[str] = field(default_factory=set)
-    """The parameters and buffers that are used between blocks."""
+    """The parameters and statistics that are used between blocks."""
+    assigned: dict[str, int] = field(default_factory=dict)
+    """The number of the value that `forward` assigns to a buffer between blocks, by the buffer's name."""
 
     def is_learned(self, call: Call) -> bool:
         return bool(call.tensor_names) or any(self.values[number].is_learned for number in call.inputs)
+
+    def tensor_names(self, first: int, last: int) -> frozenset[str]:
+        assigned = [name for name, number in self.assigned.items() if first <= self.values[number].block < last]
+        return frozenset(assigned).union(*(call.tensor_names for call in self.calls if first <= call.block < last))
 
     def crossing(self, cut: int) -> dict[int, Value]:
         """Return, by number, the values that are made before the block `cut` and used from it on, in order of use."""
@@ -111,9 +119,12 @@ class ModuleOutline:
     input_shape: Shape
     training: Flow
     evaluation: Flow
-    buffer_names: frozenset[str]
+    trained: frozenset[str]
+    """The parameters that get gradients. Here as elsewhere in the outline, a tensor is known by its first name."""
     statistics: frozenset[str]
     """The buffers of the `state_dict` that training changes, such as the running means of BatchNorm."""
+    mixing: tuple[str, ...]
+    """For each block, a layer that mixes the rows of a batch in training or keeps statistics, or ''."""
 
     @property
     def blocks(self) -> tuple[str, ...]:
@@ -121,8 +132,11 @@ class ModuleOutline:
 
     def tensor_names(self, first: int, last: int) -> frozenset[str]:
         """Return the parameters and buffers that the blocks `first` to `last - 1` use."""
-        calls = (*self.training.calls, *self.evaluation.calls)
-        return frozenset(name for call in calls if first <= call.block < last for name in call.tensor_names)
+        return self.training.tensor_names(first, last) | self.evaluation.tensor_names(first, last)
+
+    def shared_names(self, cut: int) -> frozenset[str]:
+        """Return the tensors that are used on both sides of a cut."""
+        return self.tensor_names(0, cut) & self.tensor_names(cut, len(self.blocks))
 
     def shape_before(self, cut: int) -> Shape:
         """Return the shape in which one example enters the block `cut`, or leaves the module behind the last block.
@@ -141,48 +155,60 @@ def outline_module(module: nn.Module, input_shape: Shape, blocks: Collection[str
     Raises:
         ConfigError: The module fails, or no cut of it can work.
     """
-    was_training = module.training
-    buffers = {name: (buffer, buffer.clone()) for name, buffer in module.named_buffers()}
-    try:
-        evaluation, training = (_record_flow(module.train(mode), input_shape, blocks) for mode in (False, True))
-        changed = {name for name, now in module.named_buffers() if name in buffers and _differs(now, *buffers[name])}
-    finally:
-        module.train(was_training)
-        for name, (buffer, content) in buffers.items():
-            owner, _, attribute = name.rpartition(".")
-            setattr(module.get_submodule(owner), attribute, buffer.copy_(content))
+    changed: set[str] = set()
+
+    def record(training: bool, statistics: Collection[str] = ()) -> Flow:
+        with undone_changes(module, changed):
+            return _record_flow(module.train(training), input_shape, blocks, statistics)
+
+    def rows_with_nan(filler: float) -> set[int]:
+        probe = _RowProbe(module, blocks, training, filler)
+        with undone_changes(module, changed), suppress(Exception), trial_run(input_shape):
+            module.train()
+            probe.record(torch.cat([probe_examples(module, input_shape, 1)] * (RECORDED_BATCH_SIZE + 1)))
+        return probe.with_nan
+
+    evaluation, training = record(False), record(True)
     if training.blocks != evaluation.blocks:
         name = min(set(training.blocks) ^ set(evaluation.blocks), default=training.blocks[0])
-        raise ConfigError(
-            f"the module cannot be cut: forward uses its blocks differently in training and in evaluation ({name}); "
-            "choose a method that trains it uncut"
-        )
-    # With weights that have no values yet, only BatchNorm's counter may have changed.
-    changed_layers = {name.rpartition(".")[0] for name in changed}
-    statistics = {name for name in buffers.keys() & module.state_dict() if name.rpartition(".")[0] in changed_layers}
-    return ModuleOutline(tuple(input_shape), training, evaluation, frozenset(buffers), frozenset(statistics))
+        raise uncuttable(f"forward uses its blocks differently in training and in evaluation ({name})", "change that")
+    if mixed := rows_with_nan(nan):
+        mixed -= rows_with_nan(1.0)  # weights without values can give NaN too
+    mixing = {training.values[number].block: training.blocks[training.values[number].block] for number in mixed}
+    if not all(name.startswith(tuple(f"{block}." for block in training.blocks)) for name in changed):
+        evaluation, training = record(False, changed.copy()), record(True, changed.copy())
+    if unowned := changed - training.tensor_names(0, len(training.blocks)):
+        raise uncuttable(f"forward changes {min(unowned)}, which no block uses", "move that buffer into a layer")
+    layers = {name.rpartition(".")[0] for name in changed}
+    stored = module.state_dict().keys()
+    statistics = {name for name, _ in module.named_buffers() if name in stored and name.rpartition(".")[0] in layers}
+    for index in range(len(training.blocks)):
+        if names := training.tensor_names(index, index + 1) & statistics:
+            mixing[index] = min(names).rpartition(".")[0] or min(names)
+        elif index in mixing:
+            named = module.get_submodule(mixing[index]).named_modules(prefix=mixing[index])
+            mixing[index] = next((name for name, layer in named if isinstance(layer, _BatchNorm)), mixing[index])
+    trained = frozenset(name for name, parameter in module.named_parameters() if parameter.requires_grad)
+    by_block = tuple(mixing.get(index, "") for index in range(len(training.blocks)))
+    return ModuleOutline(tuple(input_shape), training, evaluation, trained, frozenset(statistics), by_block)
 
 
-def _differs(now: Tensor, buffer: Tensor, content: Tensor) -> bool:
-    return now.shape != buffer.shape or not torch.equal(now.nan_to_num(), content.nan_to_num())
-
-
-def _record_flow(module: nn.Module, input_shape: Shape, blocks: Collection[str]) -> Flow:
+def _record_flow(module: nn.Module, input_shape: Shape, blocks: Collection[str], statistics: Collection[str]) -> Flow:
     """Record two batch sizes, to see how each value grows. One example is repeated, as shapes may depend on it."""
     example = probe_examples(module, input_shape, 1)
     with trial_run(input_shape):
         flow, larger = (
-            _Recorder(module, blocks).record(torch.cat([example] * size))
+            _Recorder(module, blocks, statistics).record(torch.cat([example] * size))
             for size in (RECORDED_BATCH_SIZE, RECORDED_BATCH_SIZE + 1)
         )
     calls, larger_calls = ([call.name for call in each.calls] for each in (flow, larger))
     ranks, larger_ranks = ([len(value.shape) for value in each.values] for each in (flow, larger))
     if calls != larger_calls or ranks != larger_ranks:
         index = next((i for i, pair in enumerate(zip(calls, larger_calls, strict=False)) if len(set(pair)) > 1), -1)
-        raise ConfigError(
-            f"the module cannot be cut: after {flow.blocks[flow.calls[index].block] if flow.blocks else 'its start'}, "
-            "forward does not make the same calls for every batch; let it loop over no examples and skip no layers "
-            "at random, or choose a method that trains it uncut"
+        raise uncuttable(
+            f"after {flow.blocks[flow.calls[index].block] if flow.blocks else 'its start'}, "
+            "forward does not make the same calls for every batch",
+            "let it loop over no examples and skip no layers at random",
         )
     flow.values = [
         replace(value, growth=tuple(more - size for size, more in zip(value.shape, other.shape, strict=True)))
@@ -192,11 +218,13 @@ def _record_flow(module: nn.Module, input_shape: Shape, blocks: Collection[str])
 
 
 class _Recorder(CallInterceptor):
-    def __init__(self, module: nn.Module, blocks: Collection[str]) -> None:
+    def __init__(self, module: nn.Module, blocks: Collection[str], statistics: Collection[str] = ()) -> None:
         super().__init__()
+        self._statistics = frozenset(statistics)
         self._module = module
         self._blocks = {name: module.get_submodule(name) for name in blocks}
         self._flow = Flow()
+        self._names = {id(tensor): name for name, tensor in named_tensors(module).items()}
         self._parameter_names = {id(tensor): name for name, tensor in module.named_parameters()}
         self._buffers_behind = {id(tensor): frozenset([name]) for name, tensor in module.named_buffers()}
         """The buffers from which each tensor that is no value was computed."""
@@ -223,6 +251,10 @@ class _Recorder(CallInterceptor):
         finally:
             for hook in hooks:
                 hook.remove()
+        numbers = {tensor.data_ptr(): self._numbers.get(id(tensor)) for tensor in self._alive if self._statistics}
+        for name, buffer in self._module.named_buffers():
+            if name in self._statistics and (number := numbers.get(buffer.data_ptr())) is not None:
+                self._flow.assigned[name] = number
         self._flow.outputs = self._value_numbers(tensors_in(output))
         return self._flow
 
@@ -236,15 +268,16 @@ class _Recorder(CallInterceptor):
         changed = [position for position, tensor in enumerate(tensors) if tensor._version != versions[position]]
         if not (is_block or changed or tensors_in(result) or name in VALUE_READS):
             return result  # it asks for a shape or the like
-        self._flow.loose_names |= parameters | buffers
-        if not (is_block or inputs or parameters):
+        self._flow.loose_names |= (loose_names := parameters | (buffers & self._statistics))
+        if not (is_block or inputs or loose_names):
             self._alive += tensors_in(result)
             self._buffers_behind.update((id(tensor), buffers) for tensor in tensors_in(result))
             return result
         if is_block:
             self._begin_block(name)
             block = self._blocks[name]
-            parameters |= {key for key, _ in (*block.named_parameters(name), *block.named_buffers(name))}
+            own = named_tensors(block).items()
+            parameters |= {self._names.get(id(tensor), f"{name}.{key}") for key, tensor in own}
         self._has_read_values |= name in VALUE_READS and not is_block
         used = [self._flow.values[number] for number in inputs]
         is_learned = bool(parameters) or any(value.is_learned for value in used)
@@ -290,3 +323,47 @@ class _Recorder(CallInterceptor):
         self._numbers[id(tensor)] = len(self._flow.values)
         self._flow.values.append(Value(tuple(tensor.shape), tensor.dtype, block, is_learned, is_sample))
         return self._numbers[id(tensor)]
+
+
+class _RowProbe(_Recorder):
+    """Fills the second row of each value with NaN, and notes the values in which that has reached another row.
+
+    NaN times zero is NaN, so this needs no real weights.
+    """
+
+    def __init__(self, module: nn.Module, blocks: Collection[str], flow: Flow, filler: float) -> None:
+        super().__init__(module, blocks)
+        self._known = flow.values
+        self._filler = filler
+        self._embeddings = [layer for layer in module.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
+        self.with_nan: set[int] = set()
+
+    def record(self, x: Tensor) -> Flow:
+        def fill(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+            if inputs and inputs[0].shape == x.shape:
+                output[1] = self._filler
+
+        with ExitStack() as hooks:
+            for layer in self._embeddings:
+                hooks.enter_context(layer.register_forward_hook(fill))
+            return super().record(x)
+
+    def on_call(self, name: str, is_block: bool, function: Callable[..., Any], arguments: Arguments) -> Any:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            with suppress(Exception):
+                return function(*args, **kwargs)
+            args, kwargs = tree_map_only(Tensor, lambda tensor: tensor.nan_to_num(0), (args, kwargs))  # it refuses NaN
+            return function(*args, **kwargs)
+
+        return super().on_call(name, is_block, call, arguments)
+
+    def _add_value(self, tensor: Tensor, block: int, is_learned: bool, is_sample: bool) -> int:
+        number = super()._add_value(tensor, block, is_learned, is_sample)
+        axis = self._known[number].batch_axis
+        may_be_ids = is_sample and self._embeddings
+        if axis is not None and tensor.is_floating_point() and 0 not in tensor.stride() and not may_be_ids:
+            rows = tensor.data.movedim(axis, 0)
+            if rows[::2].isnan().any():
+                self.with_nan.add(number)
+            rows.nan_to_num_()[1] = self._filler
+        return number

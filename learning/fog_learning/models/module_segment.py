@@ -20,11 +20,15 @@ from torch.utils._pytree import tree_leaves, tree_map_only, tree_unflatten
 from fog_common.errors import OpError
 from fog_learning.models.call_interception import VALUE_READS, Arguments, CallInterceptor, operands, tensors_in
 from fog_learning.models.module_blocks import parameter_dtype
+from fog_learning.models.module_effects import named_tensors
 from fog_learning.models.module_outline import INPUT, Call, Flow, ModuleOutline, NewValue, Operand, Value
+
+_Table = dict[str, Any]
+"""A layer's parameters or its buffers."""
 
 
 class Segment(nn.Module):
-    """The blocks `first` to `last - 1` of `module`, whose tensors it shares under the same names.
+    """The blocks `first` to `last - 1` of `module`, whose tensors it holds, each under its first name only.
 
     It takes and gives one tensor, with the examples along the first axis. If several values cross a cut, such as a skip
     connection or a mask, each example's are concatenated into one vector.
@@ -36,22 +40,22 @@ class Segment(nn.Module):
             mode: _Route(module, flow, first, last)
             for mode, flow in ((True, outline.training), (False, outline.evaluation))
         }
-        own_blocks = outline.blocks[first:last]
-        own_names = outline.tensor_names(first, last)
-        self._loose_names = [
-            name for name in own_names if not name.startswith(tuple(f"{block}." for block in own_blocks))
-        ]
-        for name in own_blocks:
-            parent, attribute = self._parent_of(name)
-            parent.add_module(attribute, module.get_submodule(name))
-        stored_names = module.state_dict().keys()
-        for name, tensor in (*module.named_parameters(), *module.named_buffers()):
-            if name in self._loose_names:
+        own_names, stored_names = outline.tensor_names(first, last), module.state_dict().keys()
+        homes: dict[int, tuple[_Table, str]] = {}
+        for name, tensor in named_tensors(module).items():
+            if name in own_names:
                 parent, attribute = self._parent_of(name)
                 if isinstance(tensor, nn.Parameter):
                     parent.register_parameter(attribute, tensor)
+                    homes[id(tensor)] = parent._parameters, attribute
                 else:
                     parent.register_buffer(attribute, tensor, persistent=name in stored_names)
+                    homes[id(tensor)] = parent._buffers, attribute
+        tables: list[_Table] = [table for layer in module.modules() for table in (layer._parameters, layer._buffers)]
+        self._uses = [
+            (table, key, *homes[id(tensor)]) for table in tables for key, tensor in table.items() if id(tensor) in homes
+        ]
+        """Each place at which `module` looks for one of these tensors, and where this segment has it."""
         self.train(module.training)
 
     def train(self, mode: bool = True) -> Segment:
@@ -60,10 +64,17 @@ class Segment(nn.Module):
         return self
 
     def forward(self, x: Tensor) -> Tensor:
-        route = self._routes[self.training]
-        # `functional_call` replaces the tensors that lie outside of blocks only here, and not in the whole module.
-        replacements = {id(attrgetter(name)(route.module)): attrgetter(name)(self) for name in self._loose_names}
-        return _Pass(route, replacements).output_for(x)
+        """Lend this segment's tensors to the module for one pass, and keep what it assigns to a buffer."""
+        swaps = [(table, key, table[key], home, name, home[name]) for table, key, home, name in self._uses]
+        for table, key, *_, lent in swaps:
+            table[key] = lent
+        try:
+            return _Pass(self._routes[self.training]).output_for(x)
+        finally:
+            for table, key, original, home, name, lent in swaps:
+                if table[key] is not lent and table[key] is not None:
+                    home[name] = table[key].detach()
+                table[key] = original
 
     def _parent_of(self, name: str) -> tuple[nn.Module, str]:
         *path, attribute = name.split(".")
@@ -87,7 +98,7 @@ class _Route:
         self.ends_model = last == len(flow.blocks)
         self.received = flow.crossing(first) if first else {}
         self.sent = {} if self.ends_model else flow.crossing(last)
-        self.loose_parameters = flow.loose_names & dict(module.named_parameters()).keys()
+        self.assigns_buffer = any(flow.values[number].block in self.own_blocks for number in flow.assigned.values())
         # The last segment needs the recorded calls only as far as it skips some. It may then branch as it likes.
         followed = (at for at, call in enumerate(flow.calls) if (call.block in self.own_blocks) != self.ends_model)
         self.calls = flow.calls[: max(followed, default=-1) + 1]
@@ -100,17 +111,18 @@ class _SegmentDone(BaseException):
 class _Pass(CallInterceptor):
     """One forward pass of a segment."""
 
-    def __init__(self, route: _Route, replacements: dict[int, Tensor]) -> None:
+    def __init__(self, route: _Route) -> None:
         super().__init__()
         self._route = route
-        self._replacements = replacements
+        self._replacements: dict[int, Tensor] = {}
+        """The received value for which a placeholder stands, by the placeholder's id."""
         self._values: dict[int, Tensor] = {}
         """The values that cross either end of the segment, by number."""
         self._placeholders: dict[int, Tensor] = {}
         self._tracked = WeakValueDictionary[int, Tensor]()
         """The values and parameters by id. A call that uses none of them was not recorded."""
         # torch.export cannot follow an exception out of a submodule, so there `forward` runs to its end.
-        self._may_stop_early = not route.ends_model and not torch.compiler.is_compiling()
+        self._may_stop_early = not (route.ends_model or route.assigns_buffer or torch.compiler.is_compiling())
         self._calls = route.calls if self._may_stop_early or route.ends_model else route.flow.calls
         self._position = 0
         self._rng_state: Tensor | None = None
@@ -118,7 +130,7 @@ class _Pass(CallInterceptor):
     def output_for(self, x: Tensor) -> Tensor:
         route = self._route
         self._batch_size, self._device = x.shape[0], x.device
-        self._track([attrgetter(name)(route.module) for name in route.loose_parameters])
+        self._track([attrgetter(name)(route.module) for name in route.flow.loose_names])
         if route.received:
             self._values = _unpack(x, route.received)
             x = self._placeholder(INPUT)

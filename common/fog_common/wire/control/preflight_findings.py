@@ -46,3 +46,11 @@ class BlockReport(Struct, frozen=True):
     """How many of the parameters are frozen, and so need not be sent."""
     kept_values: NonNegativeInt | UnsetType = field(default=UNSET, name="kept")
     """How many values the block keeps for its backward pass. Only a model that is cut has this measured."""
+    mixing: Text = ""
+    """A layer of the block that mixes the rows of a batch in training, as BatchNorm does."""
+    borrowed_parameters: NonNegativeInt = 0
+    """The values of the tied weights that the block uses, and that count among an earlier block's `parameters`."""
+    is_tied: bool = False
+    """Whether a trained tensor is used on both sides of the cut after this block."""
+    has_mask: bool = False
+    """Whether a tensor without a gradient crosses that cut, which rules out a lossy codec."""

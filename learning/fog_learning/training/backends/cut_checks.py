@@ -40,6 +40,8 @@ def _job_problem(
 ) -> str:
     if problem := cut_problem(outline, cut):
         return problem
+    if tied := outline.shared_names(cut) & outline.trained:
+        return f"{min(tied)} is used on both sides"
     values = outline.training.crossing(cut).values()
     if joins_sources and len(values) > 1:
         return f"{len(values)} tensors cross it (a skip connection or a mask?), and sources can be joined only at one"
@@ -69,16 +71,20 @@ def cut_warnings(job: JobFile, outline: ModuleOutline, slots: int) -> list[str]:
 
 
 def describe_cut_blocks(module: nn.Module, outline: ModuleOutline) -> tuple[BlockReport, ...]:
-    uncut = [name for cut, name in enumerate(outline.blocks[:-1], 1) if cut_problem(outline, cut)]
+    sizes = {name: parameter.numel() for name, parameter in module.named_parameters()}
     return tuple(
         BlockReport(
             block.name,
             block.input_shape,
-            () if block.name in uncut else block.output_shape,
+            () if cut < len(outline.blocks) and cut_problem(outline, cut) else block.output_shape,
             block.parameters,
             block.flops,
             block.frozen or UNSET,
             block.kept_values,
+            outline.mixing[cut - 1],
+            sum(sizes.get(name, 0) for name in outline.tensor_names(cut - 1, cut) & outline.tensor_names(0, cut - 1)),
+            bool(outline.shared_names(cut) & outline.trained),
+            not all(value.has_gradient for value in outline.training.crossing(cut).values()),
         )
-        for block in measure_blocks(module, outline)
+        for cut, block in enumerate(measure_blocks(module, outline), 1)
     )

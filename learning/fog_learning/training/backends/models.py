@@ -31,7 +31,7 @@ from fog_learning.models.custom_checks import takes_integer_inputs
 from fog_learning.models.frozen import frozen_names, is_bitwise_equal, trainable_names
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import nested_blocks
-from fog_learning.models.module_cuts import check_no_tied_weights
+from fog_learning.models.module_effects import tensor_aliases
 from fog_learning.models.module_outline import ModuleOutline, outline_module
 from fog_learning.models.pretrained.specs import with_weight_files
 from fog_learning.models.sources import branch_spec, source_input_shape
@@ -60,6 +60,8 @@ class CutModule(NamedTuple):
     tensor_types: dict[str, tuple[torch.dtype, Shape]]
     """The dtype and shape of each tensor in its `state_dict`."""
     takes_integers: bool
+    aliases: dict[str, str]
+    """The first name of each tensor that has several, by each of the others."""
 
 
 class Models:
@@ -152,18 +154,22 @@ class Models:
         if self._cut_module is None:
             spec = self.spec
             module, _ = build_deferred(spec, self._job.seed, self._device.dtype)
-            check_no_tied_weights(module)
             named = [value for value in tree_leaves(self._job.method) if isinstance(value, str)]
             blocks = tuple(self._job.method.get("blocks", ())) or nested_blocks(module, named)
             outline = outline_module(module, spec.input_shape, blocks)
             types = {name: (tensor.dtype, tuple(tensor.shape)) for name, tensor in self._describe(module).items()}
-            self._cut_module = CutModule(outline, types, takes_integer_inputs(module))
+            self._cut_module = CutModule(outline, types, takes_integer_inputs(module), tensor_aliases(module))
         return self._cut_module
 
     @property
     def statistics(self) -> frozenset[str]:
         """Names of the buffers of a cut module that training changes. They travel with its weights."""
         return self.cut_module.outline.statistics if self.is_cut_module else frozenset()
+
+    @property
+    def mixing_layer(self) -> str:
+        """A layer of a cut module that mixes the rows of a batch in training, so that batches must stay whole, or ''."""
+        return next(filter(None, self.cut_module.outline.mixing), "") if self.is_cut_module else ""
 
     def changing_names(self, first: int, last: int) -> set[str]:
         """Return the names of the trained parameters and the statistics of the blocks `first` to `last - 1`."""

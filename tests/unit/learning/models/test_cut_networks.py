@@ -162,7 +162,6 @@ def test_a_cut_counts_the_entries_of_a_list_unless_an_upgrade_has_recorded_other
         ("LateInput", {"cut": 1, "tail": 1, "u_shaped": True}, "between embed and blocks.0: forward uses the examples"),
         ("TextEncoder", {"cut": 3, "wire": "int8"}, "a mask crosses it, which the codec in method.wire would change"),
         ("support.modules:Branching", {"cut": 1}, "cannot be cut"),
-        ("support.modules:Tied", {"cut": 1}, "third.weight is another name of a weight"),
         ("support.modules:Baked", {"cut": 1}, "after second, forward does not make the same calls for every batch"),
     ],
 )

@@ -151,7 +151,7 @@ def test_a_users_module_needs_the_allow_list(tmp_path: Path, monkeypatch: pytest
     for model, message in (
         ({"import": "theirs:Missing"}, "cannot be imported"),
         ({"import": "theirs:Text"}, "gave a str, not a torch.nn.Module"),
-        ({"import": "theirs:Net", "arguments": {"depth": 1}}, "must take input_shape=, classes="),
+        ({"import": "theirs:Net", "arguments": {"depth": 1}}, "cannot be made from model.arguments: .*'depth'"),
     ):
         with pytest.raises(ConfigError, match=message):
             build_module(resolve_model(model, (1, 8, 8), 10, ("theirs",)))
