@@ -97,6 +97,8 @@ def job_report(entry: JobEntry, kept_round: int = 0) -> ModelReport | UnsetType:
     )
     if report.kind == "classes":
         report = _with_accuracy(report, metrics)
+    if job.inputs and job.inputs.label_shape:  # the labels of one row are not independent draws
+        report = replace(report, interval=None)
     if unseen := valid_unseen_counts(counts):
         asked, right = unseen.values()
         report = replace(report, unseen_accuracy=right / asked)
@@ -235,6 +237,7 @@ def _wording(inputs: Inputs | None, label: str | None) -> Wording:
     if inputs is None:
         return Wording()
     names = (
+        (inputs.label_shape, "labels"),
         (inputs.image, "photos"),
         (inputs.sound, "sounds"),
         (inputs.text, "texts"),

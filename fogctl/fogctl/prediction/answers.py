@@ -24,6 +24,7 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_learning.core.arrays import Array
 from fog_learning.data import LoadOptions
 from fog_learning.data.arrays import fits_float32, to_torch_compatible
+from fog_learning.data.labels import IGNORED_LABEL
 from fog_learning.data.requests.prediction_inputs import PredictionInputs, align_sources, load_prediction_inputs
 from fog_learning.data.requests.served_columns import unnamed_values_problem
 from fog_learning.data.tables.files import table_suffix
@@ -32,6 +33,7 @@ from fog_learning.job.table_format import TableFormat
 from fog_learning.serving.inference.arrays import tensor_array
 from fog_learning.serving.results.loaded import LoadedModel, MarkedValueError, load
 from fog_learning.serving.results.result_file import SuppliedDetails, assumptions
+from fog_learning.training.losses import one_label_per_row
 from fogctl.prediction.media_rows import load_media_samples
 from fogctl.prediction.raw_rows import rows_from_request, served_signature
 from fogctl.prediction.request_rows import (
@@ -41,6 +43,7 @@ from fogctl.prediction.request_rows import (
     parse_source_files,
     read_request_file,
     row_answers,
+    with_row_info,
 )
 from fogctl.prediction.sound_rows import load_sound_samples
 from foglearn.long_work import long_work
@@ -101,15 +104,35 @@ def predict_from_result(
         samples = replace(samples, labels=())
     rows_by_source = {name: source_samples.x for name, source_samples in samples_by_source.items()}
     model.needs_names = False  # named columns reach it as tensors too
+    file_names = {"result": str(result_file), "file": " ".join(samples_by_file)}
+    if model.card.inputs and (label_shape := model.card.inputs.label_shape):
+        return file_names | _label_map_answers(model, samples_by_source[ALL_SOURCES], samples.names, label_shape)
     try:
         outputs = _run_model(model, rows_by_source, dict(zip(samples_by_source, row_indices, strict=True)))
     except MarkedValueError as error:
         raise ConfigError(f"{' '.join(samples_by_file)}: {error}") from None
     samples = replace(samples, notes=tuple(notes))
-    file_names = {"result": str(result_file), "file": " ".join(samples_by_file)}
     if model.threshold is not None:  # only an anomaly detector has a threshold
         return file_names | anomaly_answers(samples, outputs.numpy(), model.is_anomaly(outputs).numpy())
     return file_names | row_answers(samples, outputs.numpy(), model.classes)
+
+
+def _label_map_answers(
+    model: LoadedModel, samples: PredictionInputs, names: Sequence[str], shape: tuple[int, ...]
+) -> dict[str, Any]:
+    """Answer with the class of each token or pixel. Rows run one by one, as a vocabulary's scores are large."""
+    with torch.no_grad():
+        scores = (one_label_per_row(model(x), torch.empty(1, *shape))[0] for x in torch.tensor(samples.x).split(1))
+        classes = np.stack([each.argmax(1).reshape(shape).numpy() for each in scores])
+    labels = np.full(classes.shape, IGNORED_LABEL) if samples.targets is None else samples.targets
+    if labels.shape != classes.shape:
+        raise ConfigError(
+            f"the file has labels of shape {labels.shape[1:]} per sample, the model {shape}; leave them out"
+        )
+    hits = (classes == labels)[labels != IGNORED_LABEL]
+    answers = [{"row": row, "answer": answer} for row, answer in zip(names, classes.tolist(), strict=True)]
+    score = {"label_accuracy": float(hits.mean()) if hits.size else None, "labelled": hits.size}
+    return with_row_info(samples, {"answers": answers, "outputs": {"classes": classes.tolist()}, **score})
 
 
 def _load_samples(path: Path, model: LoadedModel, source: str, format: TableFormat) -> PredictionInputs:
@@ -150,6 +173,7 @@ def _load_samples(path: Path, model: LoadedModel, source: str, format: TableForm
         features,
         format=format,
         regression=not model.classes,
+        label_maps=bool(inputs and inputs.label_shape),
         by_position=bool(model.card.version1),  # without column names, take the columns in the order of the file
         windows=(inputs and inputs.windows) or None,  # how a time series is cut into examples
         conventions=conventions,

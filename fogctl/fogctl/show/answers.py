@@ -40,8 +40,8 @@ def answer_lines(predictions: dict[str, Any]) -> list[Any]:
     if "counts" in predictions:
         return box_lines(predictions)
     footer_lines = [
-        f"{name} {format_number(predictions[name])} on {predictions['labelled']} samples"
-        for name in ("accuracy", "rmse")
+        f"{name} {format_number(predictions[name])} on {predictions['labelled']} {unit}"
+        for name, unit in (("accuracy", "samples"), ("rmse", "samples"), ("label_accuracy", "labels"))
         if predictions.get(name) is not None
     ]
     if "anomalies" in predictions:
@@ -83,7 +83,7 @@ def _needs_output_table(predictions: dict[str, Any]) -> bool:
     """Whether the answers alone would hide an output, or be unreadable."""
     if "outputs" not in predictions:
         return False
-    if "anomalies" in predictions:
+    if "anomalies" in predictions or "label_accuracy" in predictions:
         return bool(predictions["outputs"].keys() - STANDARD_OUTPUTS - {MACHINE_OUTPUT})
     sizes = {len(answer["answer"]) for answer in predictions["answers"] if isinstance(answer["answer"], list)}
     return len(predictions["outputs"]) > 1 or len(sizes) > 1 or any(not 0 < size <= MAX_ANSWER_VALUES for size in sizes)

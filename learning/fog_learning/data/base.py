@@ -16,7 +16,7 @@ from fog_common.wire.data.conventions import TableConventions
 from fog_common.wire.data.inputs import ColumnKind, InputColumn, Scale
 from fog_common.wire.data.media import ImageInput, SoundInput, TextInput
 from fog_common.wire.data.windows import Windowing
-from fog_learning.data.box_targets import label_classes
+from fog_learning.data.box_targets import label_classes, label_map_shape
 from fog_learning.data.errors import AmbiguousDataError as AmbiguousDataError  # noqa: PLC0414
 from fog_learning.data.errors import DataError as DataError  # noqa: PLC0414
 from fog_learning.data.errors import NoData as NoData  # noqa: PLC0414
@@ -62,6 +62,8 @@ class LoadOptions:
     """Whether the test part keeps its folders of faults, because the model sets no threshold by it."""
     boxes: bool = field(default=False, kw_only=True)
     """Whether the labels are boxes around the objects in photos."""
+    label_maps: bool = field(default=False, kw_only=True)
+    """Whether each token or pixel may have a label."""
     missing: Literal["refuse", "drop", "keep"] = field(default="refuse", kw_only=True)
     """What happens to a row of a table that lacks a value; with `keep` the value is NaN."""
     kinds: tuple[tuple[str, ColumnKind], ...] = field(default=(), kw_only=True)
@@ -101,8 +103,9 @@ class Dataset:
 
     The `x` arrays have shape (rows, *input_shape) with channels first. They keep the stored dtype, since uint8 takes a
     quarter of the memory of float32. The `y` arrays hold either int64 class indices in 0..classes-1, or float64
-    regression targets of shape (rows,) or (rows, classes), or boxes. Boxes are an array of objects, with a float32
-    array (objects, 5) for each photo: the left, top, right and bottom edge in fractions of x, and the class index.
+    regression targets of shape (rows,) or (rows, classes), or label maps (see `labels`), or boxes. Boxes are an array of
+    objects, with a float32 array (objects, 5) for each photo: its edges (left, top, right, bottom) in fractions of x,
+    and the class index.
 
     Raises:
         DataError: The arrays do not match each other, or hold NaN or infinity.
@@ -184,6 +187,9 @@ class Dataset:
                     f"training {self.input_shape} ({self.origin})",
                     "the test examples have another shape than the training examples",
                 )
+            if label_map_shape(y) != label_map_shape(self.train_y):
+                problem = "the test labels have another shape than the training labels"
+                raise DataError(f"data set {self.name}: {problem} ({self.origin})", problem)
             labels = label_classes(y)
             if len(labels) and y.dtype.kind != "f" and (labels.min() < 0 or labels.max() >= self.classes):
                 raise DataError(

@@ -27,13 +27,28 @@ def are_boxes(y: Array) -> bool:
     return y.dtype.kind == "O"
 
 
+def label_map_shape(y: Array) -> tuple[int, ...]:
+    """Return the shape of one row's labels if each token or pixel has one, and otherwise ()."""
+    return y.shape[1:] if y.dtype.kind == "i" else ()
+
+
 def label_classes(y: Array) -> Array:
-    """Return the class of every box. Labels of another kind are returned as they are."""
+    """Return the class of every box, or of every token or pixel that counts. Other labels are returned as they are."""
     import numpy as np
 
     if not are_boxes(y):
-        return y
+        return y[y >= 0] if label_map_shape(y) else y
     return np.concatenate([np.empty(0), *(boxes[:, 4] for boxes in y)]).astype(np.int64)
+
+
+def count_by_class(y: Array, class_count: int = 0) -> Array:
+    """Count the `label_classes`, without the int64 copy of them that `bincount` would make."""
+    import numpy as np
+
+    labels = label_classes(y)
+    counts = np.zeros(max(class_count, int(labels.max(initial=-1)) + 1), np.int64)
+    np.add.at(counts, labels, 1)
+    return counts
 
 
 def photos_by_class(y: Array, class_count: int = 0) -> Array:

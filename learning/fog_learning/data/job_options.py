@@ -32,6 +32,7 @@ def load_options(job: JobFile, data: Data) -> LoadOptions:
         data.columns == "as_written",  # every column but the label is a feature, in the file's order
         labelled=not job.finds_anomalies,
         keeps_test_faults=job.learns_machines,
+        label_maps="import" in job.model or "module" in job.model,
         boxes=job.finds_objects,
         format=data.format or TableFormat(),
         windows=data.windows.windowing if data.windows else None,

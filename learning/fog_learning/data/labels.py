@@ -3,6 +3,8 @@
 Small non-negative integers are used as class indices directly, since a node may lack some classes. All other labels are
 class names, which each node sorts and numbers by itself. Nodes compare their class names before they train.
 
+A *label map* holds a class index for each token or pixel of a row. Such a `y` has an integer dtype and several axes.
+
 `location` names the file or array in error messages. Each error also has a second message without data values, which a
 node with private data reports.
 """
@@ -26,6 +28,7 @@ CLASS_INDEX_LIMIT: Final = 10_000
 """Integer labels below this are class indices. Larger ones are treated as class names."""
 IGNORED_LABEL: Final = -100
 """Marks a token or pixel whose label does not count, such as padding. It is torch's `ignore_index`."""
+MAX_MAP_CLASSES: Final = 1 << 20
 _INTEGER_PATTERN: Final = re.compile(r"-?[0-9]{1,100}")
 _NUMBER_PATTERN: Final = re.compile(r"[+-]?(?:(?:\d+\.\d*|\.\d+)(?:[eE][+-]?\d+)?|\d+(?:[eE][+-]\d+)?)")
 """Matches a number as programs write it. `float` would also accept codes such as `1_12`, `2E5` and `inf`."""
@@ -125,26 +128,27 @@ def _is_measurement(name: str) -> bool:
     return bool(is_number) and not _INTEGER_PATTERN.fullmatch(name)
 
 
-def labels_from_array(location: object, y: Array, regression: bool) -> Labels | Array:
+def labels_from_array(location: object, y: Array, regression: bool, label_maps: bool = False) -> Labels | Array:
     """Read an array as regression targets or as class labels. Raise `DataError` if it is unsuitable."""
-    return regression_targets(location, y) if regression else class_labels_from_array(location, y)
+    return regression_targets(location, y) if regression else class_labels_from_array(location, y, label_maps)
 
 
-def class_labels_from_array(location: object, y: Array) -> Labels:
-    """Read classes from integers or strings of shape (rows,), or from one-hot rows. Raise `DataError` otherwise."""
+def class_labels_from_array(location: object, y: Array, label_maps: bool = False) -> Labels | Array:
+    """Read classes from integers or strings of shape (rows,), from one-hot rows, or from label maps if allowed."""
     import numpy as np
 
     if y.ndim == 2 and y.shape[1] == 1:
         y = y[:, 0]
-    if y.ndim == 2 and y.dtype.kind in "biuf":
-        is_one_hot = y.shape[1] > 0 and ((y != 0).sum(1) == 1).all() and (y.max(1, initial=0) == 1).all()
-        if not is_one_hot:
-            raise AmbiguousDataError(
-                f"{location} has shape {y.shape}, but not one 1 and otherwise 0 in each row; accepted: "
-                "one class per row, or set `loss: mse` to learn numbers",
-                "the labels are not one class per row; correct them, or set `loss: mse` to learn numbers",
-            )
-        return Labels(y.argmax(1).astype(np.int64), tuple(map(str, range(y.shape[1]))))
+    if y.ndim > 1 and y.dtype.kind in "biuf":
+        if y.ndim == 2 and y.shape[1] and ((y != 0).sum(1) == 1).all() and (y.max(1, initial=0) == 1).all():
+            return Labels(y.argmax(1).astype(np.int64), tuple(map(str, range(y.shape[1]))))
+        if label_maps:
+            return _label_maps(location, y)
+        advice = "a class for each token or pixel needs a module of your own, and numbers need `loss: mse`"
+        raise AmbiguousDataError(
+            f"{location} has shape {y.shape}, but not one 1 and otherwise 0 in each row; {advice}",
+            f"the labels are not one class per row; {advice}",
+        )
     if y.ndim != 1 or y.dtype.kind not in "biufUS":
         raise DataError(
             f"{location} has dtype {str(y.dtype)[:40]} and shape {y.shape}; accepted: "
@@ -167,6 +171,26 @@ def class_labels_from_array(location: object, y: Array) -> Labels:
             "a label is missing; complete or remove the row",
         )
     return Labels(index.astype(np.int64), label_names)
+
+
+def _label_maps(location: object, y: Array) -> Array:
+    """Return the class numbers of tokens or pixels in the smallest signed dtype, with IGNORED_LABEL for -1 too."""
+    import numpy as np
+
+    y = y[:, 0] if y.ndim == 4 and y.shape[1] == 1 else y[..., 0] if y.ndim == 4 and y.shape[3] == 1 else y
+    values = set(np.unique(y).tolist()) - {-1, IGNORED_LABEL}
+    advice = f"write each token's or pixel's class number, or {IGNORED_LABEL} in a signed array if it does not count"
+    if invalid := [value for value in values if not 0 <= value < MAX_MAP_CLASSES or value % 1]:
+        problem = f"no class number; {advice}, or set `loss: mse` to learn numbers"
+        raise AmbiguousDataError(f"{location} holds {min(invalid)}, which is {problem}", f"a label is {problem}")
+    if not values:
+        raise AmbiguousDataError(f"{location} has no label that counts; {advice}", f"no label counts; {advice}")
+    if y.ndim > 2 and max(values) == 255 and 254 not in values:
+        problem = f"255, which in a mask may mean the object or no label; {advice}"
+        raise DataError(f"{location} holds {problem}", f"the labels hold {problem}")
+    y = y.astype(np.min_scalar_type(-1 - int(max(values))), order="C")
+    y[y < 0] = IGNORED_LABEL
+    return y
 
 
 def regression_targets(location: object, y: Array) -> Array:

@@ -261,7 +261,7 @@ def innermost_folder(path: Path, kind: FileKind = IMAGES) -> Path:
 
 def _add_quality_notes(dataset: Dataset) -> Dataset:
     """Add notes about classes that are never trained, and about constant columns."""
-    if dataset.train_y.dtype.kind != "f":
+    if dataset.train_y.dtype.kind != "f" and dataset.train_y.ndim == 1:
         untrained = sorted({*label_classes(dataset.test_y).tolist()} - {*label_classes(dataset.train_y).tolist()})
         if classes := format_list([dataset.class_names[i] if dataset.class_names else str(i) for i in untrained], 8):
             note = f"only the test part has the classes {classes}, which are never trained; check their spelling"

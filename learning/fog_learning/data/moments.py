@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from fog_common.wire.data.inputs import ExampleSummary, Moments, NodeColumn
 from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
 from fog_learning.data.base import Dataset
+from fog_learning.data.box_targets import label_map_shape
 from fog_learning.data.lazy import iter_row_blocks
 from fog_learning.data.rounding import rounded_moments
 from fog_learning.data.tables.columns import MIN_ROWS_PER_WORD, UNSCALED_KINDS
@@ -51,6 +52,7 @@ def describe_examples(dataset: Dataset, data: Data) -> ExampleSummary:
         image=dataset.image or UNSET,
         text=dataset.text or UNSET,
         sound=dataset.sound or UNSET,
+        label_shape=label_map_shape(dataset.train_y) or UNSET,
         conventions=dataset.conventions or UNSET,
     )
 

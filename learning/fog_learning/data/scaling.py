@@ -66,6 +66,7 @@ def derive_model_inputs(data: Data, examples: Iterable[ExampleSummary], must_sha
     conventions = common_conventions(summary.conventions for summary in summaries if summary.conventions)
     needs_names = any(summary.file_order for summary in summaries)
     inputs = replace(inputs, conventions=conventions or UNSET, needs_names=needs_names or UNSET)
+    inputs = replace(inputs, label_shape=first.label_shape)
     return _with_columns(inputs, data, summaries) if any(summary.columns for summary in summaries) else inputs
 
 

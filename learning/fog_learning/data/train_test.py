@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import reduce
+from math import prod
 from operator import and_
 from pathlib import Path
 from typing import Any, Final
@@ -141,7 +142,7 @@ class LabelledRows:
     location: object
     x: Array
     y: Labels | Array | None
-    """Class labels, or float64 regression targets of shape (rows,) or (rows, outputs). None for unlabelled rows."""
+    """Class labels, label maps, or float64 regression targets (rows,) or (rows, outputs). None for unlabelled rows."""
     groups: Array | None = None
     """The person, such as a subject or a writer, from whom each row comes."""
     ids: Array | None = None
@@ -194,12 +195,13 @@ def assemble_dataset(
         labels = [placeholder_labels(len(part.x)) for part in (train, test) if part is not None]
         outputs = 1
         names: tuple[str, ...] = ()
-    elif classes := [y for y in part_labels if isinstance(y, Labels)]:
+    elif len(classes := [y for y in part_labels if isinstance(y, Labels)]) == len(part_labels):
         labels, outputs, names = encode_labels(train.location, classes)
     else:
-        labels = [y for y in part_labels if not isinstance(y, Labels)]
+        labels = [y.index if isinstance(y, Labels) else y for y in part_labels]
         names = ()
-        outputs = labels[0].shape[1] if labels[0].ndim == 2 else 1
+        is_regression = labels[0].dtype.kind == "f"
+        outputs = prod(labels[0].shape[1:]) if is_regression else 1 + max(int(y.max(initial=0)) for y in labels)
     train_x, train_y = train.x, labels[0]
     ids, groups = train.ids, train.groups
     test_ids = None if test is None else test.ids
@@ -310,7 +312,7 @@ def _split_by_group(name: str, groups: Array | None, fraction: float) -> tuple[A
 
 
 def _classes_of(y: Array) -> Array:
-    """Return the class of each row. The rows of a regression are all of one class, and a photo has its rarest."""
+    """Return the class of each row. A photo has its rarest, and rows with numbers or label maps all have one."""
     if are_boxes(y):
         return rarest_classes(y)
-    return y if y.dtype.kind == "i" else placeholder_labels(len(y))
+    return y if y.dtype.kind == "i" and y.ndim == 1 else placeholder_labels(len(y))

@@ -10,6 +10,7 @@ from fog_common.runtime.machine import Metrics
 from fog_common.wire.data.inputs import MAX_COUNTED_CLASSES, Inputs
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.core.evaluation.baselines import CLASS_SHARE_PREFIX, LAG_ERROR_PREFIX, forecast_lags
+from fog_learning.data.box_targets import count_by_class
 from fog_learning.data.lazy import LazyRows
 from fog_learning.job.sections import JobFile
 
@@ -22,7 +23,8 @@ _OTHER_VALUES: Final = 40
 
 def class_shares(job: JobFile, labels: Array, class_count: int) -> Metrics:
     """Return the share of each class among at least one label, as entries of a partial result."""
-    shares = np.bincount(labels, minlength=class_count) / len(labels)
+    counts = count_by_class(labels, class_count)
+    shares = counts / counts.sum()
     if class_count <= MAX_COUNTED_CLASSES:
         return {f"{CLASS_SHARE_PREFIX}{number}": float(shares[number]) for number in range(class_count)}
     # Secure aggregation does not mask names, so they must not depend on the labels.

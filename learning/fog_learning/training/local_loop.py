@@ -9,12 +9,13 @@ An error text that is wrapped in `public` reveals nothing about the data, so it 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import repeat
 from math import isfinite, prod
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, TypeVar
 
 import torch
 from msgspec import UNSET, structs
@@ -26,12 +27,15 @@ from fog_common.runtime.machine import Metrics
 from fog_common.system.heap import release_spare_buffer
 from fog_learning.core import arrays
 from fog_learning.core.evaluation.baselines import without_baselines
-from fog_learning.core.evaluation.class_counts import MAX_CLASSES
+from fog_learning.core.evaluation.class_counts import MAX_CLASSES, confusion_matrix_or_class_totals, with_count_prefix
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES, evaluation_metrics
+from fog_learning.core.evaluation.report_counts import with_report_prefix
 from fog_learning.core.registry import plan_of
 from fog_learning.core.round_settings import StarSettings
 from fog_learning.core.torch_weights import Weights, as_arrays, as_weights
+from fog_learning.data.box_targets import count_by_class, label_map_shape
 from fog_learning.data.known import find_known_dataset
+from fog_learning.data.labels import IGNORED_LABEL
 from fog_learning.features.batch_shares import min_batch_share
 from fog_learning.features.train_options import check_class_weights
 from fog_learning.job.sections import JobFile
@@ -45,7 +49,7 @@ from fog_learning.training.backends.torch import TorchBackend
 from fog_learning.training.baselines import class_shares, forecast_errors
 from fog_learning.training.batch_size import evaluation_batch_size
 from fog_learning.training.learner import Arrays, Context, Learner, Round
-from fog_learning.training.losses import LossFn, cross_entropy
+from fog_learning.training.losses import LossFn, cross_entropy, one_label_per_row
 from fog_learning.training.metrics import class_counts, to_op_metrics
 from fog_learning.training.optimizers import STEP_COUNT_KEY, optimizer_step
 from fog_learning.training.throttling import pause_if_throttled
@@ -55,6 +59,7 @@ Gradients = list[Tensor | None]
 """One gradient for each trainable parameter of a module, or None if the loss does not depend on that parameter."""
 GradientFn = Callable[[Tensor, Tensor], tuple[Tensor, Gradients]]
 """Takes a batch (x, y), and returns its mean loss and the gradients at the module's current weights."""
+_Reduced = TypeVar("_Reduced")
 DRY_RUN_STEPS: Final = 10
 """The number of steps that a SupervisedLearner takes in the preflight, a node's check before a job starts."""
 PLACEHOLDER_ROUNDS: Final = 10**9
@@ -221,6 +226,8 @@ class SupervisedLearner(Learner):
         """The backend, once its preflight has read the node's rows."""
         if problems := self._unchecked_backend.preflight():
             raise ConfigError(join_problems(problems))
+        if (examples := self._unchecked_backend.examples) and examples.label_shape:
+            raise ConfigError(public("a label for each token or pixel needs a job with `model:`, or a TorchLearner"))
         return self._unchecked_backend
 
     @cached_property
@@ -442,8 +449,8 @@ def make_criterion(backend: TensorBackend, labels: Tensor | None) -> LossFn:
         return backend.loss.mean
     if train.class_weights == "balanced":
         assert labels is not None
-        counts = labels.bincount(minlength=classes).double()
-        weight = torch.where(counts > 0, len(labels) / (counts.count_nonzero() * counts), 0.0)
+        counts = torch.from_numpy(count_by_class(labels.numpy(), classes)).double()
+        weight = torch.where(counts > 0, counts.sum() / (counts.count_nonzero() * counts), 0.0)
     else:
         check_class_weights(train.class_weights, classes)
         weight = torch.tensor(train.class_weights, dtype=torch.float64)
@@ -569,6 +576,11 @@ def evaluate_rows(
     """
     if not len(rows):
         return {EXAMPLES: 0.0}
+    if label_map_shape(rows.stored()[1]):
+        sums: Counter[str] = Counter()
+        for batch_sums in _map_batches(backend, rows, weights, lambda output, _, y: label_map_sums(backend, output, y)):
+            sums.update(batch_sums)
+        return label_map_metrics(backend, rows, sums, with_answers)
     loss, outputs, targets = _predict(backend, rows, weights)
     metrics = compute_metrics(backend, outputs, targets)
     if with_answers:
@@ -576,6 +588,28 @@ def evaluate_rows(
     if backend.job.regression:
         metrics |= forecast_errors(backend.job, backend.rows.main.job_inputs, *rows.stored())
     return {**metrics, "loss": loss, EXAMPLES: float(len(rows))}
+
+
+def label_map_sums(backend: TensorBackend, outputs: Tensor, y: Tensor) -> Metrics:
+    """Reduce a batch with a label for each token or pixel to sums, because all outputs would not fit into memory."""
+    scores, labels = one_label_per_row(outputs, y)
+    counting = labels != IGNORED_LABEL
+    loss = float(backend.loss.total(scores, labels))
+    labels, predicted = labels[counting], _predicted_classes(scores, labels)[counting]
+    answers = class_counts(labels, predicted) if scores.shape[1] <= MAX_CLASSES else {}
+    return {"loss": loss, "accuracy": int((labels == predicted).sum()), EXAMPLES: len(labels), **answers}
+
+
+def label_map_metrics(backend: TensorBackend, rows: Examples, sums: Metrics, with_answers: bool = False) -> Metrics:
+    """Turn the total `label_map_sums` of these rows into a partial result, whose examples are the labels that count."""
+    if not (count := float(sums[EXAMPLES])):
+        return {EXAMPLES: 0.0}
+    metrics = {"accuracy": sums["accuracy"] / count, "loss": sums["loss"] / count, EXAMPLES: count}
+    answers = confusion_matrix_or_class_totals({name: float(value) for name, value in sums.items() if "/" in name})
+    if backend.job.evaluation.metrics is not UNSET:
+        return metrics | with_count_prefix(answers)
+    metrics |= class_shares(backend.job, rows.y.numpy(), backend.models.spec.classes)
+    return metrics | with_report_prefix(answers if with_answers else {})
 
 
 def compute_metrics(backend: TensorBackend, outputs: Tensor, targets: Tensor) -> Metrics:
@@ -604,15 +638,26 @@ def _predict(
 
     The loss uses neither class weights nor smoothing. Outputs and targets are in host memory, in the unit of the data.
     """
+    loss = 0.0
+    outputs = []
+    for total, output in _map_batches(backend, rows, weights, backend.loss.evaluate_batch):
+        loss += total
+        outputs.append(output.cpu())
+    return loss / len(rows), *rows.in_original_unit(torch.cat(outputs))
+
+
+def _map_batches(
+    backend: TensorBackend,
+    rows: Examples,
+    weights: Sequence[Mapping[str, Tensor] | None],
+    reduce: Callable[[Tensor, Tensor, Tensor], _Reduced],
+) -> Iterator[_Reduced]:
+    """Yield `reduce(outputs, x, y)` for each batch of the rows."""
     batch_size = evaluation_batch_size(backend)
     module = backend.models.module().eval()
     backend.models.load(module, *weights)
-    loss = 0.0
-    outputs = []
-    with torch.no_grad():
-        for start in range(0, len(rows), batch_size):
-            x, y = rows.take(slice(start, start + batch_size))
-            total, output = backend.loss.evaluate_batch(module(x), x, y)
-            loss += total
-            outputs.append(output.cpu())
-    return loss / len(rows), *rows.in_original_unit(torch.cat(outputs))
+    for start in range(0, len(rows), batch_size):
+        x, y = rows.take(slice(start, start + batch_size))
+        with torch.no_grad():
+            reduced = reduce(module(x), x, y)
+        yield reduced

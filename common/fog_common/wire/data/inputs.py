@@ -196,6 +196,7 @@ class ExampleSummary(Struct, frozen=True):
     """How a WAV file becomes an example."""
     file_order: Names | UnsetType = UNSET
     """`features` in the order of the node's table, if that is another one and the job does not list them."""
+    label_shape: Dims | UnsetType = UNSET
 
 
 class Scale(Struct, frozen=True):
@@ -282,6 +283,8 @@ class Inputs(Struct, frozen=True):
     """How a WAV file becomes an example, for a job that trains on such files."""
     needs_names: bool | UnsetType = UNSET
     """A training table had its columns in another order than `features`, so values without names are refused."""
+    label_shape: Dims | UnsetType = UNSET
+    """The shape of one example's labels, if each token or pixel has one. Evaluations then count labels as examples."""
 
     @property
     def raw_shape(self) -> tuple[int, ...]:

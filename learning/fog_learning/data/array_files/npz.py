@@ -196,7 +196,9 @@ def _read_part(file: Path, part_name: str, options: LoadOptions) -> LabelledRows
         if options.with_ids:
             ids_name = stored_names.get(f"{options.id or DEFAULT_ID_COLUMN}{suffix}")
             ids, no_ids_reason = _read_ids(file, ids_name, len(inputs), options)
-        targets = None if labels is None else labels_from_array(f"{file}, array {y_name}", labels, options.regression)
+        targets = None
+        if labels is not None:
+            targets = labels_from_array(f"{file}, array {y_name}", labels, options.regression, options.label_maps)
         return LabelledRows(file, inputs, targets, groups, ids, no_ids_reason)
     return None
 

@@ -17,7 +17,7 @@ from fog_common.wire.data.data_stats import MIN_REPORTED_COUNT, ExampleOutline, 
 from fog_common.wire.types import MAX_ITEMS
 from fog_learning.data import dataset_search_paths
 from fog_learning.data.base import Dataset, LoadOptions
-from fog_learning.data.box_targets import are_boxes
+from fog_learning.data.box_targets import are_boxes, count_by_class
 from fog_learning.data.images.folders import IMAGES
 from fog_learning.data.job_options import load_options
 from fog_learning.data.labels import normalise_label
@@ -50,7 +50,7 @@ def outline_examples(
     model = {"input_shape": request.input_shape}
     sections = {"name": "outline", "method": {}, "model": model, "data": request.data, "loss": request.loss}
     job = config.convert(sections, JobFile)
-    options = replace(load_options(job, job.data), read_mode="headers", hold_out_test=False)
+    options = replace(load_options(job, job.data), read_mode="headers", hold_out_test=False, label_maps=True)
     if request.is_pretrained and options.features:  # that column holds texts
         options = replace(options, kinds=((options.features[0], "word"),))
     dataset = load_dataset(name, paths, env, options)
@@ -61,7 +61,7 @@ def outline_examples(
         names = ()
     # The operator chooses which column is the label, so a table's classes may be any of its values.
     if is_private and job.loss == "cross_entropy" and (dataset.features or job.data.label):
-        counts = np.bincount(np.concatenate([dataset.train_y, dataset.test_y]), minlength=dataset.classes)
+        counts = count_by_class(np.concatenate([dataset.train_y, dataset.test_y]), dataset.classes)
         if dataset.windows is not None and dataset.windows.resampled:  # one row can label any number of windows
             path = next(path for path in search_paths if path.exists())
             labels = list(dataset.class_names or map(str, range(len(counts))))

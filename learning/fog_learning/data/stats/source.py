@@ -150,7 +150,7 @@ def _header_may_be_data(columns: dict[str, Column], format: TableFormat) -> bool
 
 
 def _read_array_columns(name: str, path: Path, label: str) -> DatasetColumns:
-    options = LoadOptions(label or None, read_mode="lazy" if holds_recordings(path) else "whole")
+    options = LoadOptions(label or None, label_maps=True, read_mode="lazy" if holds_recordings(path) else "whole")
     try:
         dataset = load_without_job(name, str(path), with_default_image_size(name, str(path), options))
     except AmbiguousDataError:  # try the labels as regression targets instead of classes

@@ -28,6 +28,7 @@ from fog_common.wire.tensors import Buffer
 from fog_learning.core.torch_weights import decode
 from fog_learning.job.pretrained import Pretrained
 from fog_learning.models import module_blocks
+from fog_learning.models.layers import Shape
 from fog_learning.models.module_costs import measure_as_one_block
 from fog_learning.models.pretrained.base_file import find_base, read_description
 from fog_learning.models.pretrained.specs import with_weight_files
@@ -43,9 +44,9 @@ PRETRAINED_TOLERANCE: Final = 1e-3
 
 
 class _BlockInputRecorder(nn.Module):  # type: ignore[misc]
-    """Wraps a module to return its (batch, outputs) tensor, followed by the input of each named block."""
+    """Wraps a module to return its (batch, *outputs) tensor, followed by the input of each named block."""
 
-    def __init__(self, module: nn.Module, outputs: int, blocks: tuple[str, ...]) -> None:
+    def __init__(self, module: nn.Module, outputs: Shape, blocks: tuple[str, ...]) -> None:
         super().__init__()
         self.module = module
         self.outputs = outputs
@@ -59,7 +60,7 @@ class _BlockInputRecorder(nn.Module):  # type: ignore[misc]
 
         hooks = [self.module.get_submodule(name).register_forward_pre_hook(record_input) for name in self.blocks]
         try:
-            return self.module(rows).reshape(-1, self.outputs), *block_inputs
+            return self.module(rows).reshape(-1, *self.outputs), *block_inputs
         finally:
             for hook in hooks:
                 hook.remove()
@@ -105,11 +106,9 @@ def write_module(
         block_names = module_blocks.block_names(module.eval(), spec.input_shape) or ("all",)
     except ConfigError:
         block_names = ("all",)
-    proto = _export_with_free_batch(
-        _BlockInputRecorder(module, spec.classes, block_names[1:]).eval(),
-        module_blocks.probe_examples(module, spec.input_shape, 2),
-        spec.name,
-    )
+    examples = module_blocks.probe_examples(module, spec.input_shape, 2)
+    outputs = tuple(module(examples).shape[1:]) or (1,)
+    proto = _export_with_free_batch(_BlockInputRecorder(module, outputs, block_names[1:]).eval(), examples, spec.name)
     _check_against_torch(
         lambda rows: module(*rows),
         proto,
@@ -124,7 +123,7 @@ def write_module(
         if shape[:1] == (0,) and all(shape[1:]):  # only the first axis varies in length, which ONNX writes as 0
             writer.cut_points[name] = batched_value_info(info.name, tensor.elem_type, shape[1:])
     writer.block_flops = _block_flops(module, block_names, spec)
-    output_name = writer.add_cut_point(block_names[-1], output.name, (spec.classes,))
+    output_name = writer.add_cut_point(block_names[-1], output.name, outputs)
     return output_name, measure_as_one_block(module, spec.input_shape).flops
 
 
@@ -238,9 +237,9 @@ def _check_against_torch(
     for size in sizes:
         rows = make_examples(size)
         feed = {info.name: tensor.numpy() for info, tensor in zip(proto.graph.input, rows, strict=True)}
-        actual = session.run(feed)[0]
+        actual = session.run(feed)[0].reshape(size, -1)
         with torch.no_grad():
-            expected = module(rows).reshape(-1, spec.classes).numpy()
+            expected = module(rows).reshape(size, -1).numpy()
         difference = largest_difference(actual, expected)
         if difference > tolerance:
             raise ConfigError(

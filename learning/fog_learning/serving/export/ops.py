@@ -155,6 +155,8 @@ def _reason_not_to_evaluate(backend: ExportBackend) -> str | None:
     # that hold different features of the same examples.
     if backend.card.sources and data.local:
         return "each source of the model has its data on a different node"
+    if backend.card.inputs and backend.card.inputs.label_shape:
+        return "an export cannot be evaluated with a label for each token or pixel"
     rows = min(len(backend.dataset.train_y), backend.plan.calibration_rows)
     # An int8 model stores the ranges of its activations on the calibration rows.
     if backend.precision == "int8" and rows < MIN_CALIBRATION_ROWS:

@@ -193,7 +193,7 @@ def build_result_model(
         else:
             value, flops = write_module(writer, value, spec, content)
     threshold = None if sources else anomaly_threshold(ERROR_SUBJECT, card, spec)
-    has_invalid_output_count = threshold is None and not 0 < spec.classes <= MAX_FLEET_ITEMS
+    has_invalid_output_count = threshold is None and not inputs.label_shape and not 0 < spec.classes <= MAX_FLEET_ITEMS
     if has_invalid_output_count or len(writer.cut_points) > MAX_ITEMS:
         raise ConfigError(
             f"{ERROR_SUBJECT} has {spec.classes} outputs and {len(writer.cut_points)} blocks; "
@@ -202,7 +202,7 @@ def build_result_model(
     # Only a regression has a `target_shift`.
     if heads and (card.loss != "cross_entropy" or inputs.target_shift):
         raise ConfigError(f"{ERROR_SUBJECT} has side heads, which only a classifier can have")
-    classes = output_names(card, inputs, spec)
+    classes = () if inputs.label_shape else output_names(card, inputs, spec)
     if classes and not sources and unknown_shapes(card.model, spec):
         value, classes = write_unknown(writer, scaled, value, weights, classes), with_unknown(classes)
         write_output(writer, value, inputs, len(classes))

@@ -163,10 +163,11 @@ def write_output(writer: GraphWriter, value: str, inputs: Inputs, outputs: int) 
         )
     # The inputs of a model with several data sources are named by the user, so the usual name may be taken.
     name = f"{OUTPUT}_" if any(info.name == OUTPUT for info in writer.graph.input) else OUTPUT
-    output = batched_value_info(writer.node("Identity", [value], name), element_type, (outputs,))
-    writer.graph.output.append(output)
     # `cut_points` holds the output of each block of layers, and the last block now ends here.
-    writer.cut_points[next(reversed(writer.cut_points))] = output
+    block, scores = next(reversed(writer.cut_points.items()))
+    shape = tuple(dim.dim_value for dim in scores.type.tensor_type.shape.dim[1:]) if inputs.label_shape else (outputs,)
+    writer.cut_points[block] = batched_value_info(writer.node("Identity", [value], name), element_type, shape)
+    writer.graph.output.append(writer.cut_points[block])
 
 
 def embed_scale(content: bytes, scale: Scale) -> bytes:

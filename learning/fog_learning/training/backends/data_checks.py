@@ -11,7 +11,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -23,7 +22,7 @@ from fog_common.wire.text import format_list
 from fog_learning.core.registry import method_of
 from fog_learning.data import DataError, Dataset
 from fog_learning.data.array_files.sklearn_sets import ORIGIN as BUILT_IN_ORIGIN
-from fog_learning.data.box_targets import are_boxes, label_classes
+from fog_learning.data.box_targets import are_boxes, count_by_class, label_classes, label_map_shape
 from fog_learning.data.splits.public import public_digest
 from fog_learning.data.tables.columns import UNSCALED_KINDS, vocabulary_size_problem
 from fog_learning.features.differential_privacy import MEASURED_SCALE_REASON
@@ -104,6 +103,8 @@ class PreflightFindings:
     """A digest of the names, dtypes and shapes of the tensors in the job's result."""
     blocks: tuple[BlockReport, ...] = ()
     """The sizes of a custom module's blocks (top-level layers). The nodes that only train do not measure them."""
+    output_shape: Shape = ()
+    """The shape of a custom module's output for one example."""
     warnings: list[str] = field(default_factory=list)
     """What the user should know about the model, although the job can run."""
     frozen_base: FrozenBase = NO_FROZEN_BASE
@@ -199,6 +200,8 @@ def check_dataset(
         )
     if not job.regression and max_label >= spec.classes:
         problems.append(_too_few_outputs_problem(job, dataset, max_label, spec.classes))
+    if problem := _output_shape_problem(spec, findings.output_shape, dataset):
+        problems.append(public(f"model {spec.name} gives {findings.output_shape} per example, {problem}"))
     if job.finds_objects and not job.data.local and not len(label_classes(dataset.train_y)):
         problems.append(public(f"data set {dataset.name} has no box in its training part; label its objects"))
     # With "data_node", the central evaluation runs on one of the nodes that train, so any of them may need test rows.
@@ -246,6 +249,17 @@ def check_dataset(
         if findings.examples is not None:
             findings.examples = replace(findings.examples, moments=None, class_counts={})
     return problems
+
+
+def _output_shape_problem(spec: ModelSpec, given: Shape, dataset: Dataset) -> str | None:
+    """Return the end of a sentence unless the output has one axis of classes, before or after those of the labels."""
+    places = label_map_shape(dataset.train_y)
+    first, last = (spec.classes, *places), (*places, spec.classes)
+    if not places:
+        return f"but data set {dataset.name} has one label per row, which needs {first}" if len(given) > 1 else None
+    if given not in (first, last):
+        return f"but data set {dataset.name} has labels of shape {places} per row, which need {last} or {first}"
+    return f"so either end could hold the classes; set model.classes: {spec.classes + 1}" if first == last else None
 
 
 def counter_problems(job: JobFile, counters: tuple[str, ...]) -> list[str]:
@@ -316,7 +330,7 @@ def _redact_examples(examples: ExampleSummary, data: Data, owns_data: bool) -> E
 
 
 def _class_counts(job: JobFile, rows: FileRows[Any], slots: set[int]) -> dict[int, tuple[int, ...]]:
-    """Count each slot's rows or boxes by class. Local data with under `data.min_rows` rows is left out for privacy."""
+    """Count each slot's labels by class. Local data with under `data.min_rows` rows is left out for privacy."""
     if job.regression or job.finds_anomalies:
         return {}
     _, class_count = rows.shape(job.data.default_view_slot)
@@ -325,7 +339,7 @@ def _class_counts(job: JobFile, rows: FileRows[Any], slots: set[int]) -> dict[in
     is_in_the_sums = job.fits_from_sums and not job.privacy.secure
     min_rows = job.data.min_rows if job.data.local and not is_in_the_sums else 1
     return {
-        slot: tuple(np.bincount(label_classes(rows.train(slot).stored()[1])).tolist())
+        slot: tuple(count_by_class(rows.train(slot).stored()[1]).tolist())
         for slot in sorted(slots)
         if len(rows.train(slot)) >= min_rows
     }

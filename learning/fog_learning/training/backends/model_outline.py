@@ -12,10 +12,12 @@ from typing import Final
 
 from msgspec import UNSET
 
+from fog_common.disclosure import public
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.method import ModelFacts
 from fog_learning.core.registry import method_of, plan_of
-from fog_learning.data import Dataset, LoadOptions
+from fog_learning.data import DataError, Dataset, LoadOptions
+from fog_learning.data.box_targets import label_map_shape
 from fog_learning.data.job_options import load_options
 from fog_learning.data.known import known_shape
 from fog_learning.data.private_sets import with_declared_classes
@@ -59,6 +61,8 @@ def full_dataset(
 ) -> Dataset:
     """Load the data set that a `data` section names, with all of its rows."""
     dataset = read_dataset(data.name, paths, env, load_options(job, data))
+    if label_map_shape(dataset.train_y):
+        _check_label_map_conflicts(job, data)
     # With `data.local`, each node has its own files. Otherwise all have the same data set, and each uses a part of it.
     if job.privacy.dp and data.local and not job.regression:
         dataset = with_declared_classes(dataset, job.privacy.dp.classes)
@@ -67,6 +71,21 @@ def full_dataset(
         note = f"the test part of {data.name} is not used, because the threshold for anomalies needs normal examples"
         dataset = replace(dataset, notes=(*dataset.notes, note))
     return dataset if data.local else dataset.with_row_ids()
+
+
+def _check_label_map_conflicts(job: JobFile, data: Data) -> None:
+    method = method_of(job)
+    conflicts = {
+        f"method {method.name}": method.branches or method.models_differ,
+        "privacy.dp": job.privacy.dp,
+        "data.shared": data.shared,
+        "data.arrive": data.arrive,
+        "retrain": job.retrain,
+        f"data.partition.kind: {data.partition.kind}": data.partition.kind != "iid",
+    }
+    if key := next((key for key, is_conflict in conflicts.items() if is_conflict), ""):
+        problem = f"{key} needs one label per row, but data set {data.name} has one for each token or pixel"
+        raise DataError(public(f"{problem}; do without it (see `fogctl docs data`)"))
 
 
 def model_spec(

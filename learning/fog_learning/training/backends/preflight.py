@@ -43,8 +43,8 @@ from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.validation.job_reader import missing_shape_reason
 
 
-def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype) -> None:
-    """Run a custom module forwards and backwards on two all-zero examples.
+def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype, label_maps: bool = False) -> Shape:
+    """Run a custom module forwards and backwards on two all-zero examples, and return the shape of one's output.
 
     Raises:
         ConfigError: The module fails. The text is written to follow the words `model NAME`.
@@ -60,7 +60,12 @@ def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype
                     f"gives a {type(output).__name__}; forward must return one tensor of shape (rows, {spec.classes})"
                 )
             is_flat_regression_output = spec.classes <= 1 and output.shape == (2,)
-            if output.shape != (2, spec.classes) and not is_flat_regression_output:
+            is_map = label_maps and output.ndim > 2 and spec.classes in (output.shape[1], output.shape[-1])
+            if (
+                output.shape != (2, spec.classes)
+                and not is_flat_regression_output
+                and not (is_map and len(output) == 2)
+            ):
                 expectation = (
                     f"the data has {spec.classes} classes" if spec.classes > 1 else "a regression needs one number"
                 )
@@ -75,6 +80,7 @@ def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype
         except RuntimeError as error:
             raise ConfigError(f"has no gradients: {error}") from None
     module.eval()
+    return tuple(output.shape[1:])
 
 
 def dry_run_training_step(backend: TensorBackend, slot: int, holds_whole_model: bool = True) -> str | None:
@@ -208,16 +214,19 @@ def _check_model(
     findings.layout = _result_layout(
         backend, {name: (DTYPE_NAMES[tensor.dtype], tensor.shape) for name, tensor in module.state_dict().items()}
     )
-    if problems := _module_problems(backend, module) or _scale_problems(backend, takes_integer_inputs(module)):
+    if problems := _module_problems(backend, module, findings) or _scale_problems(
+        backend, takes_integer_inputs(module)
+    ):
         return problems
     if has_no_data_slots:
         findings.blocks = _describe_as_one_block(module, spec.input_shape)
     return _check_method(backend, list(module.state_dict()))
 
 
-def _module_problems(backend: TensorBackend, module: nn.Module) -> list[str]:
+def _module_problems(backend: TensorBackend, module: nn.Module, findings: PreflightFindings) -> list[str]:
+    label_maps = method_of(backend.job).reads_data and not backend.job.models  # the data's check compares the shapes
     try:
-        check_module_on_zeros(module, backend.models.spec, backend.dtype)
+        findings.output_shape = check_module_on_zeros(module, backend.models.spec, backend.dtype, label_maps)
     except ConfigError as error:
         return [f"model {backend.models.spec.name} {error}"]
     return []
@@ -285,9 +294,10 @@ def _check_cut_module(backend: TensorBackend, findings: PreflightFindings, holds
     models, job = backend.models, backend.job
     module = models.build_module() if holds_whole_model else None
     with as_if_compiling():  # as its segments will run
-        if module is not None and (problems := _module_problems(backend, module)):
+        if module is not None and (problems := _module_problems(backend, module, findings)):
             return problems
     cut_module = models.cut_module
+    findings.output_shape = cut_module.outline.shape_before(len(cut_module.outline.blocks))
     if problems := _scale_problems(backend, cut_module.takes_integers) or _check_method(
         backend, list(cut_module.tensor_types)
     ):

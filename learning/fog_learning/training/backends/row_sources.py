@@ -79,7 +79,7 @@ class Examples:
         x = x.sub(shift) if x is stored else x.sub_(shift)
         x = x.div_(divide).to(self.dtype)
         if self.target_scale is None:
-            return x, y
+            return x, y.long()  # label maps are stored in a smaller dtype
         target_shift, target_divide = self.target_scale
         return x, y.to(torch.float64).sub(target_shift).div_(target_divide).to(self.dtype)
 
@@ -132,11 +132,11 @@ def from_wire_targets(y: Tensor, rows: int, outputs: int, sender: str) -> Tensor
         raise OpError(f"{sender} sent {len(y) if y.ndim else 0} labels for {rows} rows")
     if y.is_floating_point():
         return y
-    y = y.to(torch.int64)
-    labels = y[y != IGNORED_LABEL] if y.ndim > 1 else y
-    if len(invalid := labels[(labels < 0) | (labels >= outputs)]):
-        raise OpError(f"{sender} sent label {int(invalid.max())}, the model has {outputs} outputs")
-    return y
+    labels = y[y != IGNORED_LABEL] if y.ndim > 1 and y.is_signed() else y
+    for label in (int(labels.max()), int(labels.min())) if labels.numel() else ():
+        if not 0 <= label < outputs:
+            raise OpError(f"{sender} sent label {label}, the model has {outputs} outputs")
+    return y.long()
 
 
 class BatchSource(Protocol):
