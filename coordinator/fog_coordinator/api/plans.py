@@ -38,7 +38,7 @@ from fog_coordinator.api.usage import RoundSums
 from fog_coordinator.core import Core
 from fog_coordinator.jobs import admission
 from fog_coordinator.jobs.version_pinning import pin_versions
-from fog_coordinator.moves.replica_holders import planned_root_holder
+from fog_coordinator.moves.replica_holders import planned_holders
 from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.auto_tree import explain_tree
 from fog_coordinator.placement.disk_space import disk_requirement
@@ -158,14 +158,17 @@ def _blocks_of_earlier_job(core: Core, file: JobFile) -> tuple[BlockReport, ...]
 
 def _planned_replicas(job: Job, node_table: NodeTable, busy_nodes: Mapping[str, str]) -> PlannedReplicas | None:
     root = job.assignment_of(job.root)
-    if root is None or not job.root_holds_all_state:
+    if root is None or not job.cuts_model:
         return None
     replicas = PlannedReplicas(task=root.task, node=root.node)
     if (cost := replica_cost(job)) is None:
         return replicas
-    holder = planned_root_holder(job, node_table, busy_nodes)
+    holders = planned_holders(job, node_table, busy_nodes)
+    holder = holders.get(root.task, "") if len(holders) == len(job.assignment_index.stateful) else ""
     replicas = replace(replicas, holder=holder, replica_bytes=cost.replica_bytes, rounds_apart=1 if holder else None)
-    if holder not in job.roster:
+    if job.is_chain and holder:
+        replicas = replace(replicas, chain_holders=holders)
+    elif holder not in job.roster:
         return replicas
     share = cost.replica_bytes / (cost.replica_bytes + cost.rounds_apart * cost.round_bytes)
     return replace(replicas, rounds_apart=cost.rounds_apart, traffic_share=share)

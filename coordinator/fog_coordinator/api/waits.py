@@ -303,12 +303,17 @@ def _offline_outlook(
 def _refusals_suffix(core: Core, job: Job, assignment: Assignment, busy_nodes: Mapping[str, str]) -> str:
     """Return the reasons why no other node takes the task, as the end of a sentence. It is empty if there are none."""
     task_needs = needs_of_task(job, assignment)
-    reasons = merge_problems(
-        (node.node, reason.text)
-        for node in core.node_table
-        if node.node != assignment.node
-        for reason in refusals(node, task_needs, job, busy_nodes)
-    )
+    others = (node for node in core.node_table if node.node != assignment.node)
+    by_node = {node.node: refusals(node, task_needs, job, busy_nodes) for node in others}
+    reasons = merge_problems((name, reason.text) for name, found in by_node.items() for reason in found)
+    shortages = [
+        (found[0].missing_bytes, name) for name, found in by_node.items() if [each.kind for each in found] == ["memory"]
+    ]
+    if job.is_chain and shortages:
+        missing_bytes, name = min(shortages)
+        reasons.insert(
+            0, f"{max(1, round(missing_bytes / 1e6))} MB of memory are missing on {name}, which comes closest"
+        )
     return f": {'; '.join(reasons[:MAX_REASONS])}" if reasons else ""
 
 

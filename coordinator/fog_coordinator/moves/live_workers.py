@@ -144,7 +144,7 @@ def grace_deadline(job: Job, assignment: Assignment, node: Node, gone_since: flo
     The front of a cut model gets only `rules.return_s`. It has no work to lose and rejoins at any step, while all other
     nodes stand still for as long as it counts as live.
     """
-    if job.root_holds_all_state:
+    if job.method == "fcddt":
         return gone_since + rules.return_s
     start_s = job.worker_start_s.get(assignment.node, 0.0)
     return gone_since + max(rules.return_s, min(2 * start_s, rules.max_stall_s), _outage_wait_s(job, node, rules))

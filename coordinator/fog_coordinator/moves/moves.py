@@ -8,6 +8,7 @@ slot. Any other task is *movable*, including that of a slot without data (`Assig
 - If its node has been gone for `move_after_s`, it resumes elsewhere from a replica of its newest checkpoint.
 - If all replicas are gone too, it waits for its node.
 - If no replica was ever made, it restarts from scratch elsewhere after `orphan_after_s`.
+- A task of a chain always moves in the end (see `plan_recovery`).
 
 Throughout, `busy` maps each node that is occupied to the other job that occupies it, and `rules` holds the timeouts. An
 assignment's `incarnation` identifies the worker process that runs the task, and is 0 if none does. This module does no
@@ -230,7 +231,11 @@ def _choose_target(
         return min(candidates, key=lambda node: _load_sort_key(job, assignment, node), default=None)
     if _is_cluster_head(assignment):
         return tree.choose_successor(job, assignment, candidates, replica_holder)
-    # `job.roster` lists the node of each slot.
+    if job.is_chain:  # the stages of one node would take turns
+        task_counts = {node.node: _load_sort_key(job, assignment, node)[1] for node in candidates}
+        at_site = [node for node in candidates if node.profile.site == assignment.site] or candidates
+        fewest = min((task_counts[node.node] for node in at_site), default=0)
+        candidates = [node for node in at_site if task_counts[node.node] == fewest]
     return best_node(candidates, job.roster, replica_holder, assignment.site)
 
 
@@ -265,7 +270,7 @@ def _recover(
         f"which {'is gone' if assignment.away_since is not None else 'refuses it'}, to {target.node}"
     )
     _assign_to_node(job, assignment, target, recovery_plan.source)
-    if recovery_plan.source:
+    if recovery_plan.source and (recovery_plan.label or not job.is_chain):
         text += f", from checkpoint {recovery_plan.label} on {recovery_plan.source}"
     elif assignment.has_run:
         text += ", from the beginning"

@@ -92,7 +92,7 @@ def update_table(
             log_lines.append(f"{assignment.task} {'restarts' if assignment.has_run else 'starts'} on {assignment.node}")
             if assignment.has_run:
                 restarted_nodes.add(assignment.node)
-                log_lines += _fetch_root_replica(job, assignment, node_table)
+                log_lines += _fetch_lost_checkpoint(job, assignment, node_table)
             assignment.live_since_view = job.view
             assignment.last_instance = (assignment.node, assignment.incarnation)
             assignment.live_at = now
@@ -135,10 +135,10 @@ def _absence_suffix(now: float, node: Node | None, rules: Rules) -> str:
     return f": {printable(node.link.absence)}" if has_just_returned else ""
 
 
-def _fetch_root_replica(job: Job, assignment: Assignment, node_table: NodeTable) -> list[str]:
-    """Make the root task, which makes rounds final, fetch a replica if it restarts on a node without checkpoints."""
-    # A label is the number of a checkpoint.
-    if assignment.task != job.root or assignment.checkpoint_source or newest_label(job, assignment) != NO_CHECKPOINT:
+def _fetch_lost_checkpoint(job: Job, assignment: Assignment, node_table: NodeTable) -> list[str]:
+    """Make the root, or a task of a chain, fetch a replica if it restarts on a node without checkpoints."""
+    is_needed = assignment.task == job.root or (job.is_chain and assignment.stateful)
+    if not is_needed or assignment.checkpoint_source or newest_label(job, assignment) != NO_CHECKPOINT:
         return []
     assignment.checkpoint_source = newest_holder(
         available_replicas(job, assignment.task, node_table, exclude=assignment.node)

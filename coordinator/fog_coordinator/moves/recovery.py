@@ -82,7 +82,17 @@ def plan_recovery(
     longer `orphan_after_s`. A training task that needs no data set (`dataless_slot`) waits that long even with a
     replica, because its TaskLog, the data that it stores apart from checkpoints, stays on its node. So does a root
     whose holder is not sent every checkpoint, if moving would repeat rounds.
+
+    A task of a chain waits for its node as long as it would take to repeat the lost rounds, but only `orphan_after_s`
+    if its holder can be reached.
     """
+    if job.is_chain and assignment.has_run:
+        replicas = available_replicas(job, assignment.task, node_table, exclude=assignment.node)
+        source = newest_holder(replicas)
+        label, lost_label = max(0, replicas.get(source, 0)), max(1, newest_label(job, assignment))
+        repeat_s = job.age_s(gone_since) * (1 - label / lost_label)
+        wait_s = min(repeat_s, rules.orphan_after_s) if source else repeat_s
+        return RecoveryPlan(gone_since + max(wait_s, rules.move_after_s), source, label)
     can_restart_fresh = assignment.binding == "tree" or assignment.role == job.evaluator_role
     if assignment.has_run and any(job.checkpoints.get(assignment.task, {}).values()):
         replicas = available_replicas(job, assignment.task, node_table, exclude=assignment.node)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import cache
 
 from fog_common.wire.api.states import OFFLINE
+from fog_common.wire.text import format_list
 from fog_coordinator.placement.disk_space import replica_holder_rank
 from fog_coordinator.placement.eligible import may_hold_replicas, record_refusal, worker_refusal
 from fog_coordinator.placement.node_selection import best_node
@@ -58,30 +59,34 @@ def update_replica_holders(
         if (node := node_table.get(name)) and now - node.since < rules.move_after_s
     }
 
-    def choose_for_root(root: Assignment) -> dict[str, str]:
-        holder = _choose_successor(
+    def choose() -> dict[str, str]:
+        return _choose_holders(
             job,
-            root,
             node_table,
             busy,
             lambda name: is_usable(name) if job.assignment_index.on_node(name) else is_spare_usable(name),
-            _refusing_nodes(job, node_table).get(root.task, ()),
+            _refusing_nodes(job, node_table),
         )
-        return {root.task: holder} if holder else {}
 
     root = job.assignment_of(job.root)
     old_holder, old_spare = job.replica_holders.get(job.root, ""), job.spare_node
     if not any(map(is_running, job.assignments)):
         # A spare's worker starts with the others, so that the first rounds do not go without a replica.
         if root is not None and not job.is_in_progress and may_need_spare(job):
-            job.replica_holders = choose_for_root(root)
-    elif root is None or not has_costly_replicas(job):
+            job.replica_holders = choose()
+    elif job.is_chain or has_costly_replicas(job):
+        # The holder of a task that does not run may have the only checkpoint that is left.
+        job.replica_holders = choose() | {
+            task: holder
+            for task, holder in job.replica_holders.items()
+            if (assignment := job.assignment_of(task)) and not assignment.incarnation and holder != assignment.node
+        }
+    else:
         job.replica_holders = _choose_among_tasks(job, node_table, is_usable, _refusing_nodes(job, node_table))
-    elif root.incarnation or old_holder == root.node:  # otherwise the holder may have the only checkpoint that is left
-        job.replica_holders = choose_for_root(root)
     holder = job.replica_holders.get(job.root, "")
     if old_spare and holder != old_spare:  # it deletes the job's files with its worker
-        job.checkpoints.get(job.root, {}).pop(old_spare, None)
+        for labels_by_node in job.checkpoints.values():
+            labels_by_node.pop(old_spare, None)
     if root is None or not root.incarnation or (root.has_run and holder == old_holder):
         return []
     return _describe_costly_replicas(job, root, holder)
@@ -92,16 +97,42 @@ def _describe_costly_replicas(job: Job, root: Assignment, holder: str) -> list[s
         return []
     if not holder:
         return [f"{root.task} has no replicas, because no other node could take it over"]
-    pace = f", about every {cost.rounds_apart} rounds" if holder != job.spare_node and cost.rounds_apart > 1 else ""
+    is_rare = cost.rounds_apart > 1 and (job.is_chain or holder != job.spare_node)
+    pace = f", about every {cost.rounds_apart} rounds" if is_rare else ""
+    if job.is_chain:
+        holders = format_list(sorted(set(job.replica_holders.values())))
+        return [f"replicas of {cost.replica_bytes / 1e6:.0f} MB in all go to {holders}{pace}"]
     return [f"{holder} gets the replicas of {root.task}, of {cost.replica_bytes / 1e6:.0f} MB each{pace}"]
 
 
-def planned_root_holder(job: Job, node_table: NodeTable, busy: Mapping[str, str]) -> str:
-    """Return the node that would hold the root's replicas if this placed job began now, or '' if none would."""
-    root = job.assignment_of(job.root)
-    if root is not None and has_costly_replicas(job):
-        return _choose_successor(job, root, node_table, busy, lambda name: True, ())
-    return _choose_among_tasks(job, node_table, lambda name: True, {}).get(job.root, "")
+def planned_holders(job: Job, node_table: NodeTable, busy: Mapping[str, str]) -> dict[str, str]:
+    """Return the replica holders that this placed job would have if it began now."""
+    if job.is_chain or has_costly_replicas(job):
+        return _choose_holders(job, node_table, busy, lambda name: True, {})
+    return _choose_among_tasks(job, node_table, lambda name: True, {})
+
+
+def _choose_holders(
+    job: Job,
+    node_table: NodeTable,
+    busy: Mapping[str, str],
+    is_usable: Callable[[str], bool],
+    refusers: Mapping[str, Collection[str]],
+) -> dict[str, str]:
+    """Choose the holders of a cut model. A chain's replicas go to its spare, or else to each other's disks."""
+    root, successor = job.assignment_of(job.root), ""
+    if root is not None and may_need_spare(job):
+        successor = _choose_successor(job, root, node_table, busy, is_usable, refusers.get(job.root, ()))
+    if not job.is_chain:
+        return {job.root: successor} if successor else {}
+    spare = None if job.assignment_index.on_node(successor) else node_table.get(successor)
+    return _choose_among_tasks(
+        job, node_table, lambda name: bool(job.assignment_index.on_node(name)) and is_usable(name), refusers
+    ) | {
+        assignment.task: successor
+        for assignment in job.assignment_index.stateful
+        if may_hold_replicas(spare, assignment.role, job) and successor not in refusers.get(assignment.task, ())
+    }
 
 
 def _choose_successor(

@@ -105,6 +105,7 @@ class Refusal(Struct, frozen=True):
     kind: RefusalKind
     text: str
     """The reason for the user, without the node's name, as in 'offline: its connection ended'."""
+    missing_bytes: int = 0
 
 
 NOT_SEEN_YET: Final = Refusal("unheard", "not seen yet")
@@ -328,7 +329,9 @@ def memory_refusal(node: Node, task: TaskNeeds, job: Job) -> Refusal | None:
 
 def _refuse_if_too_little(needed_bytes: int, free_bytes: int) -> Refusal | None:
     if needed_bytes > free_bytes:
-        return Refusal("memory", f"{needed_bytes / 1e6:.0f} MB needed, {free_bytes / 1e6:.0f} MB free")
+        return Refusal(
+            "memory", f"{needed_bytes / 1e6:.0f} MB needed, {free_bytes / 1e6:.0f} MB free", needed_bytes - free_bytes
+        )
     return None
 
 

@@ -1,4 +1,4 @@
-"""Estimates what the replicas of a cut model's root cost, and finds the nodes that could take its task over (ADR 8).
+"""Estimates what the replicas of a cut model cost, and finds the nodes that could take a task over (ADR 8).
 
 This module does no I/O.
 """
@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
+
+from msgspec import UNSET
 
 from fog_common.buffers import is_large
 from fog_common.errors import ConfigError
@@ -19,6 +21,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.costs.large_models import CHECKPOINTS_ON_DISK
+from fog_learning.core.costs.segments import state_copies
 from fog_learning.core.registry import method_of
 from fog_learning.validation.job_reader import job_from
 
@@ -27,7 +30,7 @@ SPARE_TIERS: Final = ("fog", "cloud")
 
 
 class ReplicaCost(NamedTuple):
-    """The size of the root's checkpoint, beside the bytes that a node with data sends and receives in a round."""
+    """The size of the replicas, beside the bytes of a round: those of one node with data, or all those of a chain."""
 
     replica_bytes: int
     round_bytes: float
@@ -45,8 +48,8 @@ class ReplicaCost(NamedTuple):
 
 
 def replica_cost(job: Job) -> ReplicaCost | None:
-    """Return None if other tasks than the root have state, or the size of its model is not known yet."""
-    if not job.root_holds_all_state:
+    """Return None if the job does not cut its model, or the size of that is not known yet."""
+    if not job.cuts_model:
         return None
     cache_key = (job.blocks, len(job.roster), job.planned_settings)
     cache = vars(job)  # cached outside the job's fields, so that it is never stored
@@ -68,12 +71,13 @@ def _estimate_cost(job: Job) -> ReplicaCost | None:
         requirements = planner.requirement_options(file, slots, job.blocks)[0]
     except ConfigError:
         return None
-    optimiser_copies = bool(file.train.momentum) if file.train.optimizer == "sgd" else 2
     cycle_bytes = sum(phase.bytes * phase.often for phase in requirements.cycle)
+    replica_bytes, round_bytes = requirements.replicas or (
+        trained_parameters * value_bytes(file) * state_copies(file),
+        cycle_bytes * requirements.cycles * (requirements.chosen or slots) / (1 if job.is_chain else slots),
+    )
     return ReplicaCost(
-        trained_parameters * value_bytes(file) * (1 + optimiser_copies),
-        cycle_bytes * requirements.cycles * (requirements.chosen or slots) / slots,
-        method_of(file).paces_replicas(file),
+        replica_bytes, round_bytes, file.checkpoint is UNSET and not file.privacy.forbids_repeated_rounds
     )
 
 
@@ -84,17 +88,23 @@ def has_costly_replicas(job: Job) -> bool:
 
 
 def may_need_spare(job: Job) -> bool:
-    """Whether the job's replicas are costly, or may turn out to be once a worker has measured its model."""
-    if replica_cost(job) is not None or not job.root_holds_all_state:
+    """Whether the job's replicas are costly, or may turn out to be once a worker has measured its model.
+
+    A chain with stages wants a spare in any case, because the nodes that it has are full.
+    """
+    if job.is_chain and len(job.assignment_index.stateful) > 1:
+        return True
+    if replica_cost(job) is not None or not job.cuts_model:
         return has_costly_replicas(job)
-    file = job_from(job.spec)
+    file = job_from(job.worker_spec)
     return method_of(file).paces_replicas(file)
 
 
 def possible_successors(job: Job, root: Assignment, nodes: Iterable[Node], busy: Mapping[str, str]) -> list[Node]:
     """Return those of the nodes that could run the root, and may hold its replicas until then.
 
-    A node without a task in the job must also be an idle server whose disk and link bear frequent replicas.
+    A node without a task in the job must also be an idle server whose disk and link bear frequent replicas. A
+    chain's replicas are rare, so any idle node will do that has room for one of its tasks and no metered link.
     """
     cost = replica_cost(job)
     disk_bytes = CHECKPOINTS_ON_DISK * cost.replica_bytes if cost else 0
@@ -102,6 +112,8 @@ def possible_successors(job: Job, root: Assignment, nodes: Iterable[Node], busy:
     def can_be_spare(node: Node) -> bool:
         # An agent runs one training worker by default, and `busy` does not count the spares of other jobs.
         other_training_jobs = node.workers.keys() - {job.id, *node.reserved_bytes}
+        if job.is_chain:
+            return not (other_training_jobs or (node.link is not None and node.link.metered))
         return node.profile.tier in SPARE_TIERS and not replica_holder_rank(node, job) and not other_training_jobs
 
     def is_suitable(node: Node) -> bool:
@@ -113,4 +125,5 @@ def possible_successors(job: Job, root: Assignment, nodes: Iterable[Node], busy:
             and (bool(job.assignment_index.on_node(node.node)) or can_be_spare(node))
         )
 
-    return eligible_nodes(filter(is_suitable, nodes), needs_of_task(job, root), job, busy)
+    smallest = min(job.assignment_index.stateful, key=job.memory_of, default=root)
+    return eligible_nodes(filter(is_suitable, nodes), needs_of_task(job, smallest), job, busy)

@@ -160,7 +160,10 @@ def _replica_lines(replicas: PlannedReplicas, rounds: int) -> tuple[str, ...]:
             "replicas: planned once a node has measured the model; `fogctl job logs` names large ones and their pace",
         )
     size, holder, rounds_apart = format_bytes(replicas.replica_bytes), replicas.holder, replicas.rounds_apart
-    loss = "no reported round"
+    loss, disk, whose = "no reported round", f"on {replicas.node}", "its"
+    if replicas.chain_holders:
+        holder = format_list(sorted(set(replicas.chain_holders.values())))
+        disk, whose = f"under {format_list(list(replicas.chain_holders))}", "the job's"
     if not holder or rounds_apart is None:
         traffic, loss = f"none, because no other node could take over {replicas.task} ({size})", "all rounds"
     elif replicas.traffic_share is None:
@@ -169,10 +172,10 @@ def _replica_lines(replicas: PlannedReplicas, rounds: int) -> tuple[str, ...]:
         traffic, loss = f"none, because {holder} could afford {size} only every {rounds_apart} rounds", "all rounds"
     else:
         pace = "in every round" if rounds_apart == 1 else f"every {rounds_apart} rounds"
-        traffic = f"{size} to {holder} {pace}, {100 * replicas.traffic_share:.0f} % of its traffic"
+        traffic = f"{size} to {holder} {pace}, {100 * replicas.traffic_share:.0f} % of {whose} traffic"
         if rounds_apart > 1:
             loss = f"up to {rounds_apart} rounds"
-    return f"replicas: {traffic}", f"a lost disk on {replicas.node} would cost {loss}"
+    return f"replicas: {traffic}", f"a lost disk {disk} would cost {loss}"
 
 
 def _guessed_values_text(guessed: Sequence[str]) -> str:

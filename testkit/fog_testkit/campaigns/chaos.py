@@ -76,15 +76,18 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import patch
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from fog_common import buffers
 from fog_common.config import read
+from fog_common.runtime.replicas import pacing
 from fog_common.wire.data.consent import NodeAllowList, RowPolicies
 from fog_coordinator.state.timeouts import Rules
 from fog_learning.core.backend import Backend
+from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
 from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import OpCosts, nominal_costs
@@ -232,6 +235,8 @@ RING_GOSSIP_CODED = Scenario(
     "around-coded", {**RING_JOB, "compression": {"up": {"ternary": 0.1}}}, tuple(flat_fleet(4)), SLOW, CodedGossipOracle
 )
 MULTI_SOURCE = Scenario("joined", MULTI_SOURCE_JOB, (*flat_fleet(4), CLOUD_2), STEPWISE_FLEET, MultiSourceOracle)
+MULTI_SOURCE_LARGE = replace(MULTI_SOURCE, name="joined-large", large=True)
+"""Only every third checkpoint or so is replicated."""
 NODE_EVALUATED_JOB: Final = {
     "name": "chaos",
     "model": MULTI_SOURCE_JOB["model"],
@@ -683,6 +688,7 @@ SCENARIOS: Final = (
     SIDEWAYS,
     RING_GOSSIP,
     MULTI_SOURCE,
+    MULTI_SOURCE_LARGE,
     MOVING_ROWS,
     MOVING_ROWS_TREE,
     SHARED_ROWS,
@@ -761,12 +767,10 @@ def play(
 
     `reference` holds the final weights of a run without faults, to compare with.
     """
-    default_large_bytes = buffers.LARGE_BYTES
-    buffers.LARGE_BYTES = 0 if scenario.large else default_large_bytes
-    try:
+    if not scenario.large:
         return _run_schedule(seed, schedule, scenario, reference)
-    finally:
-        buffers.LARGE_BYTES = default_large_bytes
+    with patch.object(buffers, "LARGE_BYTES", 0), patch.object(pacing, "SMALL_REPLICA_BYTES", 0):
+        return _run_schedule(seed, schedule, scenario, reference)
 
 
 def _run_schedule(
@@ -810,7 +814,8 @@ def _run_schedule(
         *(operator.violations if operator else ()),
     ]
     all_counted = False
-    if _faults_are_disjoint(schedule):  # otherwise both holders of the newest checkpoint may be down at once
+    # Otherwise both holders of the newest checkpoint may be down at once, or it may have had no replica.
+    if _faults_are_disjoint(schedule) and not (scenario.large and method_of(job_from(scenario.job)).lockstep):
         violations += inspector.changed_rounds.values()
     if status["state"] != "finished":
         violations += [text for oracle in oracles for text in oracle.violations]
@@ -843,7 +848,7 @@ def _run_schedule(
                 )
         if scenario.name == SHARED_ROWS.name and faults_ended:
             violations += oracles[-1].sharing_violations(status, scenario.rows)
-        if scenario.name == MULTI_SOURCE.name and status["history"][-1]["absent"] and faults_ended:
+        if scenario.book is MultiSourceOracle and status["history"][-1]["absent"] and faults_ended:
             violations.append(
                 f"sources {status['history'][-1]['absent']} take no part, "
                 f"though all faults were over {REJOIN_LIMIT_S:g} s before the end"

@@ -67,7 +67,9 @@ def run(op: str, inputs: DigestInputs, params: Mapping[str, Any], slots: int) ->
         case "segment_init":
             segment = int(params["segment"])
             column_count = slots if segment == 0 else 0
-            return {"weights": [digest(-1, segment, index) for index in range(1 + column_count)]}, {}
+            return {"weights": [digest(-1, segment, index) for index in range(1 + column_count)]}, {
+                "state_bytes": 500.0
+            }
         case "segment_forward":
             z = [_output(weights, inputs, step)]
             return {"features": z, "graph": [*z, *_indices(inputs, "features")]}, {"examples": float(BATCH)}

@@ -147,6 +147,8 @@ class PlannedReplicas(Struct, frozen=True, kw_only=True):
     """The rounds between two replicas. Above 1, a lost disk on `node` costs up to this many reported rounds."""
     traffic_share: float | None = None
     """The share of replicas in the traffic of a holder with data, in a long job. It is null for any other holder."""
+    chain_holders: dict[str, str] = {}
+    """If several tasks hold parts of the model, the holder of each. The figures then cover the whole job."""
 
 
 class DryRun(Struct, frozen=True, kw_only=True):

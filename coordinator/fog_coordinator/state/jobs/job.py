@@ -486,15 +486,19 @@ class Job(Struct, dict=True):
         return tasks
 
     @property
-    def root_holds_all_state(self) -> bool:
-        """See `Method.root_holds_all_state`."""
-        return self.method in METHODS and METHODS[self.method].root_holds_all_state
+    def cuts_model(self) -> bool:
+        return self.method in METHODS and METHODS[self.method].segments is not None
+
+    @property
+    def is_chain(self) -> bool:
+        """Whether several tasks hold parts of a cut model. They follow one that loses its part back to the start."""
+        return self.lockstep and self.cuts_model
 
     @property
     def spare_node(self) -> str:
-        """The node that runs a worker only to hold the root's replicas and to take over, or ''."""
+        """The node that runs a worker only to hold replicas of a cut model and to take over, or ''."""
         holder = self.replica_holders.get(self.root, "")
-        return holder if holder and not self.occupies(holder) and self.root_holds_all_state else ""
+        return holder if holder and not self.occupies(holder) and self.cuts_model else ""
 
     @property
     def root(self) -> str:

@@ -149,6 +149,8 @@ class Requirements(Struct, frozen=True, kw_only=True):
     """The memory of each role's worker, in bytes."""
     concurrency: int | None = None
     """With `buffered`, the number of data tasks that work at one time, or None if all do."""
+    replicas: tuple[int, float] | None = None
+    """The bytes of all tasks' replicas and those of a round's traffic, if the model and `cycle` do not tell them."""
 
     @property
     def round_steps(self) -> int:

@@ -215,7 +215,13 @@ def _requirements_for_cut(
         memory["segment"] = max(
             segment_memory_bytes(job, spec, range(*span), batch_size, copies) for span in pairwise(bounds[1:])
         )
+    collected_values = 0 if job.evaluation.where == "none" else sum(sizes.branches) + sum(sizes.segments[1:])
+    replica_values = state_copies(job) * (sizes.junction + sum(sizes.segments)) + collected_values
+    link_values = (*sizes.features, *(prod(block_facts[start - 1].output_shape) for start in bounds[1:-1]))
+    step_bytes = 2 * batch_size * sum(row_bytes(values, plan.wire, value_bytes(job)) for values in link_values)
+    round_bytes = plan.round_steps * step_bytes + value_bytes(job) * collected_values / job.evaluation.every
     return Requirements(
+        replicas=(value_bytes(job) * replica_values, round_bytes),
         title=f"sources joined before {spec.block_names[first_shared_block]}",
         settings=plan.cut_setting(),
         blocks=first_shared_block,

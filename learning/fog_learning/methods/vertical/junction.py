@@ -31,6 +31,9 @@ rolls back to the newest safe label and holds a roll call:
     all      -> junction   LabelReport       the task's label; if it is older, the junction rolls back further
     junction -> sources    BeginStep         continue with this step
 
+Of a large state, only *anchors* are replicated (ADR 8). The junction announces one a checkpoint ahead, once the tasks
+have exchanged three times the state's bytes. After a loss, all go back to an anchor, at worst to the initial weights.
+
 A source that did not answer is absent from then on. Its features count as 0, its branch stays as it was at the
 label, and its slot is missing from the rounds' records. If it returns, it takes part again after the next
 checkpoint.
@@ -71,12 +74,15 @@ from fog_common.runtime.machine import (
     TimerFired,
     Waiting,
 )
+from fog_common.runtime.replicas.pacing import rounds_per_replica
 from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation.evaluation_sums import round_evaluation
 from fog_learning.core.evaluation.source_contributions import contribution_metrics
 from fog_learning.core.round_log import RoundLog
-from fog_learning.methods.vertical.members import GRAPH, OPT, WEIGHTS
+from fog_learning.methods.vertical.members import GRAPH, OPT, WEIGHTS, first_anchors, size_of
 from fog_learning.methods.vertical.messages import (
+    KEPT_ANCHORS,
+    Anchors,
     Backward,
     BeginStep,
     Forward,
@@ -185,6 +191,10 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     """Rounds whose label is not safe yet."""
     step_sums: StepSums = field(default_factory=StepSums, name="sums")
     loss: float = 0.0
+    state_bytes: int = 0
+    anchors: Anchors = None
+    exchanged_bytes: int = 0
+    """The bytes of features, gradients and parameters since the last anchor was announced."""
 
     def wake_times(self) -> tuple[float | None, ...]:
         return (self.waiting_since + self.wait_s if self.phase in ("calling", "features", "parameters") else None,)
@@ -193,12 +203,13 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if self.round_log.over:  # the job has finished or failed
             return []
         match event:
-            case Started(roster):
+            case Started(roster, reason):
                 self._set_roster(roster)
+                self.generation = int(reason.partition(" ")[0] or 0)
                 return [RunOp("segment_init", {}, ("init",), {"segment": 0})]
-            case OpCompleted(("init",), refs):
-                self.weights = refs["weights"]
-                return [SaveCheckpoint(0), *self._begin_roll_call(now)]
+            case OpCompleted(("init",), refs, metrics):
+                self.weights, self.state_bytes = refs["weights"], int(metrics.get("state_bytes", 0))
+                return [SaveCheckpoint(0, first_anchors(self.state_bytes)), *self._begin_roll_call(now)]
             case Restored(label, roster, reason):
                 self._set_roster(roster)
                 return self._on_restored(label, reason, now)
@@ -228,6 +239,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 graph = self.graph
                 self.graph = None
                 self.loss = backward.loss
+                self.exchanged_bytes += 2 * backward.segment_bytes
                 return [self._start_op("segment_step", "stepped", {"graph": graph, "gradient": backward.gradient}, now)]
             case Delivered(sender, Parameters() as parameters) if self._is_valid_sender(
                 sender, parameters.member_index
@@ -236,6 +248,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 if is_for_finished_step or self._is_for_step(parameters, self.completed_steps + 1):
                     part_kind = "segment" if sender in self.segments else "branch"
                     self.parameters[f"{part_kind}{parameters.member_index}"] = parameters
+                    self.exchanged_bytes += size_of(parameters.weights)
                     return self._continue_if_collected(now)
             case TimerFired():
                 return self._on_source_timeout(now)
@@ -253,7 +266,9 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 self.phase = "above"
                 self.waiting_since = now
                 # 0 is the junction's segment number. With `once`, the tensor is sent without being hashed or stored.
-                return [Send(self.segments[0], Forward(*self._step_key(), 0, refs["features"]), once=True)]
+                return [
+                    Send(self.segments[0], Forward(*self._step_key(), 0, refs["features"], self.anchors), once=True)
+                ]
             case OpCompleted(("stepped", *step_key), refs, metrics) if self._is_current_step(step_key):
                 return self._on_step_computed(refs, metrics, now)
             case OpCompleted(("mean", *step_key), refs) if self._is_current_step(step_key):
@@ -444,7 +459,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     def _begin_if_all_reported(self, now: float) -> list[Command]:
         """End the roll call once all tasks have answered.
 
-        If a task has lost steps but has one of the two checkpoints before the current one, all roll back to that.
+        If a segment has lost steps, all roll back to its checkpoint. So they do for a source that has an anchor, or one
+        of the two checkpoints before the current one.
         Otherwise training continues, after matching the sources' examples if that has not been done yet.
         """
         active_slots = self._active_slots()
@@ -453,22 +469,22 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         expected_tasks = (*(self.sources[slot] for slot in active_slots), *self.segments)
         if any(task not in self.label_reports for task in expected_tasks):
             return []
-        lagging_reports = [report for task, report in self.label_reports.items() if self._is_lagging(task, report)]
+        lagging = {task: report for task, report in self.label_reports.items() if self._is_lagging(task, report)}
         oldest_usable_label = self.schedule.label_after_step(self.completed_steps - 2 * self.schedule.checkpoint_every)
-        current_label = self.schedule.label_after_step(self.completed_steps)
         usable_labels = [
-            report.label for report in lagging_reports if oldest_usable_label <= report.label < current_label
+            report.label
+            for task, report in lagging.items()
+            if report.label < self.schedule.label_after_step(self.completed_steps)
+            and (task in self.segments or report.label >= oldest_usable_label or report.label in (self.anchors or ()))
         ]
         if usable_labels:
             self.safe_label = min(usable_labels)
             return self._roll_back()
-        # The other lagging tasks have lost all checkpoints. A source starts from scratch, at first without any
-        # effect on the output. A segment starts from scratch at this step.
+        # The other sources have lost all checkpoints. They start from scratch, at first without effect on the output.
         restarted_slots = {
             report.member_index: report.last_learned_step
-            for report in lagging_reports
-            if self.sources.get(report.member_index) in self.label_reports
-            and self.label_reports[self.sources[report.member_index]] is report
+            for task, report in lagging.items()
+            if task not in self.segments
         }
         self.absent_slots = tuple(sorted({*self.absent_slots, *restarted_slots}))
         self.rejoining_slots = self.rejoining_slots | restarted_slots
@@ -589,6 +605,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         self.loss = metrics.get("loss", self.loss)
         # Make room for the next step's features, which may come before this step has all its parameters.
         features, self.features = self.features, {}
+        self.exchanged_bytes += 2 * sum(size_of(forward.features) for forward in features.values())
         commands: list[Command] = [
             Send(self.sources[slot], Backward(*self._step_key(), refs[f"gradient{slot}"], self.loss), once=True)
             for slot in sorted(features)
@@ -763,7 +780,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
             evaluation_ops = self._evaluation_ops(self.round_log.round)
         if self.completed_steps == self.schedule.total_steps:
             label = self.schedule.label_after_step(self.completed_steps)
-            return [*evaluation_ops, *self._final_ops(), SaveCheckpoint(label)]
+            return [*evaluation_ops, *self._final_ops(), SaveCheckpoint(label, self.anchors)]
         if self.schedule.is_checkpoint_step(self.completed_steps):
             return [*evaluation_ops, *self._checkpoint_and_continue(now)]
         return [*evaluation_ops, *self._await_features(now)]
@@ -788,15 +805,28 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         self.parameters = {
             name: replace(parameters, held_out_features=None) for name, parameters in self.parameters.items()
         }
+        self._choose_anchors()
         begin_sends = []
         for slot in self._active_slots():
             example_ids = None if slot in self.slots_with_same_examples else self.example_ids
-            begin_sends.append(Send(self.sources[slot], BeginStep(*self._step_key(), example_ids, self.held_out_ids)))
+            begin = BeginStep(*self._step_key(), example_ids, self.held_out_ids, self.anchors)
+            begin_sends.append(Send(self.sources[slot], begin))
         return [
             *self._await_features(now),
             *begin_sends,
-            SaveCheckpoint(self.schedule.label_after_step(self.completed_steps)),
+            SaveCheckpoint(self.schedule.label_after_step(self.completed_steps), self.anchors),
         ]
+
+    def _choose_anchors(self) -> None:
+        """Make the next checkpoint an anchor if training has paid for its replicas."""
+        state_bytes = self.state_bytes + sum(report.state_bytes for report in self.label_reports.values())
+        self.anchors = self.anchors or first_anchors(state_bytes)
+        # The junction's checkpoint also holds the parameters of the others, and perhaps the best model.
+        state_bytes += sum(size_of(parameters.weights) for parameters in self.parameters.values())
+        state_bytes *= 1 + self.round_log.keeps_models
+        if self.anchors is not None and rounds_per_replica(state_bytes, self.exchanged_bytes) == 1:
+            label = self.schedule.label_after_step(self.completed_steps + self.schedule.checkpoint_every)
+            self.anchors, self.exchanged_bytes = (*self.anchors, label)[-KEPT_ANCHORS:], 0
 
     def _slots_to_forget(self) -> list[int]:
         """Slots of sources that were away for too many steps and still have columns of the junction."""

@@ -19,6 +19,7 @@ from typing import Final
 from msgspec import field
 
 from fog_common.runtime.machine import (
+    Blob,
     Command,
     Delivered,
     Event,
@@ -36,7 +37,9 @@ from fog_common.runtime.machine import (
     Started,
     Waiting,
 )
+from fog_common.runtime.replicas.pacing import rounds_per_replica
 from fog_learning.methods.vertical.messages import (
+    Anchors,
     Backward,
     BeginStep,
     Forward,
@@ -52,6 +55,15 @@ WEIGHTS, OPT, GRAPH = (Handle(name) for name in ("weights", "opt", "graph"))
 """Values that ops update in place, so that a step allocates no lasting memory."""
 JUNCTION: Final = "junction"
 """The role of the task that joins the features and drives the other tasks."""
+
+
+def size_of(ref: Ref) -> int:
+    return ref.size if isinstance(ref, Blob) else 0
+
+
+def first_anchors(state_bytes: int) -> Anchors:
+    """A small state is replicated with every checkpoint, and a large one not before the junction names an anchor."""
+    return None if rounds_per_replica(state_bytes, round_bytes=0) == 1 else ()
 
 
 class MemberTask(Machine):
@@ -84,6 +96,9 @@ class MemberTask(Machine):
     """A request that came before the initial weights were ready."""
     waiting_for: str = field(default="the junction", name="waits")
     waiting_since: float = field(default=0.0, name="since")
+    state_bytes: int = 0
+    """The size of what a segment replicates. A source has no replicas."""
+    anchors: Anchors = None
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
@@ -117,7 +132,7 @@ class MemberTask(Machine):
         return tuple(step_key) == self._step_key()
 
     def _checkpoint(self) -> SaveCheckpoint:
-        return SaveCheckpoint(self.schedule.label_after_step(self.completed_steps))
+        return SaveCheckpoint(self.schedule.label_after_step(self.completed_steps), self.anchors)
 
     def _is_for_step(self, message: Forward | Backward | MeanBranch | BeginStep, step_number: int) -> bool:
         message_key = (message.junction_instance, message.generation, message.step_number)
@@ -129,10 +144,10 @@ class MemberTask(Machine):
         self._set_waiting("the junction", now)
 
     def _on_initial_weights(self, weights: Ref, now: float) -> list[Command]:
-        """Save the initial weights as checkpoint 0, so that there is always one, and report to the junction."""
+        """Save the initial weights as checkpoint 0, and report to the junction."""
         self.weights = weights
         pending_rollback, self.pending_rollback = self.pending_rollback, None
-        commands: list[Command] = [SaveCheckpoint(0)]
+        commands: list[Command] = [SaveCheckpoint(0, first_anchors(self.state_bytes))]
         if pending_rollback:
             commands += self._on_rollback_request(self.junction_task, pending_rollback, now)
         elif self.junction_task:
@@ -181,6 +196,7 @@ class MemberTask(Machine):
                 self.schedule.label_after_step(self.completed_steps),
                 self.last_learned_step,
                 self.labelled_examples,
+                self.state_bytes,
             ),
         )
 
@@ -217,13 +233,15 @@ class SegmentTask(MemberTask):
     is_in_step: bool = field(default=False, name="busy")
     """Whether a step has begun here and is not finished."""
     loss: float = 0.0
+    segment_bytes: int = 0
 
     def step(self, event: Event, now: float) -> list[Command]:
         match event:
             case Started(roster):
                 self._on_started(roster, now)
                 return [RunOp("segment_init", {}, ("init",), {"segment": self.member_index})]
-            case OpCompleted(("init",), refs):
+            case OpCompleted(("init",), refs, metrics):
+                self.state_bytes = int(metrics.get("state_bytes", 0))
                 return self._on_initial_weights(refs["weights"], now)
             case Restored(_, roster, reason):
                 return self._on_restored(roster, reason, now)
@@ -231,6 +249,7 @@ class SegmentTask(MemberTask):
                 self.has_advanced = True
                 self.completed_steps = message.step_number - 1
                 self.is_in_step = True
+                self.anchors, self.segment_bytes = message.anchors, size_of(message.features)
                 self._set_waiting("", now)
                 # The ops number their inputs of features, and the gradients for them. Here there is only one.
                 refs = {"features0": message.features}
@@ -249,15 +268,15 @@ class SegmentTask(MemberTask):
                     return self._finish_step(refs, metrics["loss"], now)
                 self.graph = GRAPH
                 self._set_waiting("the gradient of its features", now)
-                return [
-                    Send(self.next_task, Forward(*self._step_key(), self.member_index, refs["features"]), once=True)
-                ]
+                forward = Forward(*self._step_key(), self.member_index, refs["features"], self.anchors)
+                return [Send(self.next_task, forward, once=True)]
             case Delivered(_, Backward() as backward) if (
                 self._is_for_step(backward, self.completed_steps + 1) and self.graph is not None
             ):
                 refs = self._with_weights_and_opt({"graph": self.graph, "gradient": backward.gradient})
                 self.graph = None
                 self.loss = backward.loss
+                self.segment_bytes += backward.segment_bytes
                 self._set_waiting("", now)
                 return [
                     RunOp(
@@ -288,9 +307,8 @@ class SegmentTask(MemberTask):
         self.is_in_step = False
         self.last_learned_step = self.completed_steps
         self._set_waiting("features" if self.completed_steps < self.schedule.total_steps else "the end of the job", now)
-        commands: list[Command] = [
-            Send(self.previous_task or self.junction_task, Backward(*step_key, refs["gradient0"], loss), once=True)
-        ]
+        backward = Backward(*step_key, refs["gradient0"], loss, self.segment_bytes)
+        commands: list[Command] = [Send(self.previous_task or self.junction_task, backward, once=True)]
         # The junction collects all parameters for each evaluation, and after the last step.
         if self.schedule.is_collection_step(self.completed_steps):
             commands.append(self._parameters_message())
@@ -339,6 +357,7 @@ class ViewSource(MemberTask):
                 self.last_allowed_step = message.step_number
                 self.example_ids = message.example_ids
                 self.held_out_ids = message.held_out_ids
+                self.anchors = message.anchors
                 if self.has_advanced:
                     return [self._forward_op(now)] if self.awaits_begin else []
                 has_skipped_steps = message.step_number > self.completed_steps + 1

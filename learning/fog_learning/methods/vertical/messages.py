@@ -7,15 +7,21 @@ to one checkpoint. A checkpoint's label is the number of rounds before it.
 Each message names the junction's process (`junction_instance`) and the number of its last roll call (`generation`), so
 that outdated ones can be ignored. Steps count from 1, and share the bounded integer type `Round` with rounds.
 `member_index` is the number of a source (its slot) or of a segment. A `Ref` is a reference to tensors that travel with
-the message. Tags and `name=` arguments are the names on the wire.
+the message. `anchors` are those that the receiver's next checkpoint names. Tags and `name=` arguments are the
+names on the wire.
 """
 
 from __future__ import annotations
 
-from msgspec import Struct, field
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct, field
 
 from fog_common.runtime.machine import Ref
 from fog_common.wire.types import AnyFloat, CheckpointLabel, NonNegativeInt, Round, ShortStr, SlotNumber, Text
+
+KEPT_ANCHORS: Final = 4
+Anchors = Annotated[tuple[CheckpointLabel, ...], Meta(max_length=KEPT_ANCHORS)] | None
 
 
 class RollbackRequest(Struct, frozen=True, tag="Return"):
@@ -39,6 +45,7 @@ class LabelReport(Struct, frozen=True, tag="Here"):
     label: CheckpointLabel
     last_learned_step: Round = field(name="learned")
     labelled_examples: Ref | None = field(default=None, name="rows")
+    state_bytes: NonNegativeInt = 0
 
 
 class BeginStep(Struct, frozen=True, tag="Begin"):
@@ -53,6 +60,7 @@ class BeginStep(Struct, frozen=True, tag="Begin"):
     step_number: Round = field(name="number")
     example_ids: Ref | None = field(default=None, name="ids")
     held_out_ids: Ref | None = field(default=None, name="held")
+    anchors: Anchors = None
 
 
 class Forward(Struct, frozen=True, tag="Forward"):
@@ -63,6 +71,7 @@ class Forward(Struct, frozen=True, tag="Forward"):
     step_number: Round = field(name="number")
     member_index: SlotNumber = field(name="place")
     features: Ref
+    anchors: Anchors = None
 
 
 class Backward(Struct, frozen=True, tag="Backward"):
@@ -73,6 +82,8 @@ class Backward(Struct, frozen=True, tag="Backward"):
     step_number: Round = field(name="number")
     gradient: Ref
     loss: AnyFloat
+    segment_bytes: NonNegativeInt = 0
+    """The size of the features that the sender and all later segments have received in this step."""
 
 
 class Parameters(Struct, frozen=True, tag="Parameters"):
