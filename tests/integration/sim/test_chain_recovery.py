@@ -38,8 +38,8 @@ class Run:
         self.replicas: dict[tuple[str, str, int], int] = {}
         """The bytes of each replica, by node, task and label."""
         self.world.on_checkpoint = self._on_checkpoint
-        for node in self.world.nodes.values():
-            node.profile = replace(node.profile, memory_free_bytes=1_100_000_000)
+        cloud = self.world.nodes["cloud-1"]
+        cloud.profile = replace(cloud.profile, memory_free_bytes=1)
         self.world.start(30.0)
         self.file = {
             "name": "chain",
@@ -47,10 +47,8 @@ class Run:
             "model": {"name": "mlp", "hidden": [160, 160, 160, 160]},
             "data": {"name": "digits"},
             "nodes": {"select": {"names": ["pi-1"]}},
-            "placement": {"names": [node.name for node in nodes[1:]]},
             "train": {"rounds": ROUNDS, "batch_size": 64, "lr": 0.05, "momentum": 0.9, "dtype": "float64"},
             "evaluation": {"where": "none"},
-            "resources": {"memory_mb": 1000},
             **sections,
         }
         self.plan = _replica_lines(self.world.coordinator.ask(PlanJob(self.file)).replicas, ROUNDS)
@@ -174,11 +172,11 @@ def test_a_drained_stage_takes_its_newest_checkpoint_along(method: str):
 
 @EACH_METHOD
 def test_a_stage_without_room_says_what_is_missing_and_goes_on_when_a_node_joins(method: str):
-    run = Run(method, boards=4, placement={"tier": ["edge"]})
+    run = Run(method, boards=4)
     run.until(lambda: run.reported >= 6)
     task = run.tasks[1]
     for node in run.world.coordinator.core.node_table:  # the parts that run have taken their memory
-        node.profile = replace(node.profile, memory_free_bytes=100_000_000)
+        node.profile = replace(node.profile, memory_free_bytes=1)
     run.fail("kill_agent", run.node_of(task))
     run.world.kernel.run(run.world.kernel.now + 30.0)
     status = run.world.status("chain")

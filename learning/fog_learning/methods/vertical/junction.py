@@ -79,7 +79,7 @@ from fog_common.wire.control.slots import Slots
 from fog_learning.core.evaluation.evaluation_sums import round_evaluation
 from fog_learning.core.evaluation.source_contributions import contribution_metrics
 from fog_learning.core.round_log import RoundLog
-from fog_learning.methods.vertical.members import GRAPH, OPT, WEIGHTS, first_anchors, size_of
+from fog_learning.methods.vertical.members import GRAPH, OPT, WEIGHTS, size_of
 from fog_learning.methods.vertical.messages import (
     KEPT_ANCHORS,
     Anchors,
@@ -209,7 +209,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
                 return [RunOp("segment_init", {}, ("init",), {"segment": 0})]
             case OpCompleted(("init",), refs, metrics):
                 self.weights, self.state_bytes = refs["weights"], int(metrics.get("state_bytes", 0))
-                return [SaveCheckpoint(0, first_anchors(self.state_bytes)), *self._begin_roll_call(now)]
+                return [SaveCheckpoint(0, anchors=()), *self._begin_roll_call(now)]
             case Restored(label, roster, reason):
                 self._set_roster(roster)
                 return self._on_restored(label, reason, now)
@@ -820,11 +820,13 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
     def _choose_anchors(self) -> None:
         """Make the next checkpoint an anchor if training has paid for its replicas."""
         state_bytes = self.state_bytes + sum(report.state_bytes for report in self.label_reports.values())
-        self.anchors = self.anchors or first_anchors(state_bytes)
+        if rounds_per_replica(state_bytes, round_bytes=0) == 1:
+            return  # it is so small that every checkpoint is replicated
+        self.anchors = self.anchors or ()
         # The junction's checkpoint also holds the parameters of the others, and perhaps the best model.
         state_bytes += sum(size_of(parameters.weights) for parameters in self.parameters.values())
         state_bytes *= 1 + self.round_log.keeps_models
-        if self.anchors is not None and rounds_per_replica(state_bytes, self.exchanged_bytes) == 1:
+        if rounds_per_replica(state_bytes, self.exchanged_bytes) == 1:
             label = self.schedule.label_after_step(self.completed_steps + self.schedule.checkpoint_every)
             self.anchors, self.exchanged_bytes = (*self.anchors, label)[-KEPT_ANCHORS:], 0
 

@@ -37,7 +37,6 @@ from fog_common.runtime.machine import (
     Started,
     Waiting,
 )
-from fog_common.runtime.replicas.pacing import rounds_per_replica
 from fog_learning.methods.vertical.messages import (
     Anchors,
     Backward,
@@ -59,11 +58,6 @@ JUNCTION: Final = "junction"
 
 def size_of(ref: Ref) -> int:
     return ref.size if isinstance(ref, Blob) else 0
-
-
-def first_anchors(state_bytes: int) -> Anchors:
-    """A small state is replicated with every checkpoint, and a large one not before the junction names an anchor."""
-    return None if rounds_per_replica(state_bytes, round_bytes=0) == 1 else ()
 
 
 class MemberTask(Machine):
@@ -147,7 +141,7 @@ class MemberTask(Machine):
         """Save the initial weights as checkpoint 0, and report to the junction."""
         self.weights = weights
         pending_rollback, self.pending_rollback = self.pending_rollback, None
-        commands: list[Command] = [SaveCheckpoint(0, first_anchors(self.state_bytes))]
+        commands: list[Command] = [SaveCheckpoint(0, anchors=())]  # they can be made again, and need no replica
         if pending_rollback:
             commands += self._on_rollback_request(self.junction_task, pending_rollback, now)
         elif self.junction_task:
