@@ -69,6 +69,7 @@ class InlineRun:
         sites: str = "",
     ) -> None:
         self.method, plan = resolve_method(job)
+        self._build = lambda peer: self.method.build(job, plan, peer)
         self.backend = backend
         self.on_checkpoint = on_checkpoint
         self.codebook = MethodCodec(
@@ -179,12 +180,14 @@ class InlineRun:
         self.peers[name] = Peer(
             peer.task, peer.role, peer.slot, peer.node, peer.site, peer.tier, peer.incarnation + 1, peer.since + 1
         )
-        record = self.records[name]
         self.queue = deque(
             (to, event)
             for to, event in self.queue
             if to != name and not (isinstance(event, Delivered) and event.sender == name)
         )
+        if (record := self.records.get(name)) is None:
+            self._start_afresh(name)
+            return
         self.machines[name] = self.codebook.decode_machine(record)
         if record.wake_at is not None:
             self.timers[name] = record.wake_at
@@ -210,13 +213,23 @@ class InlineRun:
     def _roll_back(self, name: str, label: int, reason: str) -> None:
         self.queue = deque((to, event) for to, event in self.queue if to != name)
         self.timers.pop(name, None)
-        self.checkpoints[name] = {saved: record for saved, record in self.checkpoints[name].items() if saved <= label}
+        self.checkpoints[name] = {
+            saved: record for saved, record in self.checkpoints.get(name, {}).items() if saved <= label
+        }
+        if not self.checkpoints[name]:
+            self._start_afresh(name, reason)
+            return
         self.records[name] = record = self.checkpoints[name][max(self.checkpoints[name])]
         self.machines[name] = self.codebook.decode_machine(record)
         if record.wake_at is not None:
             self.timers[name] = record.wake_at
         self._perform(name, self.codebook.decode_pending_commands(record))
         self.queue.append((name, Restored(record.label, tuple(self.peers.values()), reason)))
+
+    def _start_afresh(self, name: str, reason: str = "") -> None:
+        self.records.pop(name, None)
+        self.machines[name] = self._build(self.peers[name])
+        self.queue.append((name, Started(tuple(self.peers.values()), reason)))
 
     def _value(self, name: str, ref: Ref) -> Any:
         if isinstance(ref, Handle):

@@ -85,7 +85,7 @@ class RandomSchedule:
         """Start the tasks.
 
         Args:
-            data_tasks: The number of tasks of each role that has data. Every other role gets one task.
+            data_tasks: The number of tasks of each role that has data.
             on_step: Called with (schedule, host, event, commands) after every step of every machine.
             peers: The tasks of a job with a tree of clusters. If they are given, `data_tasks` is ignored.
         """
@@ -117,7 +117,9 @@ class RandomSchedule:
         for peer in peers:
             self.hosts[peer.task] = TaskHost(peer)
         for role in self.method.roles if not peers else ():
-            names = [f"{role.name}-{slot}" for slot in range(data_tasks)] if role.bound == "slot" else [role.name]
+            count = role.count if isinstance(role.count, int) else role.count(job, self.plan)
+            names = [f"{role.name}-{slot}" for slot in range(data_tasks if role.bound == "slot" else count)]
+            names = [role.name] if role.bound != "slot" and count == 1 else names
             for slot, name in enumerate(names):
                 self.hosts[name] = TaskHost(
                     Peer(name, role.name, slot if role.bound == "slot" else -1, f"node-{name}", "site", "edge")
@@ -554,7 +556,7 @@ class RandomSchedule:
         ]
         reachable = list(refs_in(parts))
         handles = {ref.name for ref in reachable if isinstance(ref, Handle)}
-        host.values = {name: value for name, value in host.values.items() if name in handles}
+        host.values = {name: value for name, value in host.values.items() if name in handles or Handle(name).transient}
         digests = {ref.digest for ref in reachable if isinstance(ref, Blob)}
         digests |= {blob.digest for record in [*host.records, *host.pending_checkpoints] for blob in record.blobs}
         host.blobs &= digests

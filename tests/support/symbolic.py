@@ -1,21 +1,8 @@
-"""Symbolic computations for tests of `fcddt`, a form of split learning (Qian and Barzegaran 2021).
+"""Symbolic ops for tests of `fcddt`.
 
-In Fog Computing-based Decomposed Deep Training, the model's first layers (the front) run on each node with data, and
-the rest (the trunk) on one node. A slot is the number of a front's part of the data. The tasks request ops (tensor
-computations) by name. The ops here compute nothing. They pass on small records of slot and step, and assert that values
-of different steps never meet.
-
-These are the main values:
-
-    local  the front's weights, where `at` is the number of steps behind them
-    trunk  the trunk's weights, whose `log` has [step, slots] for each update
-    rows   a front's activations at the cut between front and trunk
-    cut    the gradient of those activations
-    graph  what a forward pass keeps for its backward pass
-    opt    the optimiser's state
-
-In the U-shaped variant the last layers (`tail`) also run on the fronts. The trunk then sends them its `features`, and
-gets back their gradient, `heads`.
+They compute nothing. They pass on small records of slot, step and piece, and assert that values of different steps
+never meet. `local` has `at`, the number of steps behind the fronts' weights. The weights of the trunk and of each stage
+have a `log`, with [step, slots] for each update. The front of slot k has 2 + k rows.
 """
 
 from __future__ import annotations
@@ -23,6 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from fog_learning.job.sections import Evaluation, JobFile, Train
+from fog_learning.validation.job_reader import resolve_method
 from support.schedules import Op
 
 Value = dict[str, Any]
@@ -34,113 +22,130 @@ def job(
     return JobFile(
         "test",
         {"name": "fcddt", "round_steps": 4, **method},
-        model or {"name": "cnn"},
+        model or {"name": "cnn" if isinstance(method.get("cut", 1), int | str) else "vgg16"},
         train=Train(rounds=rounds),
         evaluation=evaluation,
     )
 
 
-def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, Op]:
-    """Return the ops by name.
+def symbolic_ops(the_job: JobFile, tied: bool = False) -> dict[str, Op]:
+    """Return the ops by name. With `tied`, the last stage borrows weights of the trunk."""
+    plan = resolve_method(the_job)[1]
+    local_fronts, frozen, last_part = plan.takes_local_steps, plan.is_front_frozen, len(plan.cuts)
+    pieces = 1 if plan.micro_batches == "auto" else plan.micro_batches
 
-    Args:
-        local_fronts: Whether each front updates its own weights, which are averaged at intervals.
-        frozen: Whether the front does not learn.
-    """
+    def init(task, inputs, params):
+        facts = {"pieces": pieces, f"borrows{last_part}": float(tied)}
+        return {"local": {"at": 0}, "trunk": {"log": []}}, facts
 
-    def forward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        rows = {"slot": params["slot"], "step": params["step"], "local": inputs["local"]["at"]}
-        graph = {} if frozen else {"graph": {**rows, "used": False}}
-        return {"rows": rows, **graph}, {"examples": 10 + params["slot"]}
+    def forward(task, inputs, params):
+        examples = 2 + params["slot"]
+        work = inputs["work"] if params["index"] else {"sent": [], "done": 0, "count": min(params["count"], examples)}
+        assert params["index"] == len(work["sent"]) < work["count"]
+        assert frozen or len(work["sent"]) - work["done"] < plan.window(0)
+        piece = {
+            "slot": params["slot"],
+            "step": params["step"],
+            "piece": params["index"],
+            "local": inputs["local"]["at"],
+        }
+        work["sent"].append(piece)
+        return {"rows": [piece], "work": work}, {"examples": examples, "labels": examples}
 
-    def check_rows(inputs: Value) -> tuple[int, list[int]]:
-        rows = [inputs[name] for name in sorted(inputs) if name.startswith("rows")]
-        steps, slots = {row["step"] for row in rows}, [row["slot"] for row in rows]
-        assert len(steps) == 1, "rows of different steps met"
-        assert len(slots) == len(set(slots))
-        step = steps.pop()
-        if not local_fronts and not frozen:
-            assert all(row["local"] == step - 1 for row in rows), "rows were made with other weights than the trunk has"
-        if log := inputs["trunk"]["log"]:
-            last_step, _ = log[-1]
-            assert last_step == step - 1
-        return step, slots
+    def joined(inputs, prefix):
+        return [piece for name in sorted(inputs) if name.startswith(prefix) for piece in inputs[name]]
 
-    def trunk_step(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        step, slots = check_rows(inputs)
-        cuts = {} if frozen else {f"cut{slot}": {"slot": slot, "step": step} for slot in slots}
-        return {**cuts, "grads": [step, sorted(slots)]}, {"loss": 1.0 / step}
+    def by_slot(prefix, rows):
+        return {f"{prefix}{piece['slot']}": [piece] for piece in rows}
 
-    def trunk_forward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        step, slots = check_rows(inputs)
-        return {
-            **{f"features{slot}": {"slot": slot, "step": step} for slot in slots},
-            "graph": [step, sorted(slots)],
-        }, {}
+    def trunk_forward(task, inputs, params):
+        rows, step, part = joined(inputs, "rows"), params["step"], params["part"]
+        assert {piece["step"] for piece in rows} == {step}, "rows of different steps met"
+        assert local_fronts or frozen or all(piece["local"] == step - 1 for piece in rows), "rows of other weights"
+        assert len(inputs["trunk"]["log"]) == step - 1
+        assert not tied or part < last_part or inputs["local"] == step - 1, "the loan is that of another step"
+        work = inputs["work"] if params["index"] else {"step": step, "graphs": [], "done": 0, "repaid": False}
+        assert params["index"] == len(work["graphs"])
+        assert len(work["graphs"]) - work["done"] < plan.window(part)
+        work["graphs"].append(rows)
+        if part < last_part:
+            return {"work": work, "rows0": rows, "labels": rows}, {}
+        return {"work": work, **(by_slot("features", rows) if plan.u_shaped else {"labels": rows})}, {}
 
-    def front_head(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        assert inputs["features"] == {"slot": params["slot"], "step": params["step"]}
-        return {"heads": inputs["features"], "tail": [params["slot"], params["step"]]}, {"loss": 0.1}
+    def front_head(task, inputs, params):
+        assert inputs["features"] == [inputs["work"]["sent"][params["index"]]]
+        return {"heads": inputs["features"]}, {"loss": 0.1}
 
-    def trunk_backward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        step, slots = inputs["graph"]
-        heads = [inputs[name] for name in sorted(inputs) if name.startswith("heads")]
-        assert sorted(head["slot"] for head in heads) == slots
-        assert all(head["step"] == step for head in heads)
-        return {**{f"cut{slot}": {"slot": slot, "step": step} for slot in slots}, "grads": [step, slots]}, {}
+    def trunk_backward(task, inputs, params):
+        work, part = inputs["work"], params["part"]
+        rows = work["graphs"][params["index"]]
+        assert params["index"] == work["done"]
+        assert inputs.get("labels", joined(inputs, "heads")) == rows, "the gradient belongs to another forward pass"
+        work["done"] += 1
+        work["repaid"] = [inputs[name] for name in inputs if name.startswith("borrowed")] == [rows]
+        outputs = {"cut0": rows} if part > 1 else {} if frozen else by_slot("cut", rows)
+        if tied and part == last_part and work["done"] == params["count"]:
+            outputs["borrowed"] = rows
+        return outputs, {"loss": 1.0 / work["step"]} if "labels" in inputs else {}
 
-    def check_cut(inputs: Value, slot: int) -> tuple[int, int]:
-        graph, cut = inputs["graph"], inputs["cut"]
-        assert (graph["slot"], graph["step"]) == (cut["slot"], cut["step"]), (
-            "the gradient belongs to another forward pass"
-        )
-        assert inputs.get("tail", [cut["slot"], cut["step"]]) == [cut["slot"], cut["step"]]
-        return cut["slot"], cut["step"]
+    def trunk_step(task, inputs, params):
+        forwarded = trunk_forward(task, inputs, params)[0]
+        outputs, metrics = trunk_backward(task, forwarded, params)
+        return {**outputs, "work": forwarded["work"]}, metrics
 
-    def front_backward(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        slot, step = check_cut(inputs, params["slot"])
-        return {"gradient": [slot, step]}, {}
+    def front_backward(task, inputs, params):
+        work = inputs["work"]
+        assert inputs["cut"] == [work["sent"][work["done"]]], "the gradient belongs to another forward pass"
+        work["done"] += 1
+        return {"gradient": [params["slot"], params["step"]]} if work["done"] == work["count"] else {}, {}
 
-    def front_step(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        slot, step = check_cut(inputs, params["slot"])
+    def front_step(task, inputs, params):
+        slot, step = front_backward(task, inputs, params)[0]["gradient"]
         taken = inputs["local"].get("taken", [])
         assert all(earlier < step for earlier in taken), "a step was taken twice"
         assert inputs.get("opt", 0) == len(taken), "the optimiser is not the one of these weights"
-        return {
-            "local": {"at": inputs["local"]["at"], "taken": [*taken, step], "slot": slot},
-            "opt": len(taken) + 1,
-        }, {}
+        local = {"at": inputs["local"]["at"], "taken": [*taken, step], "slot": slot}
+        return {"local": local, "opt": len(taken) + 1}, {}
 
-    def split_apply(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
+    def split_apply(task, inputs, params):
         assert inputs.get("opt", 0) == inputs["local"]["at"]
         gradients = sorted(inputs[name] for name in inputs if name.startswith("gradient"))
         return {"local": {"at": inputs["local"]["at"] + 1}, "opt": [inputs["local"]["at"], gradients]}, {}
 
-    def trunk_gradients(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        parts = [inputs[name] for name in inputs if name.startswith("grads")]
-        (step,) = {step for step, _ in parts}
-        slots = sorted(slot for _, part_slots in parts for slot in part_slots)
-        return {"grads": [step, slots]}, {}
-
-    def trunk_update(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
-        step, slots = trunk_gradients(task, inputs, params)[0]["grads"]
-        log = inputs["trunk"]["log"]
-        assert len(slots) == len(set(slots))
+    def trunk_update(task, inputs, params):
+        work, log = inputs["work"], inputs["trunk"]["log"]
+        step = work["step"]
+        seen = sorted((piece["slot"], piece["piece"]) for rows in work["graphs"] for piece in rows)
+        slots = sorted({slot for slot, _ in seen})
+        assert seen == [(slot, piece) for slot in slots for piece in range(min(pieces, 2 + slot))]
+        assert work["done"] == len(work["graphs"])
+        assert work["repaid"] == (tied and params["part"] == 1)
         assert step == len(log) + 1, f"step {step} was applied after {log}"
-        if local_fronts or frozen:
+        if local_fronts or frozen or params["part"] > 1:
             assert inputs.get("opt", 0) == len(log)
         else:
-            assert inputs["opt"] == [len(log), [[slot, step] for slot in slots]], (
-                "a gradient is missing, or of another step"
-            )
+            assert inputs["opt"] == [len(log), [[slot, step] for slot in slots]], "a gradient is missing or outdated"
         return {"trunk": {"log": [*log, [step, slots]]}, "opt": step}, {}
+
+    def trunk_evaluate(task, inputs, params):
+        steps = len(inputs["trunk"]["log"])
+        assert not tied or params["part"] < last_part or inputs["local"] == steps
+        if params["part"] == 1:
+            return {"features": {"rows": inputs["rows"], "steps": steps}}, {}
+        assert inputs["rows"]["steps"] == steps, "the stages are of different steps"
+        return {"features": inputs["rows"]}, {}
+
+    def split_join(task, inputs, params):
+        stages = [inputs[name] for name in inputs if name.startswith("stage")]
+        assert stages == [inputs["trunk"]] * (last_part - 1), "a stage has taken other steps than the trunk"
+        return {"weights": {**inputs["trunk"], **inputs["local"]}}, {}
 
     def split_mean(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         parts = [inputs[name] for name in sorted(inputs)]
         assert len({part["at"] for part in parts}) == 1, "weights of different intervals were averaged"
         assert len({part["slot"] for part in parts}) == len(parts)
         for part in parts:
-            assert params[f"examples{part['slot']}"] == len(part["taken"]) * (10 + part["slot"])
+            assert params[f"examples{part['slot']}"] == len(part["taken"]) * (2 + part["slot"])
         return {"local": {"at": max(part["taken"][-1] for part in parts)}}, {}
 
     def front_evaluate(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
@@ -162,11 +167,9 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
 
     return {
         "front_evaluate": front_evaluate,
-        "trunk_evaluate": lambda task, inputs, params: (
-            {"features": {"rows": inputs["rows"], "steps": len(inputs["trunk"]["log"])}},
-            {},
-        ),
-        "split_init": lambda task, inputs, params: ({"local": {"at": 0}, "trunk": {"log": []}}, {}),
+        "trunk_evaluate": trunk_evaluate,
+        "split_init": init,
+        "trunk_lend": lambda task, inputs, params: ({"loan": len(inputs["trunk"]["log"])}, {}),
         "front_forward": forward,
         "trunk_step": trunk_step,
         "trunk_forward": trunk_forward,
@@ -174,10 +177,9 @@ def symbolic_ops(local_fronts: bool = False, frozen: bool = False) -> dict[str, 
         "trunk_backward": trunk_backward,
         "front_backward": front_backward,
         "front_step": front_step,
-        "trunk_gradients": trunk_gradients,
         "trunk_update": trunk_update,
         "split_apply": split_apply,
         "split_mean": split_mean,
-        "split_join": lambda task, inputs, params: ({"weights": {**inputs["trunk"], **inputs["local"]}}, {}),
+        "split_join": split_join,
         "evaluate": lambda task, inputs, params: ({}, {"accuracy": len(inputs["weights"]["log"]) / 100, "loss": 0.5}),
     }

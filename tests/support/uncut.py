@@ -88,10 +88,10 @@ def batch_sizes(backend: TorchBackend, nodes: int, step: int = 0) -> list[int]:
 
 
 def uncut_losses(
-    job: JobFile, backend: TorchBackend, steps: int, nodes: int, frozen: tuple[str, ...] = ()
+    job: JobFile, backend: TorchBackend, steps: int, nodes: int, frozen: tuple[str, ...] = (), module: Any = None
 ) -> list[float]:
     """Return the loss of each step on the uncut model. Parameters whose names start with one of `frozen` stay fixed."""
-    module = build_module(backend.models.spec, seed=job.seed, dtype=backend.dtype)
+    module = module or build_module(backend.models.spec, seed=job.seed, dtype=backend.dtype)
     for name, parameter in module.named_parameters():
         parameter.requires_grad_(not name.startswith(frozen or ("-",)))
     train = job.train

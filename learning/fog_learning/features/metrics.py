@@ -119,7 +119,9 @@ FEATURE: Final = Feature(
             "method.name",
             "method $method has no common classifier to evaluate",
             # The method evaluates no model, or each node evaluates a model of its own.
-            lambda job: not method_of(job).rates_model or method_of(job).rates_at_slots,
+            lambda job: (
+                not method_of(job).rates_model or (method_of(job).rates_at_slots and not method_of(job).segments)
+            ),
         ),
         Conflict("adaptation", "adaptation is measured by accuracy alone; remove one of the two"),
         _check_evaluation_metrics,

@@ -122,6 +122,13 @@ def backward(
     return dict(zip(graph.inputs_by_slot, gradients[:input_count], strict=True)), weight_gradients
 
 
+def accumulate_gradients(graph: ForwardGraph, output: Tensor, gradient: Tensor | None = None) -> dict[int, Tensor]:
+    """Like `backward`, but add dl/dw to the `grad` of each parameter, which needs no second copy of it."""
+    if output.requires_grad:
+        _scalar(output, gradient).backward()  # type: ignore[no-untyped-call]
+    return {slot: torch.zeros_like(z) if z.grad is None else z.grad for slot, z in graph.inputs_by_slot.items()}
+
+
 def new_statistics(graph: ForwardGraph) -> Weights:
     return Weights({name: tensor.cpu() for name, tensor in graph.parameters.items() if not tensor.requires_grad})
 
@@ -184,11 +191,16 @@ class _InjectGradient(torch.autograd.Function):
 def _compute_gradients(
     output: Tensor, inputs: list[Tensor], gradient: Tensor | None, retain: bool = False
 ) -> Sequence[Tensor]:
-    if gradient is not None:
-        if gradient.stride() != output.stride():  # mixed memory formats take torch's slow paths
-            gradient = torch.empty_like(output).copy_(gradient)
-        output = _InjectGradient.apply(output, gradient)
-    return torch.autograd.grad(output, inputs, retain_graph=retain, materialize_grads=True)
+    return torch.autograd.grad(_scalar(output, gradient), inputs, retain_graph=retain, materialize_grads=True)
+
+
+def _scalar(output: Tensor, gradient: Tensor | None) -> Tensor:
+    if gradient is None:
+        return output
+    if gradient.stride() != output.stride():  # mixed memory formats take torch's slow paths
+        gradient = torch.empty_like(output).copy_(gradient)
+    scalar: Tensor = _InjectGradient.apply(output, gradient)
+    return scalar
 
 
 def _name_gradients(parameters: dict[str, Tensor], gradients: Sequence[Tensor]) -> Weights:

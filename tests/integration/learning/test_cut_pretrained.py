@@ -81,15 +81,18 @@ def test_the_front_in_onnx_runtime_sends_and_evaluates_as_torch_does(home, kind,
     light, full = OnnxFrontBackend(file, {"front-0": 0}, 1), TorchBackend(file, {"front-0": 0}, 1, device="cpu")
     assert light.preflight() == full.preflight() == []
     assert (light.classes, light.examples) == (full.classes, full.examples)
-    weights = full.run("split_init", "trunk", {}, {})[0]
+    weights = full.run("split_init", "trunk", {}, {"part": 1})[0]
     assert not weights["local"]
 
-    sent = [each.run("front_forward", "front-0", weights, {"slot": 0, "step": 7})[0]["rows"] for each in (light, full)]
+    sent = [
+        each.run("front_forward", "front-0", weights, {"slot": 0, "step": 7, "index": 0, "count": 1})[0]["rows"]
+        for each in (light, full)
+    ]
     torch.testing.assert_close(dict(as_weights(sent[0])), dict(sent[1]), atol=1 if method else 1e-4, rtol=1e-3)
 
     def evaluate(front, convert):
         outputs, _ = front.run("front_evaluate", "front-0", weights, {"slot": 0, "batch": 0})
-        answer = full.run("trunk_evaluate", "trunk", {**weights, **outputs}, {})[0]["features"]
+        answer = full.run("trunk_evaluate", "trunk", {**weights, **outputs}, {"part": 1})[0]["features"]
         inputs = {**weights, **outputs, "features": convert(answer)}
         return front.run("front_evaluate", "front-0", inputs, {"slot": 0, "batch": 1})[1]
 
@@ -99,7 +102,7 @@ def test_the_front_in_onnx_runtime_sends_and_evaluates_as_torch_does(home, kind,
         "import sys, json; from fog_learning.validation.job_reader import job_from;"
         "from fog_learning.core.backend import open_backend;"
         "backend = open_backend('onnx_front', job_from(json.load(sys.stdin)), {'front-0': 0}, 1);"
-        "assert backend.preflight() == []; backend.run('front_forward', 'front-0', {}, {'slot': 0, 'step': 1});"
+        "assert backend.preflight() == []; backend.run('front_forward', 'front-0', {}, {'slot': 0, 'step': 1, 'index': 0, 'count': 1});"
         "assert not {'torch', 'transformers'} & sys.modules.keys()"
     )
     spec = with_pretrained_base(job(home / kind, backward="frozen_front", **method), A_FLEET)

@@ -21,7 +21,7 @@ from fog_lab.papers.fixed_fleet import FixedFleet, FixedFleetResult, star_tasks
 from fog_learning.data.known import known_shape
 from fog_learning.methods.centralized import costs as centralized
 from fog_learning.methods.fcddt import costs as fcddt
-from fog_learning.methods.fcddt.messages import Plan, trunk_block_range
+from fog_learning.methods.fcddt.plan import Plan, cut_points
 from fog_learning.models import ModelSpec, resolve_model
 from fog_learning.protocols.star import traffic as fedavg
 from fog_sim.costs import OpenBackend
@@ -194,7 +194,7 @@ def bytes_per_step(setup: TrainingSetup, column: Column, run: FixedFleetResult, 
                 model_spec, Plan(cut=setup.cut, backward="frozen_front"), batches[awaited_nodes:], FLOAT_BYTES
             )
             formula = traffic.up + traffic.down + node_count * traffic.broadcast + late_traffic.up
-            trunk_start, _ = trunk_block_range(plan, model_spec.block_names)
+            trunk_start, *_ = cut_points(plan, model_spec.block_names)
             paper_values = fcddt.paper_values_per_step(model_spec, trunk_start, batches)
         case "FL":
             traffic = fedavg.traffic_per_step(model_spec, node_count, 1, FLOAT_BYTES)

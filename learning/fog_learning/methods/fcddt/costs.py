@@ -41,7 +41,7 @@ from fog_learning.core.costs.segments import (
 from fog_learning.core.costs.traffic import Traffic, TrafficEstimate, row_bytes, target_bytes
 from fog_learning.core.method import AUTO
 from fog_learning.job.sections import JobFile
-from fog_learning.methods.fcddt.messages import Plan, trunk_block_range
+from fog_learning.methods.fcddt.plan import Plan, cut_points
 from fog_learning.models import ModelSpec
 
 
@@ -49,7 +49,7 @@ def traffic_per_step(
     spec: ModelSpec, plan: Plan, batches: Sequence[float], value_bytes: int = 4, regression: bool = False
 ) -> Traffic:
     """Return the bytes that one step sends. `batches` holds each node's B_i, and `value_bytes` is the dtype's size."""
-    trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
+    trunk_start, *_, trunk_end = cut_points(plan, spec.block_names)
     blocks = spec.facts()
     cut_values = prod(blocks[trunk_start - 1].output_shape)
     tail_values = prod(blocks[trunk_end - 1].output_shape) if plan.u_shaped else 0
@@ -87,7 +87,7 @@ def traffic(
     """
     if job.evaluation.where == "federated":
         return None
-    trunk_start, _ = trunk_block_range(plan, spec.block_names)
+    trunk_start, *_ = cut_points(plan, spec.block_names)
     bytes_per_value = value_bytes(job)
     steps = plan.round_steps
     formula_bytes = 0.0
@@ -130,7 +130,7 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     is the fraction of the cycles in which it happens, `cast` means a broadcast, `parts` counts micro-batches, and
     `saves` counts checkpoints.
     """
-    trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
+    trunk_start, *_, trunk_end = cut_points(plan, spec.block_names)
     sample_size = None if job.participation is None else job.participation.sample_size(slots)
     slots = sample_size or slots
     blocks = spec.facts()
@@ -162,8 +162,7 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
     backward_phases = _backward_phases(plan, front_flops * batch, front_parameters, front_bytes, slots, sync_frequency)
     if sample_size is not None:
         backward_phases = tuple(replace(phase, cast=False) for phase in backward_phases)
-    awaited_fronts = plan.quorum_size(slots)
-    micro_batches = plan.micro_batches(awaited_fronts, awaited_fronts * (activation_bytes + label_bytes))
+    micro_batches = plan.micro_batch_count(batch, slots, prod(blocks[trunk_start - 1].output_shape))
     if plan.is_front_frozen:
         training_flops = TRAINING_STEP_COST * trunk_flops * total_rows
         update_flops = ELEMENTWISE_FLOPS_PER_PARAMETER * (trunk_parameters + front_parameters * slots)
@@ -225,7 +224,7 @@ def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int,
 
 
 def _memory_by_role(job: JobFile, plan: Plan, spec: ModelSpec, total_rows: int) -> dict[str, int]:
-    trunk_start, trunk_end = trunk_block_range(plan, spec.block_names)
+    trunk_start, *_, trunk_end = cut_points(plan, spec.block_names)
     on_nodes = [*range(trunk_start), *range(trunk_end, len(spec.block_names))]
     # A front has its initial weights, the received ones, their gradients, and those again as a message.
     front_copies = 2 if plan.is_front_frozen else 4 + plan.takes_local_steps * state_copies(job)

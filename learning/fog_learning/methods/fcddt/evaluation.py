@@ -1,20 +1,12 @@
-"""Federated evaluation in split learning (`fcddt`): each node evaluates the cut model on its held-out rows.
-
-A front is the task (participant of the job) that runs the model's first layers on a node with data, and is known by its
-slot, the number of its part of the data. The trunk is the task that runs the rest. Training waits meanwhile.
+"""Evaluation in `fcddt` by the fronts, on their held-out rows or on the test set. Training waits meanwhile.
 
     trunk -> fronts  FrontEvaluationRequest  the front's weights
-    front -> trunk   HeldOutActivations      the activations of one batch of held-out rows, without labels
-    trunk -> front   HeldOutOutputs          the trunk's outputs for them; these two repeat for each batch
+    front -> trunk   HeldOutActivations      the activations of one batch, without labels
+    trunk -> stages  HeldOutBatch            through each stage, and back to the trunk
+    trunk -> front   HeldOutOutputs          the outputs for that batch; these three repeat for each batch
     front -> trunk   FrontEvaluationResult   the loss and metrics of all its rows
 
-Samples and labels stay on their node, and so do the trunk's weights. The codec in `method.wire` is not applied, so
-the metrics are those of the joined model.
-
-The classes here are parts of the two state machines, and turn events into commands without I/O. They hold only refs
-(references) to tensors, and request ops (named tensor computations), whose tag comes back with the result. The ops call
-the front's weights "local", its activations "rows", and the trunk's outputs "features". Each message names the trunk's
-process (`trunk_instance`) and the `attempt`, so that those of an earlier evaluation can be ignored.
+The codec in `method.wire` is not applied, so the metrics are those of the joined model.
 """
 
 from __future__ import annotations
@@ -37,12 +29,14 @@ from fog_common.runtime.machine import (
     Waiting,
 )
 from fog_learning.methods.fcddt.messages import (
+    TRUNK,
     FrontEvaluationRequest,
     FrontEvaluationResult,
     HeldOutActivations,
+    HeldOutBatch,
     HeldOutOutputs,
-    Plan,
 )
+from fog_learning.methods.fcddt.plan import Plan
 
 EVALUATION_TAG = "held"
 """The first element in the tag of every evaluation op. It is short for "held-out"."""
@@ -60,14 +54,15 @@ class TrunkEvaluation(Struct):
     metrics_by_slot: dict[int, Metrics] = field(default_factory=dict, name="parts")
     failures: dict[int, str] = field(default_factory=dict)
     """The reason for each slot whose evaluation failed."""
+    is_central: bool = False
+    """Whether one front evaluates on the test set."""
 
-    def step(self, event: Event, trunk_weights: Ref) -> list[Command]:
+    def step(self, event: Event, weights: dict[str, Ref], stages: tuple[str, ...]) -> list[Command]:
         evaluation_key = (self.request.trunk_instance, self.request.attempt)
         match event:
-            case Joined(peer) if peer.role == "front" and peer.slot not in self.metrics_by_slot:
+            case Joined(peer) if peer.role == "front" and peer.slot not in self.metrics_by_slot and not self.is_central:
                 self.awaited_fronts[peer.task] = peer.slot
                 self.failures.pop(peer.slot, None)
-                # With `latest`, a newer request to this front makes this one obsolete.
                 return [Send(peer.task, self.request, latest=True)]
             case Left(peer, False):  # `False` means that no new process of the task is about to join
                 self.awaited_fronts.pop(peer.task, None)
@@ -77,15 +72,21 @@ class TrunkEvaluation(Struct):
                 return [
                     RunOp(
                         "trunk_evaluate",
-                        {"trunk": trunk_weights, "rows": rows},
+                        {**weights, "rows": rows},
                         (EVALUATION_TAG, *evaluation_key, sender, batch),
+                        {"part": 1},
                     )
                 ]
             case OpCompleted(("held", trunk_instance, attempt, str(front), int(batch)), refs) if self._is_awaited(
                 front, trunk_instance, attempt
             ):
-                # With `once`, the tensors are sent for a single use, and are never stored.
+                if stages:
+                    return [Send(stages[0], HeldOutBatch(*evaluation_key, front, batch, refs["features"]), once=True)]
                 return [Send(front, HeldOutOutputs(*evaluation_key, batch, refs["features"]), once=True)]
+            case Delivered(sender, HeldOutBatch(trunk_instance, attempt, front, batch, outputs)) if sender in stages[
+                -1:
+            ] and self._is_awaited(front, trunk_instance, attempt):
+                return [Send(front, HeldOutOutputs(*evaluation_key, batch, outputs))]
             case OpFailed(("held", trunk_instance, attempt, str(front), _), reason) if self._is_awaited(
                 front, trunk_instance, attempt
             ):
@@ -123,14 +124,13 @@ class TrunkEvaluation(Struct):
 class FrontEvaluation(Struct):
     """A front's side of one evaluation."""
 
-    trunk_task: str = field(name="trunk")
-    request: FrontEvaluationRequest = field(name="call")
+    request: FrontEvaluationRequest
     slot: int
     batch: int = 0
     """The batch whose activations are computed, or are with the trunk."""
     outputs: Handle | None = None
     """The model's outputs for the batches before it. The worker would free them if no field referred to them."""
-    awaits_outputs: bool = field(default=False, name="waits")
+    awaits_outputs: bool = False
     """Whether the front is waiting for the trunk's outputs."""
 
     def evaluation_op(self, refs: dict[str, Ref]) -> RunOp:
@@ -145,7 +145,7 @@ class FrontEvaluation(Struct):
             case OpCompleted(tag, refs) if tag == (EVALUATION_TAG, *evaluation_key, self.batch) and "rows" in refs:
                 self.outputs = OUTPUTS
                 self.awaits_outputs = True
-                return [Send(self.trunk_task, HeldOutActivations(*evaluation_key, self.batch, refs["rows"]), once=True)]
+                return [Send(TRUNK, HeldOutActivations(*evaluation_key, self.batch, refs["rows"]), once=True)]
             case Delivered(_, HeldOutOutputs(trunk_instance, attempt, batch, features)) if (
                 (trunk_instance, attempt) == evaluation_key and batch == self.batch and self.awaits_outputs
             ):
@@ -154,7 +154,7 @@ class FrontEvaluation(Struct):
                 return [self.evaluation_op({"features": features, "outputs": OUTPUTS})]
             case OpCompleted(tag, _, metrics) if tag == (EVALUATION_TAG, *evaluation_key, self.batch):
                 self.outputs = None
-                return [Send(self.trunk_task, FrontEvaluationResult(*evaluation_key, metrics))]
+                return [Send(TRUNK, FrontEvaluationResult(*evaluation_key, metrics))]
             case OpFailed(tag, reason) if tag == (EVALUATION_TAG, *evaluation_key, self.batch):
-                return [Send(self.trunk_task, FrontEvaluationResult(*evaluation_key, reason=reason or "it failed"))]
+                return [Send(TRUNK, FrontEvaluationResult(*evaluation_key, reason=reason or "it failed"))]
         return []

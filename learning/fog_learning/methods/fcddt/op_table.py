@@ -1,85 +1,69 @@
-"""Registers the ops (named tensor computations, see `ops.py`) of decomposed training, a form of split learning.
+"""Registers the ops of `fcddt` (see `ops.py`), each with an estimate of its FLOPs for the simulator.
 
-The model is cut into a front on each node with data, a trunk on one other node, and optionally a tail, the last layers,
-which run beside the front and compute the loss. Each entry gives the op's function, its label in telemetry, and for the
-simulator and placement an estimate of its FLOPs.
-
-`workload.segment(n)` is the cost of one batch's forward pass through the front (0), the trunk (1) or the tail (2). The
-gradient of the inputs and that of the weights each cost the same again. `workload.slots` is the number of fronts, and
-`steps` says how many training steps one run counts as. `tells="rating"` marks an op that reveals evaluation results,
-which a node's privacy policy may withhold.
+The gradient of a part's inputs and that of its weights each cost as much as its forward pass. For a step's last
+micro-batch, the latter is left to `trunk_update`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
-from fog_learning.core.op import one_step, row_fraction, weight_pass_flops
+from fog_learning.core.op import Arguments, Op, Workload, no_step, weight_pass_flops
 from fog_learning.core.op_table import op_from_function, ops_named
+
+Flops = Callable[[Workload, Arguments], float]
+
+
+def _share(params: Arguments) -> float:
+    return 1 / float(params.get("count", 1))
+
+
+def _front_flops(passes: float, part: int = 0) -> Flops:
+    return lambda workload, params: passes * _share(params) * workload.segment(part % max(1, len(workload.segments)))
+
+
+def _trunk_flops(passes: float, defers: bool = False) -> Flops:
+    def flops(workload: Workload, params: Arguments) -> float:
+        deferred = defers and int(params["index"]) + 1 == params["count"]
+        return (passes - deferred) * _share(params) * workload.segment(int(params["part"])) * workload.slots
+
+    return flops
+
+
+def _update_flops(workload: Workload, params: Arguments) -> float:
+    """The trunk and the stages share the cost of the optimiser step on all weights."""
+    return _trunk_flops(1)(workload, params) + weight_pass_flops(workload, params) / max(1, len(workload.segments) - 2)
+
+
+def _op(name: str, flops: Flops, steps: Callable[[Arguments], float] = no_step, dry_run: str = "") -> Op:
+    return op_from_function(f"methods.fcddt.ops:{name}", "split", dry_run, flops=flops, steps=steps)
+
 
 OPS: Final = (
     op_from_function(
         "methods.fcddt.ops:front_evaluate",
         "evaluate",
         tells="rating",
-        flops=lambda workload, params: workload.segment(0) + workload.segment(2),
+        flops=lambda workload, params: _front_flops(1)(workload, params) + _front_flops(1, -1)(workload, params),
     ),
     op_from_function(
-        "methods.fcddt.ops:trunk_evaluate", "evaluate", flops=lambda workload, params: workload.segment(1)
+        "methods.fcddt.ops:trunk_evaluate",
+        "evaluate",
+        flops=lambda workload, params: workload.segment(int(params["part"])),
     ),
     op_from_function("methods.fcddt.ops:split_init", "split"),
-    op_from_function(
-        "methods.fcddt.ops:front_forward",
-        "split",
-        dry_run="try_front",  # the function that tries this op before a job starts
-        flops=lambda workload, params: workload.segment(0),
-    ),
-    op_from_function("methods.fcddt.ops:front_head", "split", flops=lambda workload, params: 3.0 * workload.segment(2)),
-    op_from_function(
-        "methods.fcddt.ops:front_backward",
-        "split",
-        flops=lambda workload, params: 2.0 * workload.segment(0),
-        steps=one_step,
-    ),
-    op_from_function(
-        "methods.fcddt.ops:front_step",
-        "split",
-        flops=lambda workload, params: 2.0 * workload.segment(0),
-        steps=one_step,
-    ),
-    # The trunk's backward pass comes in two halves. `trunk_step` and `trunk_backward` compute the gradient of the
-    # inputs, and `trunk_gradients` or `trunk_update` that of the weights. `row_fraction` is the share of the step's
-    # examples that one run handles.
-    op_from_function(
-        "methods.fcddt.ops:trunk_step",
-        "split",
-        flops=lambda workload, params: 2.0 * workload.segment(1) * workload.slots * row_fraction(params),
-        steps=row_fraction,
-    ),
-    op_from_function(
-        "methods.fcddt.ops:trunk_forward", "split", flops=lambda workload, params: workload.segment(1) * workload.slots
-    ),
-    op_from_function(
-        "methods.fcddt.ops:trunk_backward",
-        "split",
-        flops=lambda workload, params: workload.segment(1) * workload.slots,
-        steps=one_step,
-    ),
-    op_from_function(
-        "methods.fcddt.ops:trunk_gradients",
-        "split",
-        flops=lambda workload, params: workload.segment(1) * workload.slots * row_fraction(params),
-    ),
-    op_from_function(
-        "methods.fcddt.ops:trunk_update",
-        "split",
-        flops=lambda workload, params: (
-            workload.segment(1) * workload.slots * row_fraction(params) + weight_pass_flops(workload, params)
-        ),
-    ),
-    # This costs nothing, because `weight_pass_flops` in trunk_update covers the optimiser step of all weights.
-    op_from_function("methods.fcddt.ops:split_apply", "split", flops=lambda workload, params: 0.0),
+    _op("front_forward", _front_flops(1), dry_run="try_front"),
+    _op("front_head", _front_flops(3, -1)),
+    _op("front_backward", _front_flops(2), _share),
+    _op("front_step", _front_flops(2), _share),
+    _op("trunk_step", _trunk_flops(3, defers=True), _share),
+    _op("trunk_forward", _trunk_flops(1)),
+    _op("trunk_backward", _trunk_flops(2, defers=True), _share),
+    _op("trunk_update", _update_flops),
+    _op("trunk_lend", lambda workload, params: 0.0),
+    _op("split_apply", lambda workload, params: 0.0),
     op_from_function("methods.fcddt.ops:split_mean", "split"),
     op_from_function("methods.fcddt.ops:split_join", "split"),
-    *ops_named("evaluate"),  # the op that all methods share for evaluating a full model
+    *ops_named("evaluate"),
 )

@@ -1,334 +1,318 @@
-"""The tensor computations (ops) of decomposed training, a form of split learning.
+"""The tensor computations (ops) of `fcddt`, which `op_table.py` registers.
 
-The model's blocks of layers are cut into a front, a trunk and optionally a tail. Front and tail run on each node with
-data, which is known by its slot, the number of its part of the data. The trunk runs on one node. A step of the cut
-model equals a step of the full model on the union of the batches. The trunk takes all examples (rows) in slot order, as
-one batch or a few micro-batches. The fronts finish the backward pass from dl/dz, the gradient of the loss at the cut,
-and their gradients are summed before the optimiser step. Only a codec in the job's setting `method.wire` loses
-precision.
-
-An op gets the `backend` (this node's model and data), the id of the calling `task`, named `inputs` and scalar `params`.
-It returns named outputs and metrics, and is registered in `op_table.py`. Among those names, `local` is the weights of
-front and tail, `rows` a front's activations and labels, and `opt` the optimiser state. With the param `own` = 1,
-gradients are those of the mean loss over one front's batch instead of over all. In shapes, B is the batch size of one
-front, N that of all fronts together, Z the shape of an example at the cut, and Z' its shape after the trunk.
+Among the inputs and outputs, `local` is the weights of front and tail (at a stage, those that it has borrowed), `trunk`
+those of the trunk or a stage, and `opt` the optimiser state. `rows` are a part's input and `cut` their gradient.
+`features` are the last stage's output and `heads` the gradient of any part's output. A name that ends in a number is
+that of a slot, or 0 between stages. The params `index` and `count` say which micro-batch of the `step` an op takes, and
+`total` is the number of the step's labels that count.
 """
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from fog_common.errors import OpError
-from fog_common.system.heap import return_freed_memory
 from fog_learning.core.backend import OpResult
-from fog_learning.core.costs.cut_codecs import CutCodec
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
-from fog_learning.job.pretrained import is_pretrained
-from fog_learning.methods.fcddt.messages import WHOLE_BATCH, Plan, trunk_block_range
-from fog_learning.training.backends.row_sources import to_wire_targets
+from fog_learning.methods.fcddt.parts import TAIL, parts_of
+from fog_learning.training.backends.row_sources import from_wire_targets, to_wire_targets
 from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.training.local_loop import compute_metrics
 from fog_learning.training.segments import (
     ForwardGraph,
     WeightGradients,
+    accumulate_gradients,
     apply_optimiser_step,
     backward,
     forward,
     forward_in_eval_mode,
-    leaf_parameters,
     numbers_after_prefix,
     pack_activations,
     require_finite_loss,
     segment_batch_size,
-    trained_parameters,
     unpack_activations,
 )
-from fog_learning.validation.job_reader import resolve_method
 
 
 @dataclass(slots=True)
-class SplitModel:
-    """The job's model, cut into its parts.
+class Work:
+    """What a part keeps between the ops of one step. The first forward pass makes it."""
 
-    `wire` is the codec for activations and their gradients. With `u_shaped`, the labels and the last blocks (`tail`)
-    stay on the nodes.
-    """
+    parameters: dict[str, Tensor]
+    """The leaves of all micro-batches' graphs, in which their gradients add up, and the part's statistics."""
+    batch: list[tuple[Tensor, Tensor]] = field(default_factory=list)
+    """A front's pieces."""
+    labels: Counter[int] = field(default_factory=Counter)
+    """The labels that count, by slot."""
+    graphs: dict[int, ForwardGraph] = field(default_factory=dict)
+    others: list[WeightGradients] = field(default_factory=list)
+    """The gradients that the stages have sent, and those that the last backward pass has left to compute."""
 
-    wire: CutCodec
-    is_front_frozen: bool
-    u_shaped: bool
-    block_ranges: dict[str, tuple[int, int]]
-    """The first block of `front`, `trunk` and `tail`, and the first block after each. A node builds only its own."""
-    front_parameter_names: set[str]
-    """The names of the tensors that the trunk sends to the nodes. All others keep their initial values there."""
-    is_front_evaluating: bool
-    """Whether a frozen front stays in evaluation mode, as a pretrained one does, or one with BatchNorm."""
-    modules: dict[str, nn.Module] = field(default_factory=dict)
+    def take_gradients(self, names: Iterable[str]) -> Weights:
+        """Return the gradients of those weights that have any, and in place of a statistic's its new value."""
+        sums = Weights()
+        self.others = [WeightGradients(other.compute()) for other in self.others]
+        for name in names:
+            terms = [other.computed.pop(name) for other in self.others if name in other.computed]
+            if (leaf := self.parameters.pop(name, None)) is not None:
+                own = leaf.grad if leaf.requires_grad else leaf
+                terms += [] if own is None and terms else [torch.zeros_like(leaf) if own is None else own]
+            if terms:
+                sums[name] = sum((term.cpu() for term in terms[1:]), terms[0].cpu()).contiguous()
+        return sums
 
 
-_split_models: WeakKeyDictionary[TensorBackend, SplitModel] = WeakKeyDictionary()
+def _forward(backend: TensorBackend, work: Work, part: int, x: Tensor, *seed: int | str) -> ForwardGraph:
+    parts = parts_of(backend)
+    parameters = {name: work.parameters[name] for name in parts.used[part]}
+    backend.models.seed_module_rng(*seed)
+    if part == 0 and parts.is_front_evaluating:
+        return ForwardGraph(forward_in_eval_mode(parts.module(part), parameters, x), parameters)
+    graph = forward(backend, parts.module(part), parameters, x)
+    work.parameters |= parameters  # forward may have replaced a statistic
+    return graph
 
 
-def split_model_of(backend: TensorBackend) -> SplitModel:
-    """Return the backend's cached cut model. Raise ConfigError if the model cannot be cut where the job says."""
-    split = _split_models.get(backend)
-    if split is None:
-        plan = resolve_method(backend.job)[1]
-        assert isinstance(plan, Plan)
-        models = backend.models
-        trunk_start, trunk_end = trunk_block_range(plan, models.block_names)
-        ranges = {
-            "front": (0, trunk_start),
-            "trunk": (trunk_start, trunk_end),
-            "tail": (trunk_end, len(models.block_names)),
-        }
-        names = models.changing_names(*ranges["front"]) | models.changing_names(*ranges["tail"])
-        is_front_given = plan.is_front_frozen and is_pretrained(backend.job.model)
-        split = _split_models[backend] = SplitModel(
-            plan.wire,
-            plan.is_front_frozen,
-            plan.u_shaped,
-            ranges,
-            set() if is_front_given else names,
-            is_front_given or (plan.is_front_frozen and bool(names & models.statistics)),
+def _position(params: Arguments) -> tuple[int, ...]:
+    """Return the step and any later index, so that each micro-batch draws random numbers of its own."""
+    return (int(params["step"]), *filter(None, [int(params["index"])]))
+
+
+def _packed(backend: TensorBackend, values: Tensor) -> Weights:
+    return Weights(pack_activations("z", values, parts_of(backend).plan.wire))
+
+
+def _unpacked(backend: TensorBackend, tensors: Weights) -> Tensor:
+    return unpack_activations("z", tensors, backend, parts_of(backend).plan.wire)
+
+
+def _loss(backend: TensorBackend, output: Tensor, y: Tensor, params: Arguments) -> tuple[Tensor, dict[str, float]]:
+    """Return a micro-batch's part of the step's mean loss, and that as metrics."""
+    loss = backend.loss.total(output, y) / max(1, int(params["total"]))
+    return loss, {"loss": require_finite_loss(float(loss.detach()), backend)}
+
+
+def _checked_gradient(gradient: Tensor, graph: ForwardGraph) -> Tensor:
+    if gradient.shape != graph.output.shape:
+        raise OpError(
+            f"the gradient of the cut has shape {tuple(gradient.shape)}, the activations had {tuple(graph.output.shape)}"
         )
-    return split
-
-
-def part_of(backend: TensorBackend, part: str) -> nn.Module:
-    """Return the module of `front`, `trunk` or `tail`, in training mode."""
-    split = split_model_of(backend)
-    if (module := split.modules.get(part)) is None:
-        module = split.modules[part] = backend.models.build_module(*split.block_ranges[part]).to(backend.device)
-        if part == "trunk":  # every op brings the weights, so the module's own would only take memory
-            for parameter in filter(lambda parameter: parameter.requires_grad, module.parameters()):
-                parameter.data = parameter.new_zeros(()).expand(parameter.shape)
-            return_freed_memory()
-    return module if module.training else module.train()
-
-
-def _parameters_of(backend: TensorBackend, part: str, weights: Weights, grad: bool = True) -> dict[str, Tensor]:
-    if part == "front" and not split_model_of(backend).front_parameter_names:
-        return {}
-    return leaf_parameters(backend, part_of(backend, part), weights, grad)
+    return gradient
 
 
 # -- the fronts ------------------------------------------------------------------------------
 
 
 def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Run the front on the slot's batch for `step`, which counts from 1.
-
-    The output `rows` holds the activations z (B, Z) and, unless `u_shaped`, the labels (B,).
-    """
-    split = split_model_of(backend)
-    slot = backend.slot_of(task, params)
-    step = int(params["step"])
-    x, y = backend.batches.batch_at(slot, step - 1)
-    backend.models.seed_module_rng("front", slot, step)
-    # The weights become the leaves of a new autograd graph, which no other forward pass shares.
-    parameters = _parameters_of(backend, "front", inputs["local"], grad=not split.is_front_frozen)
-    with torch.set_grad_enabled(not split.is_front_frozen):
-        if split.is_front_evaluating:
-            graph = ForwardGraph(forward_in_eval_mode(part_of(backend, "front"), parameters, x), parameters)
-        else:
-            graph = forward(backend, part_of(backend, "front"), parameters, x)
-    rows = Weights(pack_activations("z", graph.output, split.wire))
-    if not split.u_shaped:
+    """Run the front on one piece of the slot's batch. `rows` also holds the labels, unless they stay with the tail."""
+    parts, slot, index = parts_of(backend), backend.slot_of(task, params), int(params["index"])
+    learns = not parts.plan.is_front_frozen
+    work: Work = inputs.get("work")  # type: ignore[assignment]
+    if not index:
+        x, y = backend.batches.batch_at(slot, int(params["step"]) - 1)
+        count = min(int(params["count"]), len(y))
+        work = Work(parts.parameters(TAIL, inputs) | parts.parameters(0, inputs, learns))
+        work.batch = list(zip(x.tensor_split(count), y.tensor_split(count), strict=True))
+        work.labels[slot] = backend.loss.count(y)
+    x, y = work.batch[index]
+    with torch.set_grad_enabled(learns):
+        # The pieces share their memory, which a module may change in place.
+        graph = _forward(backend, work, 0, x.clone() if work.batch[1:] else x, "front", slot, *_position(params))
+    if learns:
+        work.graphs[index] = graph
+    rows = _packed(backend, graph.output)
+    if not parts.plan.u_shaped:
         rows["labels"] = to_wire_targets(y, backend.models.spec.classes)
-    outputs: dict[str, Any] = {"rows": rows}
-    if not split.is_front_frozen:
-        outputs["graph"] = graph
-    return outputs, {"examples": float(len(y))}
+    examples = sum(len(y) for _, y in work.batch)
+    return {"rows": rows, "work": work}, {"examples": float(examples), "labels": float(work.labels[slot])}
 
 
 def try_front(backend: TensorBackend, slot: int) -> None:
     """Dry-run the front's forward and backward pass, with a gradient of zeros from the trunk."""
-    split = split_model_of(backend)
-    parts = [part_of(backend, "front"), *([part_of(backend, "tail")] if split.u_shaped else [])]
-    front_weights = Weights(
-        {
-            name: tensor.detach().to("cpu", copy=True)
-            for part in parts
-            for name, tensor in trained_parameters(backend, part).items()
-        }
-    )
-    if not split.is_front_frozen and not any(parameter.requires_grad for parameter in parts[0].parameters()):
-        raise OpError(
-            "the blocks on the nodes have no parameter that is trained; set method.backward: "
-            "frozen_front, or cut the model later"
-        )
-    outputs = front_forward(backend, "", {"local": front_weights}, {"slot": slot, "step": 1})[0]
-    backend.encode(outputs["rows"])
-    if not split.is_front_frozen:
-        cut_gradient = Weights(pack_activations("z", torch.zeros_like(outputs["graph"].output), split.wire))
-        front_step(backend, "", {"local": front_weights, "graph": outputs["graph"], "cut": cut_gradient}, {})
+    parts = parts_of(backend)
+    inputs: dict[str, Any] = {"local": parts.initial_weights(parts.owned[0])[0]}
+    params: Arguments = {"slot": slot, "step": 1, "index": 0, "count": 1, "total": 1}
+    inputs |= front_forward(backend, "", inputs, params)[0]
+    backend.encode(inputs["rows"])
+    if not parts.plan.is_front_frozen:
+        inputs["cut"] = _packed(backend, torch.zeros_like(inputs["work"].graphs[0].output))
+        front_step(backend, "", inputs, params)
 
 
 def front_head(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Run the tail (the model's head) and the loss on the trunk's `features`, forward and backward.
-
-    The output `heads` is dl/dfeatures (B, Z'), and `tail` holds the gradients of the tail's weights. The reported loss
-    is this front's part: the sum over its B rows, divided by `total`.
-    """
-    split = split_model_of(backend)
-    slot = backend.slot_of(task, params)
-    step = int(params["step"])
-    _, y = backend.batches.batch_at(slot, step - 1)
-    backend.models.seed_module_rng("tail", slot, step)
-    features = unpack_activations("z", inputs["features"], backend, split.wire).requires_grad_()
+    """Run the tail and the loss on one piece's `features`, forward and backward."""
+    work: Work = inputs["work"]
+    _, y = work.batch[int(params["index"])]
+    features = _unpacked(backend, inputs["features"]).requires_grad_()
     if len(features) != len(y):
         raise OpError(f"features of {len(features)} rows came back for a batch of {len(y)}")
-    graph = forward(backend, part_of(backend, "tail"), _parameters_of(backend, "tail", inputs["local"]), features)
-    graph.inputs_by_slot = {slot: features}
-    total_rows = float(params["total"])
-    loss = backend.loss.total(graph.output, y) / total_rows
-    input_gradients, gradients = backward(graph, loss, defer_weight_gradients=False)
-    local_scale = total_rows / len(y) if int(params["own"]) else 1.0
-    tail_weight_gradients = Weights(
-        {
-            name: gradient if local_scale == 1.0 or name in backend.models.statistics else gradient * local_scale
-            for name, gradient in gradients.compute().items()
-        }
-    )
-    feature_gradient = Weights(pack_activations("z", input_gradients[slot], split.wire))
-    metrics = {"loss": require_finite_loss(float(loss.detach()), backend)}
-    return {"heads": feature_gradient, "tail": tail_weight_gradients}, metrics
+    graph = _forward(backend, work, TAIL, features.clone(), "tail", backend.slot_of(task, params), *_position(params))
+    graph.inputs_by_slot = {0: features}
+    loss, metrics = _loss(backend, graph.output, y, params)
+    return {"heads": _packed(backend, accumulate_gradients(graph, loss)[0])}, metrics
 
 
 def front_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Finish the backward pass, and return this front's `gradient` of its weights, which the trunk sums."""
-    return {"gradient": _front_gradient(backend, inputs)}, {}
+    """Finish one piece's backward pass. After the last, return the `gradient` of the weights, which the trunk sums."""
+    work: Work = inputs["work"]
+    graph = work.graphs.pop(int(params["index"]))
+    accumulate_gradients(graph, graph.output, _checked_gradient(_unpacked(backend, inputs["cut"]), graph))
+    is_last = int(params["index"]) + 1 == len(work.batch)
+    return {"gradient": work.take_gradients(list(work.parameters))} if is_last else {}, {}
 
 
 def front_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Take one local optimiser step on the front, in place. Without `opt`, the optimiser starts fresh."""
-    front_weights, opt = apply_optimiser_step(
-        backend, inputs["local"], _front_gradient(backend, inputs), inputs.get("opt")
-    )
+    """Finish the last piece, and take a local optimiser step in place, on the mean loss over this front's batch."""
+    gradient = front_backward(backend, task, inputs, params)[0]["gradient"]
+    for name in gradient.keys() - backend.models.statistics:
+        gradient[name] = gradient[name] * (int(params["total"]) / max(1, inputs["work"].labels.total()))
+    front_weights, opt = apply_optimiser_step(backend, inputs["local"], gradient, inputs.get("opt"))
     return {"local": front_weights, "opt": opt}, {}
 
 
-def _front_gradient(backend: TensorBackend, inputs: dict[str, Any]) -> Weights:
-    graph: ForwardGraph = inputs["graph"]
-    cut_gradient = unpack_activations("z", inputs["cut"], backend, split_model_of(backend).wire)
-    if cut_gradient.shape != graph.output.shape:
-        raise OpError(
-            f"the gradient of the cut has shape {tuple(cut_gradient.shape)}, "
-            f"the activations had {tuple(graph.output.shape)}"
-        )
-    gradient = backward(graph, graph.output, cut_gradient)[1].compute()
-    gradient.update(inputs.get("tail") or {})
-    return gradient
-
-
-# -- the trunk -------------------------------------------------------------------------------
+# -- the trunk and the stages ----------------------------------------------------------------
 
 
 def split_init(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Return the initial weights, which depend on the seed, divided into `local` and `trunk`.
-
-    The metric WHOLE_BATCH says that the trunk has layers such as BatchNorm, which must see all of a step's rows at once.
-    """
-    split = split_model_of(backend)
-    copy = Weights({name: tensor.clone() for name, tensor in backend.models.initial_weights().items()})
-    front_weights = Weights({name: tensor for name, tensor in copy.items() if name in split.front_parameter_names})
-    trunk_weights = Weights({name: tensor for name, tensor in copy.items() if name not in split.front_parameter_names})
-    backend.models.release_initial_weights()
-    has_statistics = backend.models.statistics & backend.models.changing_names(*split.block_ranges["trunk"])
-    return {"local": front_weights, "trunk": trunk_weights}, {WHOLE_BATCH: 1.0} if has_statistics else {}
+    """Return the initial weights that a `part` owns, and `Parts.facts`."""
+    parts, part = parts_of(backend), int(params["part"])
+    trunk, local = parts.initial_weights(parts.owned[part], parts.owned[0] if part == 1 else ())
+    return {"local": local, "trunk": trunk}, parts.facts()
 
 
-def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Run the trunk forward and backward on the union of the fronts' rows, and report the mean loss over N.
-
-    The outputs are `cut{slot}`, which is dl/dz (B, Z), and `grads`, which `trunk_update` finishes. If the rows are only
-    one micro-batch, `total` is N and the loss is their part of the mean. Raise OpError if a front sent another number
-    of rows than its `examples{slot}` says.
-    """
-    graph, labels = _forward_union_batch(backend, inputs, params)
-    y = torch.cat(labels)
-    total_rows = int(params.get("total", len(y)))
-    for slot, z in graph.inputs_by_slot.items():
-        reported_rows = params.get(f"examples{slot}", len(z))
-        if reported_rows != len(z):
-            raise OpError(f"slot {slot} counted {reported_rows} rows for this step and sent {len(z)}")
-    loss = backend.loss.mean(graph.output, y) * (len(y) / total_rows)
-    cut_gradients, grads = backward(graph, loss)
-    cut_outputs = _pack_cut_gradients(backend, cut_gradients, total_rows, scale_to_local_mean=bool(params["own"]))
-    return {**cut_outputs, "grads": grads}, {"loss": require_finite_loss(float(loss.detach()), backend)}
+def trunk_lend(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
+    """Return as `loan` the weights that the stage `part` borrows."""
+    weights = {**inputs["local"], **inputs["trunk"]}
+    return {
+        "loan": Weights({name: weights[name] for name in sorted(parts_of(backend).borrowed(int(params["part"])))})
+    }, {}
 
 
 def trunk_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Return the trunk's output `features{slot}` (B, Z') for each front (u_shaped). The graph stays in this process."""
-    graph = _forward_union_batch(backend, inputs, params)[0]
-    wire = split_model_of(backend).wire
-    parts = torch.split(graph.output, [len(z) for z in graph.inputs_by_slot.values()])
-    features: dict[str, Any] = {
-        f"features{slot}": Weights(pack_activations("z", part, wire))
-        for slot, part in zip(graph.inputs_by_slot, parts, strict=True)
+    """Run a `part` on all `rows{slot}` in slot order, and return what it sends on.
+
+    That is `rows0` for a next stage, or `features{slot}` of `examples{slot}` rows for the tails. The trunk adds the
+    `labels` that the last stage needs.
+    """
+    parts, part, index = parts_of(backend), int(params["part"]), int(params["index"])
+    work: Work = inputs["work"] if index else Work(parts.parameters(part, inputs))
+    wants_gradient = part > 1 or not parts.plan.is_front_frozen
+    # `torch.cat` copies the activations below, so they need not be aligned in memory.
+    activations = {
+        slot: unpack_activations("z", inputs[f"rows{slot}"], backend, parts.plan.wire, aligned=False)
+        .detach()
+        .requires_grad_(wants_gradient)
+        for slot in numbers_after_prefix(inputs, "rows")
     }
-    return {**features, "graph": graph}, {}
+    outputs: dict[str, Any] = {"work": work}
+    if part == 1 and (labels := _checked_labels(backend, work, activations, inputs, params)):
+        outputs["labels"] = Weights({"labels": to_wire_targets(torch.cat(labels), backend.models.spec.classes)})
+    seed = ("trunk",) if part == 1 else ("stage", part)
+    graph = _forward(backend, work, part, torch.cat(list(activations.values())), *seed, *_position(params))
+    graph.inputs_by_slot = activations if wants_gradient else {}
+    work.graphs[index] = graph
+    if part < parts.last:
+        outputs["rows0"] = _packed(backend, graph.output)
+    elif parts.plan.u_shaped:
+        slots = numbers_after_prefix(params, "examples")
+        pieces = graph.output.split([int(params[f"examples{slot}"]) for slot in slots])
+        outputs |= {f"features{slot}": _packed(backend, piece) for slot, piece in zip(slots, pieces, strict=True)}
+    return outputs, {}
+
+
+def _checked_labels(
+    backend: TensorBackend, work: Work, activations: dict[int, Tensor], inputs: dict[str, Any], params: Arguments
+) -> list[Tensor]:
+    """Return the fronts' labels, if they send any. Raise OpError unless they sent what they have counted."""
+    labels = []
+    for slot, z in activations.items():
+        if len(z) != params[f"examples{slot}"]:
+            raise OpError(f"slot {slot} counted {params[f'examples{slot}']} rows for this step and sent {len(z)}")
+        if parts_of(backend).plan.u_shaped:
+            continue
+        if "labels" not in inputs[f"rows{slot}"]:
+            raise OpError(
+                f"slot {slot} sent activations without labels, which the trunk needs; "
+                "if labels are to stay on the nodes, set method.u_shaped: true"
+            )
+        labels.append(_received_labels(backend, inputs[f"rows{slot}"], len(z), f"slot {slot}"))
+        work.labels[slot] += backend.loss.count(labels[-1])
+        if params.get(f"labels{slot}", work.labels[slot]) != work.labels[slot]:
+            raise OpError(f"slot {slot} counted {params[f'labels{slot}']} labels and sent {work.labels[slot]}")
+    return labels
+
+
+def _received_labels(backend: TensorBackend, tensors: Weights, rows: int, sender: str) -> Tensor:
+    y = from_wire_targets(tensors["labels"], rows, backend.models.spec.classes, sender)
+    return y.to(backend.device, backend.dtype if backend.job.regression else torch.int64)
 
 
 def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Turn `heads{slot}`, which is dl/dfeatures, into the outputs that `trunk_step` gives (u_shaped)."""
-    graph: ForwardGraph = inputs["graph"]
-    tail_gradient = torch.cat(
-        [
-            unpack_activations("z", inputs[f"heads{slot}"], backend, split_model_of(backend).wire)
-            for slot in graph.inputs_by_slot
-        ]
-    )
-    if tail_gradient.shape != graph.output.shape:
-        raise OpError(
-            f"head gradients have shape {tuple(tail_gradient.shape)}, the features had {tuple(graph.output.shape)}"
-        )
-    cut_gradients, grads = backward(graph, graph.output, tail_gradient)
-    total_rows = len(tail_gradient)
-    cut_outputs = _pack_cut_gradients(backend, cut_gradients, total_rows, scale_to_local_mean=bool(params["own"]))
-    return {**cut_outputs, "grads": grads}, {}
+    """Run a `part` backward from the `labels` or the `heads{slot}`, and return `cut{slot}`.
+
+    In the last micro-batch, a stage also returns the gradient of what it has `borrowed`, which the trunk then gets as
+    `borrowed{stage}`. The gradient of the weights waits for `trunk_update`, because other parts wait for the `cut`.
+    """
+    parts, part, index = parts_of(backend), int(params["part"]), int(params["index"])
+    work: Work = inputs["work"]
+    graph, gradient, metrics = work.graphs.pop(index), None, {}
+    if "labels" in inputs:
+        y = _received_labels(backend, inputs["labels"], len(graph.output), "the trunk")
+        output, metrics = _loss(backend, graph.output, y, params)
+    else:
+        heads = [_unpacked(backend, inputs[f"heads{slot}"]) for slot in numbers_after_prefix(inputs, "heads")]
+        output, gradient = graph.output, _checked_gradient(torch.cat(heads) if heads[1:] else heads[0], graph)
+    work.others += [WeightGradients(inputs[f"borrowed{each}"]) for each in numbers_after_prefix(inputs, "borrowed")]
+    is_last = index + 1 == params["count"]
+    if is_last and graph.layers:
+        cuts, deferred = backward(graph, output, gradient)
+        work.others.append(deferred)
+    else:
+        cuts = accumulate_gradients(graph, output, gradient)
+    outputs = {f"cut{slot}": _packed(backend, cut) for slot, cut in cuts.items()}
+    if is_last and part > 1 and parts.borrowed(part):
+        outputs["borrowed"] = work.take_gradients(sorted(parts.borrowed(part)))
+    return outputs, metrics
+
+
+def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
+    """Run forward and backward in a trunk that computes the loss itself."""
+    forward_outputs, _ = trunk_forward(backend, task, inputs, params)
+    outputs, metrics = trunk_backward(backend, task, forward_outputs, params)
+    return {**outputs, "work": forward_outputs["work"]}, metrics
 
 
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Sum the fronts' gradients in slot order and step their weights in place. `trunk_update` ends the same step.
+    """Sum the fronts' `gradient{slot}` and step their weights in place. `trunk_update` ends the same step.
 
     Their statistics are averaged.
     """
-    gradient_sum = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
-    slots = numbers_after_prefix(inputs, "gradient")  # the inputs are gradient0, gradient1 and so on
+    parts, slots = parts_of(backend), numbers_after_prefix(inputs, "gradient")
+    tied = [name for name in inputs["local"] if any(name in used for used in parts.used[1:TAIL])]
+    sums = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
+    for name, gradient in inputs["work"].take_gradients(tied).items():
+        sums[name].add_(gradient)
     for slot in slots:
-        _check_same_tensors(inputs[f"gradient{slot}"], gradient_sum, slot)
+        _check_same_tensors(inputs[f"gradient{slot}"], sums, slot)
         for name, gradient in inputs[f"gradient{slot}"].items():
-            gradient_sum[name].add_(gradient)
-    for name in backend.models.statistics & gradient_sum.keys():
-        gradient_sum[name] = _as_dtype(gradient_sum[name] / len(slots), gradient_sum[name].dtype)
-    # The optimiser's step counter is advanced only once, by `trunk_update`.
-    front_weights, opt = apply_optimiser_step(
-        backend, inputs["local"], gradient_sum, inputs.get("opt"), count_step=False
-    )
+            sums[name].add_(gradient)
+    for name in backend.models.statistics & sums.keys():
+        sums[name] = _as_dtype(sums[name] / len(slots), sums[name].dtype)
+    front_weights, opt = apply_optimiser_step(backend, inputs["local"], sums, inputs.get("opt"), count_step=False)
     return {"local": front_weights, "opt": opt}, {}
 
 
-def trunk_gradients(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Finish the backward passes `grads{index}`, which frees them, and sum their weight gradients in that order."""
-    first, *others = (inputs[name] for name in sorted(inputs) if name.startswith("grads"))
-    gradients = first.compute()
-    for other in others:
-        gradients = Weights({name: gradients[name] + gradient for name, gradient in other.compute().items()})
-    return {"grads": WeightGradients(gradients)}, {}
-
-
 def trunk_update(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Finish the trunk's weight gradients and take its optimiser step, in place."""
-    gradients = trunk_gradients(backend, task, inputs, params)[0]["grads"].compute()
+    """Take the optimiser step of the trunk or a stage, in place."""
+    gradients = inputs["work"].take_gradients(inputs["trunk"])
     trunk, opt = apply_optimiser_step(backend, inputs["trunk"], gradients, inputs.get("opt"))
     return {"trunk": trunk, "opt": opt}, {}
 
@@ -347,20 +331,20 @@ def split_mean(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 
 
 def split_join(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Join the parts into the weights of the full model, in the model's order.
+    """Join the parts' weights into those of the full model.
 
     Without `copy` they share memory with the parts, which suits only the op that runs next or the job's result.
     """
-    parts = {**inputs["local"], **inputs["trunk"]}
-    models = backend.models
-    names = models.cut_module.tensor_types if models.spec.factory else models.spec.parameter_shapes()
-    full_weights = {name: parts[name] for name in names}
-    if params.get("copy"):
-        full_weights = {name: tensor.clone() for name, tensor in full_weights.items()}
-    return {"weights": Weights(full_weights)}, {}
+    parts = parts_of(backend)
+    tensors = parts.constants | {
+        name: tensor.clone() if params.get("copy") else tensor
+        for weights in inputs.values()
+        for name, tensor in weights.items()
+    }
+    return {"weights": Weights({name: tensors[parts.aliases.get(name, name)] for name in parts.shapes})}, {}
 
 
-# -- federated evaluation --------------------------------------------------------------------
+# -- evaluation by the fronts ----------------------------------------------------------------
 
 
 def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
@@ -370,8 +354,9 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     batch number `batch` as `rows`. After the last batch it instead reports the metrics of all held-out rows, in the
     form of `evaluation_sums`.
     """
-    held_out = backend.rows.held_out(backend.slot_of(task, params))
-    batch_size = segment_batch_size(backend, split_model_of(backend).block_ranges["front"][1])
+    parts, is_central = parts_of(backend), backend.job.evaluation.where == "central"
+    held_out = backend.rows.test() if is_central else backend.rows.held_out(backend.slot_of(task, params))
+    batch_size = segment_batch_size(backend, parts.blocks[parts.last][0])
     batch = int(params["batch"])
     outputs = inputs["outputs"] if batch else Weights()
     if batch:
@@ -379,13 +364,13 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
         output = unpack_activations("z", inputs["features"], backend, "float32")
         if len(output) != len(y):
             raise OpError(f"outputs of {len(output)} rows came back for a batch of {len(y)}")
-        if split_model_of(backend).u_shaped:
-            output = _evaluate_part(backend, "tail", inputs["local"], output)
+        if parts.plan.u_shaped:
+            output = _evaluate_part(backend, TAIL, inputs, output)
         outputs[f"output{batch}"] = output.cpu()
         outputs[f"loss{batch}"] = backend.loss.total(output, y).cpu()
     if batch * batch_size < len(held_out):
         x, _ = held_out.take(slice(batch * batch_size, (batch + 1) * batch_size))
-        return {"rows": Weights({"z": _evaluate_part(backend, "front", inputs["local"], x)}), "outputs": outputs}, {}
+        return {"rows": Weights({"z": _evaluate_part(backend, 0, inputs, x)}), "outputs": outputs}, {}
     if not len(held_out):
         return {"outputs": outputs}, {EXAMPLES: 0.0}
     all_outputs = torch.cat([outputs[f"output{batch_number}"] for batch_number in range(1, batch + 1)])
@@ -396,80 +381,16 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
 
 def trunk_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
-    """Return as `features` the trunk's outputs for a front's held-out `rows`."""
+    """Return as `features` a `part`'s outputs for a front's held-out `rows`."""
     activations = unpack_activations("z", inputs["rows"], backend, "float32")
-    features = _evaluate_part(backend, "trunk", inputs["trunk"], activations)
+    features = _evaluate_part(backend, int(params["part"]), inputs, activations)
     return {"features": Weights({"z": features})}, {}
 
 
-def _evaluate_part(backend: TensorBackend, part: str, weights: Weights, value: Tensor) -> Tensor:
+def _evaluate_part(backend: TensorBackend, part: int, inputs: dict[str, Any], value: Tensor) -> Tensor:
+    parts = parts_of(backend)
     with torch.no_grad():
-        return forward_in_eval_mode(part_of(backend, part), _parameters_of(backend, part, weights, grad=False), value)
-
-
-# -- utilities -------------------------------------------------------------------------------
-
-
-def _forward_union_batch(
-    backend: TensorBackend, inputs: dict[str, Any], params: Arguments
-) -> tuple[ForwardGraph, list[Tensor]]:
-    """Run the trunk on all rows (N, Z) in slot order. Return its graph and each slot's labels, if labels are sent."""
-    split = split_model_of(backend)
-    slots = numbers_after_prefix(inputs, "rows")
-    rows = {slot: inputs[f"rows{slot}"] for slot in slots}
-    # `torch.cat` copies the activations below, so they need not be aligned in memory.
-    activations = {
-        slot: unpack_activations("z", value, backend, split.wire, aligned=False)
-        .detach()
-        .requires_grad_(not split.is_front_frozen)
-        for slot, value in rows.items()
-    }
-    labels: list[Tensor] = []
-    if not split.u_shaped:
-        labels = [_validated_labels(backend, slot, value, len(activations[slot])) for slot, value in rows.items()]
-    # Each micro-batch, which is known by its first slot, gets random draws of its own. Only they have `total`.
-    micro_batch_key = slots[:1] if "total" in params else []
-    backend.models.seed_module_rng("trunk", int(params["step"]), *micro_batch_key)
-    graph = forward(
-        backend,
-        part_of(backend, "trunk"),
-        _parameters_of(backend, "trunk", inputs["trunk"]),
-        torch.cat(list(activations.values())),
-    )
-    graph.inputs_by_slot = {} if split.is_front_frozen else activations
-    return graph, labels
-
-
-def _validated_labels(backend: TensorBackend, slot: int, rows: dict[str, Tensor], count: int) -> Tensor:
-    """Return the labels (B,) that a slot sent. Raise OpError if they are missing or do not fit."""
-    if "labels" not in rows:
-        raise OpError(
-            f"slot {slot} sent activations without labels, which the trunk needs; "
-            "if labels are to stay on the nodes, set method.u_shaped: true"
-        )
-    y = rows["labels"].to(backend.device, backend.dtype if backend.job.regression else torch.int64)
-    if len(y) != count:
-        raise OpError(f"slot {slot} sent {len(y)} labels for {count} rows")
-    if not backend.job.regression and len(y):
-        lowest, highest = int(y.min()), int(y.max())
-        class_count = backend.models.spec.classes
-        if lowest < 0 or highest >= class_count:
-            invalid_label = highest if highest >= class_count else lowest
-            raise OpError(f"slot {slot} sent label {invalid_label}, the model has {class_count} outputs")
-    return y
-
-
-def _pack_cut_gradients(
-    backend: TensorBackend, gradients: dict[int, Tensor], total_rows: int, scale_to_local_mean: bool
-) -> dict[str, Weights]:
-    """Encode each slot's dl/dz (B, Z) as `cut{slot}`. `scale_to_local_mean` multiplies it by `total_rows` / B."""
-    wire = split_model_of(backend).wire
-    return {
-        f"cut{slot}": Weights(
-            pack_activations("z", gradient * (total_rows / len(gradient)) if scale_to_local_mean else gradient, wire)
-        )
-        for slot, gradient in gradients.items()
-    }
+        return forward_in_eval_mode(parts.module(part), parts.parameters(part, inputs, grad=False), value.clone())
 
 
 def _as_dtype(mean: Tensor, dtype: torch.dtype) -> Tensor:

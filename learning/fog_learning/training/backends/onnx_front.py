@@ -100,9 +100,17 @@ class OnnxFrontBackend(BackendDefaults):
 
     def run(self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]) -> OpResult:
         if op == "front_forward":
-            return self._forward(int(params["slot"]), int(params["step"]) - 1)
+            return self._forward(
+                int(params["slot"]), int(params["step"]) - 1, int(params["index"]), int(params["count"])
+            )
         if op == "front_evaluate":
-            return self._evaluate(self._rows.held_out(int(params["slot"])), int(params["batch"]), inputs)
+            return self._evaluate(
+                self._rows.test()
+                if self.job.evaluation.where == "central"
+                else self._rows.held_out(int(params["slot"])),
+                int(params["batch"]),
+                inputs,
+            )
         reason = f"the op {op} needs torch and the whole base, so a new worker starts with them"
         self._on_unfit(reason)
         raise OpError(reason)
@@ -113,16 +121,19 @@ class OnnxFrontBackend(BackendDefaults):
     def decode(self, content: Any) -> Arrays:
         return Arrays.decode(content)
 
-    def _forward(self, slot: int, step: int) -> OpResult:
+    def _forward(self, slot: int, step: int, piece: int, count: int) -> OpResult:
         rows = self._rows.train(slot)
         index = self._order.indices(slot, step, len(rows))
         seeds = self._order.augmentation_seeds(slot, step, len(index)) if self._order.augments else None
+        examples = float(len(index))
+        positions = np.array_split(np.arange(len(index)), min(count, len(index)))[piece]
+        index, seeds = index[positions], None if seeds is None else seeds[positions]
         if self.job.regression:
             labels = rows.scaled_targets(index).reshape(rows.y[index].shape).astype(self.job.train.dtype)
         else:
             labels = rows.y[index].astype(np.uint8 if self._spec.classes <= 256 else np.int32)
         packed = pack_for_cut("z", self._activations(rows, index, seeds), self._wire)
-        return {"rows": Arrays({**packed, "labels": labels})}, {"examples": float(len(index))}
+        return {"rows": Arrays({**packed, "labels": labels})}, {"examples": examples, "labels": examples}
 
     def _evaluate(self, rows: ArrayExamples, batch: int, inputs: Mapping[str, Any]) -> OpResult:
         size = rows_per_evaluation(self.job, prod(self._session.feature_shape))

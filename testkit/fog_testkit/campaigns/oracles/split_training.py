@@ -39,7 +39,7 @@ class SplitTrainingOracle(StandinBackend):
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> tuple[dict[str, Value], Metrics]:
-        counts = {value.values[0] for name, value in inputs.items() if not name.startswith(("opt", "samples"))}
+        counts = {value.values[0] for name, value in inputs.items() if not name.startswith(("opt", "samples", "work"))}
         if len(counts) > 1:
             self.violations.append(f"in {op} of {task}, values after steps {sorted(counts)} meet")
         outputs, metrics = self._run(op, max(counts, default=0), inputs, params)
@@ -50,12 +50,8 @@ class SplitTrainingOracle(StandinBackend):
     ) -> tuple[Counts, Metrics]:
         """Compute an op's outputs, under the names that the real op uses.
 
-        `steps_taken` is the step count that its inputs carry. `local` stands for a node's layers, and `opt` for an
-        optimiser's state. An input that comes from one node has that node's slot as the last digit of its name.
-
-        Forward, the front outputs its activations as `rows`, and the trunk as `features`. `graph` is an autograd graph.
-        Backward, `heads` and `cut` are the gradients of the trunk's output and input, and `tail` and `grads` are those
-        of the head's and the trunk's weights.
+        `steps_taken` is the step count that its inputs carry. An input that comes from one node has that node's slot
+        as the last digit of its name.
         """
 
         def unchanged(*names: str) -> Counts:
@@ -73,13 +69,13 @@ class SplitTrainingOracle(StandinBackend):
                 return {"weights": [steps_taken + self._round_steps], "opt": [0]}, {"loss": 1.0, "examples": 10.0}
             case "front_forward":
                 self.trainings.add((int(params["slot"]), 1 + steps_taken // self._round_steps))
-                return unchanged("rows", "graph"), {"examples": 10.0}
+                return unchanged("rows"), {"examples": 10.0, "labels": 10.0}
             case "trunk_forward":
-                return unchanged("graph", *(f"features{slot}" for slot in slots)), {}
+                return unchanged(*(f"features{slot}" for slot in slots)), {}
             case "front_head":
-                return unchanged("heads", "tail"), {"loss": 1.0}
+                return unchanged("heads"), {"loss": 1.0}
             case "trunk_backward":
-                return unchanged("grads", *(f"cut{slot}" for slot in slots)), {}
+                return unchanged(*(f"cut{slot}" for slot in slots)), {}
             case "front_backward":
                 return unchanged("gradient"), {}
             case "split_apply":

@@ -20,7 +20,7 @@ from fog_lab.papers.fixed_fleet import FixedFleet, star_tasks
 from fog_learning.data import Dataset
 from fog_learning.methods.centralized import costs as centralized_traffic
 from fog_learning.methods.fcddt import costs as fcddt_traffic
-from fog_learning.methods.fcddt.messages import Plan
+from fog_learning.methods.fcddt.plan import Plan
 from fog_learning.models import resolve_model
 from fog_learning.protocols.star import traffic as fedavg_traffic
 from fog_learning.validation.job_reader import job_from, resolve_method

@@ -31,12 +31,12 @@ class Watch:
             assert not any(isinstance(command, SaveCheckpoint) for command in commands)
         if not isinstance(trunk, Trunk):
             return
-        if trunk.phase in ("idle", "rows", "heads", "locals", "evaluating"):
+        if trunk.phase in ("idle", "calling", "saving", "rows", "locals", "evaluating"):
             assert trunk.waiting(0.0) is not None, f"in phase {trunk.phase} it waits and does not say for what"
-        assert len(trunk.activations_by_step) <= 2
+        assert len(trunk.early_pieces) <= 2
         if any(isinstance(command, SaveCheckpoint) for command in commands):
             assert trunk.phase in ("rows", "idle", "evaluating", "ending")
-            assert not any(trunk.activations_by_step.values()), (
+            assert not any(trunk.early_pieces.values()), (
                 "activations in a checkpoint: they are sent once and never stored"
             )
 
@@ -54,6 +54,20 @@ KINDS: dict[str, dict[str, Any]] = {
     "stragglers-u": {"straggler_rate": 0.5, "u_shaped": True, "sync_every": 2},
     "unrated": {"evaluation": Evaluation(where="none")},
 }
+SEEDS = 2
+SHAPES = {
+    "five-stages-tied": {"cut": [1, 2, 3, 4], "micro_batches": 4, "tied": True},
+    "pieces": {"micro_batches": 3},
+    "one-stage": {"cut": [1, 2]},
+    "no-stage": {"cut": [2], "micro_batches": 2},
+}
+
+
+def run_of(method, seed, faults, fronts=4, **sections):
+    the_job = replace(job(**{key: value for key, value in method.items() if key != "tied"}), **sections)
+    return RandomSchedule(the_job, fronts, symbolic_ops(the_job, "tied" in method), seed, faults, Watch())
+
+
 FAULTS = {
     "calm": FaultRates(duplicate=0.0, early_timer=0.0),
     "noisy": FaultRates(duplicate=0.3, early_timer=0.1),
@@ -68,10 +82,13 @@ FAULTS = {
 @pytest.mark.parametrize("kind", tiered_cases(KINDS, 2, 6))
 @pytest.mark.parametrize("seeds", tiered_cases([range(3), range(3, 8)], 1, 1))
 def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range) -> None:
-    method = KINDS[kind]
-    table = symbolic_ops(local_fronts=method.get("sync_every", 1) > 1, frozen="backward" in method)
+    check_steps(kind, faults, seeds)
+
+
+def check_steps(kind, faults, seeds, shape=""):
+    method = KINDS[kind] | SHAPES.get(shape, {})
     for seed in seeds:
-        schedule = RandomSchedule(job(**method), 4, table, seed, FAULTS[faults], Watch())
+        schedule = run_of(method, seed, FAULTS[faults])
         finish = schedule.run()
         assert finish.why == "", f"seed {seed}: {finish.why}"
         result = finish.refs["weights"]
@@ -89,25 +106,26 @@ def test_any_schedule_takes_every_step_once(kind: str, faults: str, seeds: range
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("faults", ["noisy", "crashing", "shrinking"])
-@pytest.mark.parametrize("kind", tiered_cases(["exact", "sync2", "stragglers", "stragglers-sync4"], 1, 2))
-def test_any_schedule_takes_every_step_once_with_micro_batches(
-    kind: str, faults: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("fog_learning.methods.fcddt.messages.MIN_MICRO_BATCH_BYTES", 1)
-    test_any_schedule_takes_every_step_once(kind, faults, range(4))
+@pytest.mark.parametrize("faults", tiered_cases(["crashing", "noisy", "shrinking"], 1, 2))
+@pytest.mark.parametrize("kind", tiered_cases(KINDS, 1, 5))
+@pytest.mark.parametrize("shape", tiered_cases(SHAPES, 2, 2))
+def test_every_part_of_a_chain_takes_every_step_once_in_any_schedule(shape, kind, faults):
+    check_steps(kind, faults, range(SEEDS), shape)
+    if kind != "unrated":
+        check_evaluations(kind, faults, shape)
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("faults", tiered_cases(FAULTS, 2))
 @pytest.mark.parametrize("kind", tiered_cases([kind for kind in KINDS if kind != "unrated"], 1, 3))
 def test_a_federated_evaluation_uses_the_weights_of_its_round_in_any_schedule(kind: str, faults: str) -> None:
-    method = KINDS[kind]
-    table = symbolic_ops(local_fronts=method.get("sync_every", 1) > 1, frozen="backward" in method)
-    for seed in range(4):
-        schedule = RandomSchedule(
-            job(evaluation=Evaluation("federated", keep_best=True), **method), 4, table, seed, FAULTS[faults], Watch()
-        )
+    check_evaluations(kind, faults)
+
+
+def check_evaluations(kind, faults, shape=""):
+    method = KINDS[kind] | SHAPES.get(shape, {})
+    for seed in range(SEEDS if shape else 4):
+        schedule = run_of(method, seed, FAULTS[faults], evaluation=Evaluation("federated", keep_best=True))
         finish = schedule.run()
         assert finish.why == "", f"seed {seed}: {finish.why}"
         result = finish.refs["weights"]
@@ -127,12 +145,11 @@ def test_a_federated_evaluation_uses_the_weights_of_its_round_in_any_schedule(ki
 @pytest.mark.parametrize("kind", tiered_cases(["frozen", "sync2", "exact", "u-shaped-sync2", "stragglers-sync4"], 1, 2))
 def test_with_sampling_the_steps_of_a_round_are_those_of_the_drawn_fronts(kind: str, faults: str) -> None:
     method = KINDS[kind]
-    table = symbolic_ops(local_fronts=method.get("sync_every", 1) > 1, frozen="backward" in method)
     for seed in range(3):
         sampled = replace(
             job(evaluation=Evaluation("federated", every=2), **method), participation=Participation(count=2), seed=seed
         )
-        schedule = RandomSchedule(sampled, 4, table, seed, FAULTS[faults], Watch())
+        schedule = RandomSchedule(sampled, 4, symbolic_ops(sampled), seed, FAULTS[faults], Watch())
         finish = schedule.run()
         assert finish.why == "", f"seed {seed}: {finish.why}"
         result = finish.refs["weights"]
@@ -150,10 +167,10 @@ def test_a_failed_evaluation_ends_the_job_only_if_it_fails_for_every_front(op: s
         def flawed(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
             if (numbers["slot"] if op == "front_evaluate" else inputs["rows"][0]) in failing:
                 raise OpError("out of memory")
-            return symbolic_ops()[op](task, inputs, numbers)
+            return symbolic_ops(job())[op](task, inputs, numbers)
 
         return RandomSchedule(
-            job(1, Evaluation("federated")), 2, {**symbolic_ops(), op: flawed}, 0, FAULTS["calm"]
+            job(1, Evaluation("federated")), 2, {**symbolic_ops(job()), op: flawed}, 0, FAULTS["calm"]
         ).run()
 
     assert [name for name in run(range(1)).numbers if name.startswith("own/")] == ["own/1", "own/examples/1"]
@@ -163,7 +180,7 @@ def test_a_failed_evaluation_ends_the_job_only_if_it_fails_for_every_front(op: s
 @pytest.mark.thorough
 def test_an_occasional_op_failure_drops_a_front_from_the_step_but_the_job_finishes() -> None:
     calls = {"n": 0}
-    table = symbolic_ops()
+    table = symbolic_ops(job())
 
     def flaky(task: str, inputs: Value, numbers: Value) -> tuple[Value, dict[str, float]]:
         calls["n"] += 1
@@ -178,7 +195,7 @@ def test_an_occasional_op_failure_drops_a_front_from_the_step_but_the_job_finish
 
 
 def test_a_job_whose_fronts_are_all_gone_says_what_it_waits_for() -> None:
-    schedule = RandomSchedule(job(rounds=50), 1, symbolic_ops(), seed=1)
+    schedule = RandomSchedule(job(rounds=50), 1, symbolic_ops(job()), seed=1)
     for _ in range(60):
         schedule.take_action()
     schedule._kill("front-0", publish=True)
@@ -192,7 +209,7 @@ def test_a_step_takes_four_messages_per_front_and_two_between_syncs() -> None:
         schedule = RandomSchedule(
             job(rounds=10, **method),
             4,
-            symbolic_ops(local_fronts="sync_every" in method, frozen="backward" in method),
+            symbolic_ops(job(**method)),
             3,
             FaultRates(duplicate=0, early_timer=0),
         )

@@ -18,15 +18,15 @@ from torch.utils.flop_counter import FlopCounterMode
 from fog_common.errors import OpError
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.participation import Participation, random_draw
-from fog_learning.job.sections import JobFile
+from fog_learning.job.sections import Evaluation, JobFile
 from fog_learning.methods.centralized import costs as centralized_traffic
 from fog_learning.methods.fcddt import costs as fcddt_traffic
-from fog_learning.methods.fcddt.messages import Plan
-from fog_learning.methods.fcddt.ops import pack_activations
+from fog_learning.methods.fcddt.plan import Plan
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build_module
 from fog_learning.protocols.star import traffic as fedavg_traffic
 from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.training.segments import pack_activations
 from fog_learning.validation.job_reader import resolve_method
 from support import uncut
 from support.few import tiered_cases
@@ -183,10 +183,9 @@ def a_front_forgotten(op: str, inputs: dict[str, Any], params: dict[str, Any]) -
         inputs.pop("gradient1")
 
 
-def gradients_of_each_nodes_own_mean(op: str, inputs: dict[str, Any], params: dict[str, Any]) -> None:
-    """dl/dz scaled by N / B, the gradients summed all the same."""
-    if op in ("trunk_step", "trunk_backward"):
-        params["own"] = 1
+def the_mean_over_one_nodes_rows(op: str, inputs: dict[str, Any], params: dict[str, Any]) -> None:
+    if op == "trunk_step":
+        params["total"] = params["examples0"]
 
 
 def no_momentum_on_the_nodes(op: str, inputs: dict[str, Any], params: dict[str, Any]) -> None:
@@ -210,7 +209,7 @@ def a_node_is_one_step_behind(op: str, inputs: dict[str, Any], params: dict[str,
 
 INJECTED_BUGS = [
     a_front_forgotten,
-    gradients_of_each_nodes_own_mean,
+    the_mean_over_one_nodes_rows,
     no_momentum_on_the_nodes,
     a_mean_in_the_place_of_the_sum,
     a_node_is_one_step_behind,
@@ -232,26 +231,59 @@ def test_the_comparison_with_the_uncut_model_detects_injected_bugs(toy: Path, mo
 # -- what else is exact ------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("optimizer", "nodes", "dtype"), [("adam", 5, "float64"), ("momentum", 4, "float32")])
-def test_micro_batches_are_exact_in_any_order_of_arrival(
-    toy: Path, optimizer: str, nodes: int, dtype: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("fog_learning.methods.fcddt.messages.MIN_MICRO_BATCH_BYTES", 1)
-    job = job_for("cnn", optimizer, nodes, dtype, steps=20)
+@pytest.mark.parametrize(
+    ("optimizer", "nodes", "method"),
+    [
+        ("adam", 4, {"micro_batches": 5}),
+        ("momentum", 2, {"cut": [1, 2, 3], "micro_batches": 3}),
+        ("adam", 4, {"cut": ["c1", "c2"], "micro_batches": 4, "u_shaped": True}),
+    ],
+)
+def test_micro_batches_and_stages_are_exact_in_any_order_of_arrival(toy, optimizer, nodes, method):
+    job = job_for("cnn", optimizer, nodes, "float64", steps=10, round_steps=5, **method)
     losses, inline = losses_of(job, toy, nodes)
-    assert ("trunk", "grads3") in inline.values
-    assert max_relative_error(losses, uncut_losses(job, inline.backend, 20, nodes)) < TOLERANCES[dtype]
+    module = build_module(inline.backend.models.spec, seed=job.seed, dtype=torch.float64)
+    assert max_relative_error(losses, uncut_losses(job, inline.backend, 10, nodes, module=module)) < 1e-12
+    assert list(inline.weights()) == list(module.state_dict())
+    assert max((inline.weights()[name] - each).abs().max() for name, each in module.state_dict().items()) < 1e-12
     shuffled = InlineRun(job, inline.backend, nodes)
     shuffled.order_rng = Random(1)
     shuffled.run()
     assert shuffled.measured["loss"] == losses
 
 
-def test_micro_batches_change_nothing_between_syncs(toy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    job = job_for("mlp", "sgd", 3, "float64", steps=20, sync_every=5)
-    together, _ = losses_of(job, toy, 3)
-    monkeypatch.setattr("fog_learning.methods.fcddt.messages.MIN_MICRO_BATCH_BYTES", 1)
-    assert max_relative_error(losses_of(job, toy, 3)[0], together) < 1e-9
+@pytest.mark.parametrize("method", [{"sync_every": 5}, {"backward": "frozen_front"}, {"wire": "int8"}])
+def test_micro_batches_and_stages_change_nothing_in_the_other_variants(toy, method):
+    stages = {} if "wire" in method else {"cut": [1, 3]}
+    whole, divided = (
+        losses_of(job_for("mlp", "sgd", 3, "float64", steps=10, **method, **more), toy, 3)[0]
+        for more in ({}, {"micro_batches": 3, **stages})
+    )
+    assert max_relative_error(divided, whole) < 1e-9
+
+
+@pytest.mark.parametrize("where", ["central", "federated"])
+def test_a_chain_evaluates_and_keeps_the_models_that_one_trunk_does(toy, where):
+    jobs = (job_for("mlp", "adam", 2, "float64", steps=6, round_steps=2, cut=cut) for cut in (1, [1, 2, 3]))
+    one, chain = (losses_of(replace(job, evaluation=Evaluation(where, keep_every=2)), toy, 2)[1] for job in jobs)
+    assert "accuracy" in one.closed_rounds[3].numbers
+    for number, record in one.closed_rounds.items():
+        assert chain.closed_rounds[number].numbers == pytest.approx(record.numbers)
+    kept = [run._value("trunk", run.machines["trunk"].kept_models()[2]) for run in (one, chain)]
+    assert all(torch.allclose(kept[0][name], kept[1][name], rtol=0, atol=1e-12) for name in kept[0])
+
+
+def test_only_the_trunk_and_the_last_stage_get_labels(toy):
+    class Watching(TorchBackend):
+        def run(self, op, task, inputs, params):
+            if any(isinstance(value, dict) and "labels" in value for value in inputs.values()):
+                seen.add(task)
+            return super().run(op, task, inputs, params)
+
+    for u_shaped, expected_tasks in ((False, {"trunk", "stage-1"}), (True, set())):
+        job, seen = job_for("lenet5", "sgd", 1, steps=2, round_steps=2, cut=[1, 2, 3], u_shaped=u_shaped), set()
+        losses_of(job, toy, 1, Watching(job, {"front-0": 0, "trunk": -1}, 1, {"toy": str(toy)}, env={}))
+        assert seen == expected_tasks
 
 
 def test_fronts_wait_for_two_thirds_of_the_trunks_flops_and_none_are_repeated(toy: Path) -> None:
@@ -260,9 +292,9 @@ def test_fronts_wait_for_two_thirds_of_the_trunks_flops_and_none_are_repeated(to
     with FlopCounterMode(display=False) as forward:
         backend.run("trunk_forward", "trunk", inputs, params)
     with FlopCounterMode(display=False) as step:
-        grads = backend.run("trunk_step", "trunk", inputs, params)[0]["grads"]
+        work = backend.run("trunk_step", "trunk", inputs, params)[0]["work"]
     with FlopCounterMode(display=False) as update:
-        backend.run("trunk_update", "trunk", {"trunk": inputs["trunk"], "grads0": grads}, {})
+        backend.run("trunk_update", "trunk", {"trunk": inputs["trunk"], "work": work}, {})
     assert step.get_total_flops() / 2 == update.get_total_flops() == forward.get_total_flops() > 0
 
 
@@ -356,18 +388,18 @@ def test_float16_keeps_small_and_large_rows(size: float) -> None:
 
 def rows_of(backend: TorchBackend, **changed: Any) -> tuple[dict[str, Any], dict[str, Any]]:
     """Inputs of a trunk_step, with labels of slot 1 as given (None: missing)."""
-    first = backend.run("split_init", "trunk", {}, {})[0]
+    first = backend.run("split_init", "trunk", {}, {"part": 1})[0]
+    params = {"step": 1, "index": 0, "count": 1}
     rows = {
-        f"rows{slot}": backend.run(
-            "front_forward", f"front-{slot}", {"local": first["local"]}, {"slot": slot, "step": 1}
-        )[0]["rows"]
+        f"rows{slot}": backend.run("front_forward", f"front-{slot}", first, {"slot": slot, **params})[0]["rows"]
         for slot in (0, 1)
     }
+    params |= {f"examples{slot}": len(rows[f"rows{slot}"]["z"]) for slot in (0, 1)}
     for name, value in changed.items():
         rows["rows1"].pop(name)
         if value is not None:
             rows["rows1"][name] = value
-    return {"trunk": first["trunk"], **rows}, {"step": 1, "own": 0}
+    return {"trunk": first["trunk"], **rows}, {**params, "part": 1, "total": params["examples0"] + params["examples1"]}
 
 
 @pytest.mark.parametrize(
@@ -434,8 +466,9 @@ def paper_counts(spec: Any) -> tuple[int, int, int]:
 
 
 @pytest.mark.parametrize("claimed", [0, 10**9])
-def test_a_front_cannot_scale_a_step_by_the_rows_that_it_claims(toy: Path, claimed: int) -> None:
+@pytest.mark.parametrize(("param", "word"), [("examples1", "rows"), ("labels1", "labels")])
+def test_a_front_cannot_scale_a_step_by_the_rows_that_it_claims(toy, claimed, param, word):
     backend = backend_of(job_for("cnn", "sgd", 2), toy, 2)
     inputs, params = rows_of(backend)
-    with pytest.raises(OpError, match=f"slot 1 counted {claimed} rows"):
-        backend.run("trunk_step", "trunk", inputs, {**params, "total": 1000 + claimed, "examples1": claimed})
+    with pytest.raises(OpError, match=f"slot 1 counted {claimed} {word}"):
+        backend.run("trunk_step", "trunk", inputs, {**params, "total": 1000 + claimed, param: claimed})

@@ -147,7 +147,7 @@ def test_a_frozen_front_keeps_its_statistics():
 def test_a_cut_counts_the_entries_of_a_list_unless_an_upgrade_has_recorded_other_blocks(method, front):
     backend = backend_for("Listed", method)
     assert backend.preflight() == []
-    assert len(backend.run("split_init", "trunk", {}, {})[0]["local"]) == 2 * front
+    assert len(backend.run("split_init", "trunk", {}, {"part": 1})[0]["local"]) == 2 * front
 
 
 @pytest.mark.parametrize(

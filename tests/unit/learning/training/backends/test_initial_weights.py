@@ -86,9 +86,9 @@ def test_a_frozen_front_starts_with_the_pretrained_weights(tmp_path: Path, other
             "model": {**JOB["model"], "weights": "other"},
         }
     )
-    local = TorchBackend(frozen, {}, 1, env={"FOGLEARN_DATA": str(tmp_path)}).run("split_init", "trunk", {}, {})[0][
-        "local"
-    ]
+    local = TorchBackend(frozen, {}, 1, env={"FOGLEARN_DATA": str(tmp_path)}).run(
+        "split_init", "trunk", {}, {"part": 1}
+    )[0]["local"]
     assert local and all(torch.equal(local[name], other[name]) for name in local)
 
 
