@@ -9,7 +9,6 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from fog_learning.job.sections import Data, Evaluation, JobFile, Train
-from fog_learning.methods.fcddt import messages
 from fog_learning.models import resolve_model
 from fog_learning.models.build import build_deferred, build_module
 from fog_learning.models.deferred_init import DeferredInit
@@ -108,9 +107,8 @@ def test_a_network_with_checkpoints_gets_the_weights_of_the_uncut_one(network, c
     assert not backend.warnings
 
 
-def test_batch_norm_in_the_trunk_is_exact_even_with_large_activations(monkeypatch):
-    monkeypatch.setattr(messages.Plan, "micro_batches", lambda plan, fronts, size_bytes: fronts)
-    backend = backend_for("Normed", {"cut": "features.1"}, 3, model={"arguments": {"early": False}})
+def test_batch_norm_in_the_trunk_is_exact_because_it_keeps_whole_batches():
+    backend = backend_for("Normed", {"cut": "features.1", "micro_batches": 4}, 3, model={"arguments": {"early": False}})
     weights = trained(backend)
     assert largest_difference(weights, trained_uncut(backend)) < 1e-10
     assert weights["features.2.1.num_batches_tracked"] == STEPS
