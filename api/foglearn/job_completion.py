@@ -152,7 +152,7 @@ class JobCompleter:
                 changes["evaluation.where"] = "federated"
         # With `data.local`, the size of photos gives the shape, so the nodes are asked about the job as it is by now.
         keys = missing_shape_keys(_with_changes(spec, changes))
-        if not (keys and (is_local or not roots_with_data)) and "data.local" not in changes:
+        if not (keys and (is_local or not roots_with_data or method_of(job).is_chain)) and "data.local" not in changes:
             return changes, ()
         outlines = self._outlines_of(job, data_nodes, wait_s)
         _require_enough_outputs(job, outlines.by_node)
@@ -226,7 +226,7 @@ def _runs_as_written(job: JobFile, roots: Sequence[NodeSummary]) -> bool:
     """Whether the job can run with the defaults of the keys that it leaves out."""
     root_has_data = any(job.data.name in node.datasets for node in roots)
     if missing_shape_keys(job):
-        return root_has_data and not job.data.local
+        return root_has_data and not job.data.local and not method_of(job).is_chain  # a stage's node needs no data
     return root_has_data or not _evaluates_at_root(job)
 
 

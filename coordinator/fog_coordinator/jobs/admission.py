@@ -43,7 +43,7 @@ from fog_coordinator.placement.eligible import (
 )
 from fog_coordinator.placement.model_groups import group_for_slot, grouping_problem
 from fog_coordinator.planning import planner
-from fog_coordinator.planning.free_tasks import FreeTask, free_tasks, worker_bytes
+from fog_coordinator.planning.free_tasks import FreeTask, free_tasks, with_settings, worker_bytes
 from fog_coordinator.serving.members import assign_first_nodes
 from fog_coordinator.state.jobs.assignments import Assignment
 from fog_coordinator.state.jobs.job import Job, new_job
@@ -269,6 +269,8 @@ def place_tasks(
             is not None
         )
         return WAITING, "; ".join([f"no node is online that could run {role}", *refusal_lines])
+    if planner.is_cut_automatic(file):
+        candidates = by_cost.eligible_for_any_cut(node_table, file, job, busy_nodes) | candidates
     search = partial(node_table.search, job.id)
     choice = by_cost.choose_placement(
         file, method, tasks, job.roster, nodes_by_name, candidates, memory_needs, fallback_node, job.blocks, search
@@ -288,6 +290,11 @@ def place_tasks(
         ]
         if shortage := memory_shortage(slot_needs, job, node_table, out_of_memory):
             return QUEUED, shortage
+    job.planned_settings = dict(choice.plan.settings) if choice.plan and planner.is_cut_automatic(file) else {}
+    if job.planned_settings:
+        planned_file = with_settings(file, job.planned_settings)
+        job.apply_job_file(planned_file, method := method_of(planned_file))
+        tasks = free_tasks(planned_file, method)
     assignments = node_selection.build_assignments(method, tasks, job.roster, nodes_by_name, choice.nodes)
     for assignment in assignments:
         if assignment.movable:  # it has no data, and so belongs to no group
@@ -315,7 +322,6 @@ def place_tasks(
     # The plan is the option that the cost-based planner has chosen, if it was used, and the runner-up is the next best.
     job.plan = choice.plan
     job.runner_up = choice.runner_up
-    job.planned_settings = dict(choice.plan.settings) if choice.plan is not None and planner.is_automatic(file) else {}
     job.memory_needs = {**memory_needs, **(choice.plan.memory if choice.plan is not None else {})}
     mark_inheritable_tasks(assignments, file, method)
     job.assignments = assignments

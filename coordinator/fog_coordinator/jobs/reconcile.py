@@ -166,7 +166,10 @@ class Reconciler:
                 log_line = replan(job, entry.file, entry.method, fleet_state.node_table, busy_nodes)
             except StillPlanning:
                 return True
+            except ConfigError as error:
+                return self._refuse_job(now, entry, [str(error)])
             if log_line:
+                entry.invalidate_index()
                 fleet_state.raise_view(now, job, log_line)  # the workers' job file has changed, if not their table
                 return True
             if problems := measured_memory_problems(job, entry.method, fleet_state.node_table):

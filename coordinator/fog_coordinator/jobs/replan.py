@@ -15,10 +15,13 @@ from collections.abc import Mapping
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fog_common.errors import StillPlanning
+from fog_common.errors import ConfigError, StillPlanning
 from fog_coordinator.placement import by_cost
 from fog_coordinator.placement.eligible import eligible_nodes, needs_of_task
+from fog_coordinator.placement.node_selection import build_assignments
 from fog_coordinator.planning import planner
+from fog_coordinator.planning.auto_cut import chooses_cuts
+from fog_coordinator.planning.free_tasks import free_tasks, with_settings
 from fog_coordinator.preflight.learners import learner_blocks, record_memory_needs
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.worker_reports import workers_of
@@ -26,6 +29,7 @@ from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
 from fog_coordinator.state.problem_texts import merge_problems
 from fog_learning.core.method import Method
+from fog_learning.core.registry import method_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models import is_custom_model
 
@@ -38,6 +42,9 @@ def replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy_
 
     Returns:
         A line for the job's log, or '' if nothing changes.
+
+    Raises:
+        ConfigError: The job leaves the cut to the plan, and there is none.
     """
     if file.learner is UNSET or job.replanned:
         return _replan(job, file, method, node_table, busy_nodes)
@@ -52,39 +59,48 @@ def _replan(job: Job, file: JobFile, method: Method, node_table: NodeTable, busy
     """Revise the plan, which happens only once (`job.replanned`). `job.runner_up` is the second-best plan."""
     if not job.blocks and is_custom_model(file.model):
         job.blocks = next((worker.blocks for worker in workers_of(job, node_table).values() if worker.blocks), ())
-    if job.replanned or (job.plan is None and not planner.can_plan(file, job.blocks)):
+    if job.replanned:
         return ""
-    nodes_by_name = {node.node: node for node in node_table}
-    current_plan, better_plan = by_cost.replan_before_start(
-        file, method, job, node_table, _candidates_by_task(job, node_table, busy_nodes)
-    )
+    if job.plan is None and not planner.can_plan(file, job.blocks):
+        if chooses_cuts(file):
+            raise ConfigError("method.cut: auto needs the costs of the blocks, which torch cannot count; name the cut")
+        return ""
+    if chooses_cuts(file):
+        candidates = by_cost.eligible_for_any_cut(node_table, file, job, busy_nodes)
+    else:
+        candidates = _candidates_by_task(job, node_table, busy_nodes)
+    current, better = by_cost.replan_before_start(file, method, job, node_table, candidates)
     job.replanned = True
-    job.plan = current_plan or job.plan
-    if current_plan is not None and job.blocks:  # only now is the size of the model known
-        job.memory_needs = {**job.memory_needs, **current_plan.memory}
-    if current_plan is None:
-        return ""
-    if better_plan is None:
-        if job.runner_up is not None and job.runner_up.objective_value < current_plan.objective_value:
+    job.plan = current or job.plan
+    if current is not None and job.blocks:  # only now is the size of the model known
+        job.memory_needs = {**job.memory_needs, **current.memory}
+    if better is None:
+        if current and job.runner_up is not None and job.runner_up.objective_value < current.objective_value:
             job.runner_up = None  # its cost was estimated before the measurements
         return ""
-    job.runner_up, job.plan = current_plan, better_plan
-    # `planned_settings` holds the method's settings that the job file leaves to the plan. If they change, the current
-    # worker processes, identified by their incarnation numbers, must be replaced.
-    if job.planned_settings and better_plan.settings != job.planned_settings:
-        job.planned_settings = dict(better_plan.settings)
+    job.runner_up, job.plan = current, better
+    job.memory_needs = dict(better.memory) if chooses_cuts(file) else {**job.memory_needs, **better.memory}
+    nodes_by_name = {node.node: node for node in node_table}
+    if planner.is_cut_automatic(file) and better.settings != job.planned_settings:
+        job.planned_settings = dict(better.settings)
         workers = workers_of(job, node_table, job.participants())
         job.stale_incarnations = {name: worker.incarnation for name, worker in workers.items()}
-    job.memory_needs = {**job.memory_needs, **better_plan.memory}
+        file = with_settings(file, better.settings)
+        job.apply_job_file(file, method := method_of(file))
+        # The first stages are chosen before their workers have measured their nodes.
+        job.replanned = len(better.node_by_task) == 1 or (current is not None and len(current.node_by_task) > 1)
+    nodes = {task: nodes_by_name[name] for task, name in better.node_by_task.items()}
+    if nodes.keys() != {assignment.task for assignment in job.assignments if assignment.binding == "free"}:
+        job.assignments = build_assignments(method, free_tasks(file, method), job.roster, nodes_by_name, nodes)
     for assignment in job.assignments:
-        node = nodes_by_name.get(better_plan.node_by_task.get(assignment.task, ""))
-        if assignment.binding == "free" and node is not None:
+        if (node := nodes.get(assignment.task)) is not None:
             assignment.node, assignment.site, assignment.tier = node.node, node.profile.site, node.profile.tier
             job.assignment_index.reindex(assignment)
-    # A plan's `seconds` is the predicted time of one training step.
+    if current is None:
+        return f"measured: a step takes {better.seconds * 1000:.1f} ms with {better.title}"
     return (
-        f"measured: a step takes {current_plan.seconds * 1000:.1f} ms with {current_plan.title}; better: "
-        f"{better_plan.title}, {better_plan.seconds * 1000:.1f} ms"
+        f"measured: a step takes {current.seconds * 1000:.1f} ms with {current.title}; better: "
+        f"{better.title}, {better.seconds * 1000:.1f} ms"
     )
 
 

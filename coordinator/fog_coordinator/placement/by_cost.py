@@ -20,16 +20,20 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fog_coordinator.placement.eligible import describe_constraints
+from fog_common.errors import ConfigError
+from fog_coordinator.placement.eligible import TaskNeeds, constraints_of, describe_constraints, eligible_nodes
 from fog_coordinator.placement.node_selection import node_sort_key
 from fog_coordinator.planning import planner
-from fog_coordinator.planning.free_tasks import MAX_EXACT_ASSIGNMENTS, FreeTask, worker_bytes
+from fog_coordinator.planning.auto_cut import CutPermissions, best_cuts, chooses_cuts
+from fog_coordinator.planning.free_tasks import MAX_EXACT_ASSIGNMENTS, FreeTask, free_tasks, with_settings, worker_bytes
 from fog_coordinator.planning.greedy import find_feasible_assignment
 from fog_coordinator.planning.planner import PlacementPlan
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_coordinator.state.nodes.node_table import NodeTable
+from fog_learning.core.costs.demands import WORKER_BYTES
 from fog_learning.core.method import Method
+from fog_learning.core.registry import method_of
 from fog_learning.job.node_profile import NodeProfile
 from fog_learning.job.sections import JobFile, PlacementSection
 
@@ -40,6 +44,7 @@ def place_by_rank(
     data_nodes: Sequence[str],
     needs: Mapping[str, int],
     data_worker_bytes: int,
+    spreads: bool = False,
 ) -> tuple[dict[str, Node], str | None]:
     """Put each free task on its best-ranked candidate, spreading several tasks over the nodes of a tier.
 
@@ -54,6 +59,7 @@ def place_by_rank(
         data_nodes: The nodes that hold the job's data.
         needs: The memory of a worker, in bytes, by role. If it is empty, memory is ignored.
         data_worker_bytes: The memory of a worker with the data tasks of one data node, or 0 if unknown.
+        spreads: Whether to spread the tasks over all tiers.
 
     Returns:
         (the node of each task, None), or ({}, the reason why there is no placement).
@@ -70,7 +76,7 @@ def place_by_rank(
                 return joint_placement, None
             return {}, memory.describe_shortage(task, chosen, candidates)
         chosen[task.task] = min(
-            fitting_nodes,
+            [node for node in fitting_nodes if spreads and node not in chosen.values()] or fitting_nodes,
             key=lambda node: node_sort_key(
                 node, memory.data_task_bytes, task_count=sum(other.node == node.node for other in chosen.values())
             ),
@@ -138,6 +144,19 @@ class PlacementChoice(Struct, frozen=True):
     reason: str | None = None
 
 
+def eligible_for_any_cut(
+    node_table: NodeTable, file: JobFile, job: Job, busy_nodes: Mapping[str, str]
+) -> dict[str, list[Node]]:
+    """Return the nodes that may take each free role that `cut: auto` can choose, whatever it has chosen so far."""
+    method, job = method_of(file), replace(job)
+    job.apply_job_file(file, method)
+    roles = (role.name for role in method.roles if role.bound == "free")
+    return {
+        role: eligible_nodes(node_table, TaskNeeds(role, "free", 0, constraints_of(file, role)), job, busy_nodes)
+        for role in roles
+    }
+
+
 def choose_placement(
     file: JobFile,
     method: Method,
@@ -158,28 +177,29 @@ def choose_placement(
     if not tasks:
         return PlacementChoice()
     if file.placement is not None:
-        candidates_by_task = {task.task: candidates_by_task[task.task] for task in tasks}
         if unplaceable := next((task for task in tasks if not candidates_by_task[task.task]), None):
             is_evaluator = unplaceable.role.rates
             constraints = file.placement.constraints_for(unplaceable.role.name, is_evaluator)
             return PlacementChoice(reason=f"no node is free that is {describe_constraints(constraints)} (placement)")
     elif fallback_node is not None:
-        candidates_by_task = {task.task: candidates_by_task[task.task] or [fallback_node] for task in tasks}
+        fallbacks = {task.task: [fallback_node] for task in tasks if not candidates_by_task[task.task]}
+        candidates_by_task = {**candidates_by_task, **fallbacks}
     # The roles that are bound to a slot are those of the data tasks.
     data_worker_bytes = worker_bytes(needs.get(role.name, 0) for role in method.roles if role.bound == "slot")
-    ranked_nodes, shortage = place_by_rank(tasks, candidates_by_task, roster, needs, data_worker_bytes)
+    ranked_nodes, shortage = place_by_rank(tasks, candidates_by_task, roster, needs, data_worker_bytes, method.is_chain)
     if not planner.can_plan(file, block_reports):
         return PlacementChoice(ranked_nodes, reason=shortage)
     if shortage:  # the planner checks memory itself, and reports the option that needs least
         ranked_nodes, shortage = place_by_rank(tasks, candidates_by_task, roster, {}, 0)
     if shortage:
         return PlacementChoice(reason=shortage)
-    if file.placement is None:  # keep the best-ranked nodes, and only compute their cost
+    if not _chooses_nodes(file):  # keep the best-ranked nodes, and only compute their cost
         candidates_by_task = {task: [node] for task, node in ranked_nodes.items()}
     # With `models`, data nodes may train other models than the default one, which is all that the planner can size.
     data_profiles = _lift_memory_limits(node_profiles(roster, nodes_by_name), set(roster) if file.models else set())
     candidates = _candidate_profiles(candidates_by_task)
-    result = _best_plans(search, file, method, data_profiles, candidates, 2, block_reports, candidates_by_task)
+    permissions = _permissions(file, candidates_by_task, map(nodes_by_name.get, roster), ranked_nodes.get(method.root))
+    result = _best_plans(search, file, data_profiles, candidates, block_reports, permissions)
     if not result.plans:
         # The planner words a shortage of memory as "... needs N MB".
         lacks_memory = result.reason is not None and " needs " in result.reason
@@ -195,20 +215,40 @@ def choose_placement(
     )
 
 
+def _chooses_nodes(file: JobFile) -> bool:
+    """Whether the nodes are chosen by their cost, not by their rank."""
+    method = method_of(file)
+    return file.placement is not None or chooses_cuts(file) or (method.is_chain and len(free_tasks(file, method)) > 1)
+
+
+def _permissions(
+    file: JobFile, candidates_by_task: CandidatesByTask, data_nodes: Iterable[Node | None], usual_root: Node | None
+) -> CutPermissions:
+    name = file.data.name
+    # If no node has announced the data set, it is built in, or the workers look for it.
+    is_scarce = file.evaluation.at_root and any(node and name in node.profile.datasets for node in data_nodes)
+    nodes = (node for nodes in candidates_by_task.values() for node in nodes)
+    return CutPermissions(
+        _candidate_names(candidates_by_task),
+        usual_root.node if usual_root is not None and file.placement is None else "",
+        frozenset(node.node for node in nodes if is_scarce and name not in node.profile.datasets),
+    )
+
+
 def _best_plans(
     search: Search,
     file: JobFile,
-    method: Method,
     roster: Sequence[NodeProfile],
     candidates: Sequence[NodeProfile],
-    keep: int,
     blocks: planner.BlockReports,
-    candidates_by_task: CandidatesByTask,
+    permissions: CutPermissions,
 ) -> planner.PlanningResult:
-    allowed = _candidate_names(candidates_by_task)
     # The question lacks the measurements, which change with every heartbeat, but has all that permits a node.
-    question = (file, [profile.node for profile in roster], allowed, keep, blocks)
-    return search(question, partial(planner.best_plans, file, method, roster, candidates, keep, blocks, allowed))
+    question = (file, [profile.node for profile in roster], permissions, blocks)
+    if chooses_cuts(file):
+        return search(question, partial(best_cuts, file, roster, candidates, blocks, permissions))
+    allowed = permissions.nodes_by_task
+    return search(question, partial(planner.best_plans, file, method_of(file), roster, candidates, 2, blocks, allowed))
 
 
 def node_profiles(roster: Sequence[str], nodes_by_name: Mapping[str, Node]) -> list[NodeProfile]:
@@ -223,6 +263,16 @@ def _candidate_profiles(candidates_by_task: CandidatesByTask) -> list[NodeProfil
 
 def _candidate_names(candidates_by_task: CandidatesByTask) -> dict[str, frozenset[str]]:
     return {task: frozenset(node.node for node in nodes) for task, nodes in candidates_by_task.items()}
+
+
+def _profile_without_worker(node: Node, job: Job) -> NodeProfile:
+    """Return the node's profile with the memory that would be free if the job's worker ended."""
+    if (worker := node.workers.get(job.id)) is None or node.free_bytes is None:
+        return NodeProfile(node.node, node.facts)
+    free_bytes = node.free_bytes + max(WORKER_BYTES, worker.gauges.get("rss_bytes", 0.0))
+    if node.profile.memory_bytes:
+        free_bytes = min(free_bytes, max(1, node.profile.memory_bytes - node.serving_bytes))
+    return NodeProfile(node.node, replace(node.facts, memory_free_bytes=int(free_bytes)))
 
 
 def _lift_memory_limits(profiles: Iterable[NodeProfile], job_nodes: set[str]) -> list[NodeProfile]:
@@ -241,8 +291,9 @@ def current_plan(file: JobFile, method: Method, job: Job, nodes_by_name: Mapping
     }
     if not current_nodes or len(current_nodes) < sum(assignment.binding == "free" for assignment in job.assignments):
         return None
-    # Pin the settings of the method that the planner has chosen, such as the cut.
-    pinned_file = replace(file, method={**file.method, **job.planned_settings})
+    pinned_file = with_settings(file, job.planned_settings)
+    if planner.is_cut_automatic(pinned_file):  # the cut is still to be chosen
+        return None
     data_profiles = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
     candidates = [profile.without_memory_limit() for profile in _candidate_profiles(current_nodes)]
     result = planner.best_plans(
@@ -254,32 +305,37 @@ def current_plan(file: JobFile, method: Method, job: Job, nodes_by_name: Mapping
         block_reports=job.blocks,
         allowed_nodes=_candidate_names(current_nodes),
     )
-    return result.plans[0] if result.plans else None
+    return next((replace(plan, settings=plan.settings | job.planned_settings) for plan in result.plans), None)
 
 
 def replan_before_start(
     file: JobFile, method: Method, job: Job, node_table: NodeTable, candidates_by_task: CandidatesByTask
 ) -> tuple[PlacementPlan | None, PlacementPlan | None]:
-    """Return the current plan with updated costs, and a clearly better plan or None.
+    """Return the current plan with updated costs, and one that should replace it or None.
 
-    `candidates_by_task` must include the nodes that the tasks are on now.
+    `candidates_by_task` must include the nodes that the tasks are on now. Raise ConfigError if no cut is chosen yet,
+    and none fits.
     """
-    nodes_by_name = {node.node: node for node in node_table}
-    current = current_plan(file, method, job, nodes_by_name)
-    if current is None or not planner.is_automatic(file):
-        return current, None
-    if file.placement is None:
-        candidates_by_task = {
-            assignment.task: [nodes_by_name[assignment.node]]
-            for assignment in job.assignments
-            if assignment.binding == "free"
-        }
-    best = _best_plan(file, method, job, node_table, candidates_by_task)
+    current = current_plan(file, method, job, {node.node: node for node in node_table})
+    if not _chooses_nodes(file):
+        if not planner.is_automatic(file):
+            return current, None
+        free = (assignment for assignment in job.assignments if assignment.binding == "free")
+        candidates_by_task = {each.task: [node for node in node_table if node.node == each.node] for each in free}
+    result = _plans_for_placed_job(file, job, node_table, candidates_by_task)
+    best = next(iter(result.plans), None)
+    if current is None:
+        if best is None and chooses_cuts(file):
+            raise ConfigError(f"method.cut: {result.reason}")
+        return None, best if chooses_cuts(file) else None
     if best is None or (best.settings, best.node_by_task) == (current.settings, current.node_by_task):
         return current, None
+    measured_job = replace(job, memory_needs=current.memory)
+    lacks_memory = any(0 < node.profile.memory_bytes < measured_job.memory_on(node.node) for node in node_table)
+    has_needless_codec = bool(current.settings.keys() - best.settings.keys())
     margin, _ = (file.placement or PlacementSection()).hysteresis()
     is_clearly_better = best.objective_value < current.objective_value * (1.0 - margin)
-    return current, best if is_clearly_better else None
+    return current, best if is_clearly_better or lacks_memory or has_needless_codec else None
 
 
 def moves_while_running(
@@ -291,9 +347,9 @@ def moves_while_running(
     """
     if file.placement is None or job.plan is None:
         return {}
-    pinned_file = replace(file, method={**file.method, **job.planned_settings})
+    pinned_file = with_settings(file, job.planned_settings)
     current = current_plan(pinned_file, method, job, {node.node: node for node in node_table})
-    best = _best_plan(pinned_file, method, job, node_table, candidates_by_task)
+    best = next(iter(_plans_for_placed_job(pinned_file, job, node_table, candidates_by_task).plans), None)
     if current is None or best is None:
         return {}
     moves = {task: node for task, node in best.node_by_task.items() if current.node_by_task.get(task) != node}
@@ -305,11 +361,16 @@ def moves_while_running(
     return moves if ready else {}
 
 
-def _best_plan(
-    file: JobFile, method: Method, job: Job, node_table: NodeTable, candidates_by_task: CandidatesByTask
-) -> PlacementPlan | None:
-    nodes_by_name, search = {node.node: node for node in node_table}, partial(node_table.search, job.id)
-    data_profiles = [profile.without_memory_limit() for profile in node_profiles(job.roster, nodes_by_name)]
-    candidates = _lift_memory_limits(_candidate_profiles(candidates_by_task), job.participants())
-    result = _best_plans(search, file, method, data_profiles, candidates, 1, job.blocks, candidates_by_task)
-    return result.plans[0] if result.plans else None
+def _plans_for_placed_job(
+    file: JobFile, job: Job, node_table: NodeTable, candidates_by_task: CandidatesByTask
+) -> planner.PlanningResult:
+    nodes_by_name = {node.node: node for node in node_table}
+    profiles = {name: _profile_without_worker(node, job) for name, node in nodes_by_name.items()}
+    roster = [profiles.get(name) or NodeProfile(name) for name in job.roster]
+    if not chooses_cuts(file):  # the data tasks stay as they are
+        roster = _lift_memory_limits(roster, set(job.roster))
+    candidates = [profiles[profile.node] for profile in _candidate_profiles(candidates_by_task)]
+    root = job.assignment_of(job.root)
+    usual_root = nodes_by_name.get(root.node) if root is not None else None
+    permissions = _permissions(file, candidates_by_task, map(nodes_by_name.get, job.roster), usual_root)
+    return _best_plans(partial(node_table.search, job.id), file, roster, candidates, job.blocks, permissions)

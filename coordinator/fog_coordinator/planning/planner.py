@@ -105,7 +105,7 @@ class PlacementPlan(Struct, frozen=True):
     node_by_task: Annotated[dict[Task, Id], Meta(max_length=MAX_FLEET_ITEMS)] = field(default={}, name="places")
     """The node of each free task, by task id."""
     memory: Annotated[dict[ShortStr, NonNegativeInt], Meta(max_length=MAX_ITEMS)] = {}
-    """The memory of each role's worker, in bytes."""
+    """See `Requirements.memory`."""
     seconds: AnyFloat = 0.0
     joules: AnyFloat = 0.0
     bytes: AnyFloat = 0.0
@@ -146,10 +146,10 @@ def needs_measurement(file: JobFile) -> bool:
 
 def is_automatic(file: JobFile) -> bool:
     """Whether placement has something to choose."""
-    return file.placement is not None or _is_cut_automatic(file)
+    return file.placement is not None or is_cut_automatic(file)
 
 
-def _is_cut_automatic(file: JobFile) -> bool:
+def is_cut_automatic(file: JobFile) -> bool:
     """Whether the job leaves to placement where the model is cut."""
     segments = method_of(file).segments
     return segments is not None and segments.is_cut_automatic(file)
@@ -158,7 +158,7 @@ def _is_cut_automatic(file: JobFile) -> bool:
 def check_plannable(file: JobFile, method: Method) -> None:
     """Raise ConfigError if the job asks for a placement or an automatic cut that cannot be chosen."""
     check_placement(file, method)
-    if _is_cut_automatic(file):
+    if is_cut_automatic(file) and can_plan(file):
         requirement_options(file, 1)
 
 
@@ -238,6 +238,10 @@ def model_spec_of(file: JobFile, block_reports: BlockReports = ()) -> ModelSpec:
             prod(block.output_shape) * value_bytes,
             block.frozen_parameters or 0,
             block.kept_values or 0,
+            block.mixing,
+            block.borrowed_parameters,
+            block.is_tied,
+            block.has_mask,
         )
         for block in block_reports
     )
@@ -281,40 +285,33 @@ def best_plans(
         if chooser := planned_chooser(file, value_count, options[0].cycle[0], roster):
             options = tuple(with_codecs(option, chooser) for option in options)
     tasks = free_tasks(file, method)
-    data_roles = tuple(role.name for role in method.roles if role.bound == "slot")
-    if not tasks or not candidates or (data_roles and not roster):
+    if not tasks or not candidates or (not roster and any(role.bound == "slot" for role in method.roles)):
         return PlanningResult(reason=f"no node could run {tasks[0].task}" if tasks else "nothing is to be placed")
-    search = _PlanSearch(
-        file.placement or PlacementSection(),
-        options,
-        data_roles,
-        tasks,
-        tuple(roster),
-        tuple(candidates),
-        allowed_nodes or {},
-    )
+    search = PlanSearch(file, method, options, roster, candidates, allowed_nodes or {})
     found_plans = search.plans_for_many_tasks(keep) if len(tasks) > 1 else search.plans_for_one_task(keep)
     return PlanningResult(tuple(found_plans), None if found_plans else search.describe_shortage())
 
 
-class _PlanSearch:
+class PlanSearch:
     """Prices the possible placements of one job."""
 
     def __init__(
         self,
-        placement: PlacementSection,
+        file: JobFile,
+        method: Method,
         options: Sequence[Requirements],
-        data_roles: tuple[str, ...],
-        tasks: tuple[FreeTask, ...],
-        roster: tuple[NodeProfile, ...],
-        all_candidates: tuple[NodeProfile, ...],
+        roster: Sequence[NodeProfile],
+        all_candidates: Sequence[NodeProfile],
         allowed_nodes: Mapping[str, Collection[str]],
     ) -> None:
         """Shortlist the nodes for each task. `all_candidates` may include nodes with too little memory."""
-        self.placement = placement
+        self.placement = placement = file.placement or PlacementSection()
         self.options = options
-        self.data_roles = data_roles
-        self.tasks = tasks
+        self.data_roles = tuple(role.name for role in method.roles if role.bound == "slot")
+        self.tasks = tasks = free_tasks(file, method)
+        self.is_chain = method.is_chain
+        self.taken_nodes: Collection[str] | None = None
+        """If it is set, each free task needs a node of its own, which is none of these."""
         self.roster = roster
         self.all_candidates = all_candidates
         self.links = links_of((*roster, *all_candidates))  # the network connections between the nodes
@@ -350,7 +347,14 @@ class _PlanSearch:
         return [self._build_plan(option, assignment) for _, option, assignment in priced[:keep]]
 
     def plans_for_many_tasks(self, keep: int) -> list[PlacementPlan]:
-        """Search the assignments of each option, and return the cheapest plans overall."""
+        """Return the cheapest plans. The parts of a chain share a node only if there is no other way."""
+        for taken_nodes in (self.data_nodes, (), None) if self.is_chain else (None,):
+            self.taken_nodes = taken_nodes
+            if plans := self._cheapest_plans(keep):
+                break
+        return plans
+
+    def _cheapest_plans(self, keep: int) -> list[PlacementPlan]:
         priced: list[tuple[float, int, tuple[str, ...], dict[str, NodeProfile]]] = []
         for option_index, option in enumerate(self.options):
             if not self._data_tasks_fit(option):
@@ -379,12 +383,12 @@ class _PlanSearch:
                 for assignment in product(*(self.candidates_by_task[name] for name in names))
             )
             return
-        task_flops = [(task.task, self._role_flops(option, task.role.name)) for task in self.tasks]
+        task_flops = [(task.task, self._task_flops(option, task)) for task in self.tasks]
         current = assign_greedily(
             task_flops, self.candidates_by_task, lambda assignment: self._price(option, assignment)
         )
         if current is None:
-            largest_first = sorted(self.tasks, key=lambda task: -option.memory.get(task.role.name, 0))
+            largest_first = sorted(self.tasks, key=lambda task: -_task_bytes(option, task))
             fits = partial(self._fits_memory, option)
             current = find_feasible_assignment(
                 [task.task for task in largest_first], self.candidates_by_task, fits, 2 * MAX_EXACT_ASSIGNMENTS
@@ -410,15 +414,9 @@ class _PlanSearch:
         if key not in prices and (price := self._price(option, assignment)) is not None:
             prices[key] = price, assignment
 
-    def _role_flops(self, option: Requirements, role: str) -> float:
-        """Return the role's FLOPs over all phases, each weighted by how often it occurs.
-
-        The phases in `cycle` repeat, those in `beside` run in parallel with its first, and those in `round` occur once
-        per round.
-        """
-        return sum(
-            phase.flops * phase.often for phase in (*option.cycle, *option.beside, *option.round) if phase.role == role
-        )
+    def _task_flops(self, option: Requirements, task: FreeTask) -> float:
+        phases = (*option.cycle, *option.beside, *option.round)
+        return sum(phase.flops * phase.often for phase in phases if phase.role in (task.task, task.role.name))
 
     def _cost(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> Cost:
         return step_cost(option, self._profiles_by_role(assignment), self.links)
@@ -430,7 +428,7 @@ class _PlanSearch:
             profiles_by_role[role] = [
                 assignment[task.task] for task in self.tasks if task.role.name == role and task.task in assignment
             ]
-        return profiles_by_role
+        return {task: [profile] for task, profile in assignment.items()} | profiles_by_role
 
     def _price(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> float | None:
         if not self._fits_memory(option, assignment):
@@ -439,6 +437,8 @@ class _PlanSearch:
 
     def _fits_memory(self, option: Requirements, assignment: Mapping[str, NodeProfile]) -> bool:
         nodes = {profile.node: profile for profile in assignment.values()}
+        if self.taken_nodes is not None and len(nodes.keys() - self.taken_nodes) < len(assignment):
+            return False
         return all(
             profile.memory_bytes is None or self._needed_bytes(option, assignment, profile) <= profile.memory_bytes
             for profile in nodes.values()
@@ -447,7 +447,7 @@ class _PlanSearch:
     def _needed_bytes(self, option: Requirements, assignment: Mapping[str, NodeProfile], profile: NodeProfile) -> int:
         """Return the memory of the job's worker, the process that runs all its tasks on this node."""
         needs = [
-            option.memory.get(task.role.name, 0)
+            _task_bytes(option, task)
             for task in self.tasks
             if task.task in assignment and assignment[task.task].node == profile.node
         ]
@@ -480,6 +480,7 @@ class _PlanSearch:
             objective_value=objective_value(cost, self.placement),
             phase_seconds=cost.phase_seconds,
             messaging_s=messaging_s(option, self._profiles_by_role(assignment), self.links),
+            micro_batches=option.cycle[0].parts,
             round_steps=option.round_steps,
             unmeasured=tuple(
                 f"{name}: {', '.join(node_profile.unmeasured_fields)}"
@@ -505,14 +506,18 @@ class _PlanSearch:
             return describe_memory_shortage(role, needed_bytes, too_small)
         unplaceable = [task for task in self.tasks if not self.candidates_by_task[task.task]]
         task = (unplaceable or self.tasks)[0]
-        option = min(options, key=lambda option: option.memory.get(task.role.name, 0))
+        option = min(options, key=lambda option: _task_bytes(option, task))
         largest = max(self.all_candidates, key=_free_memory_sort_key)
         if not unplaceable and len(self.tasks) > 1:
-            needed_bytes = worker_bytes(option.memory.get(other.role.name, 0) for other in self.tasks)
+            needed_bytes = worker_bytes(_task_bytes(option, other) for other in self.tasks)
             return describe_memory_shortage(
                 ", ".join(other.task for other in self.tasks) + " together", needed_bytes, [largest]
             )
         return describe_memory_shortage(task.task, self._needed_bytes(option, {task.task: largest}, largest), [largest])
+
+
+def _task_bytes(option: Requirements, task: FreeTask) -> int:
+    return option.memory.get(task.task) or option.memory.get(task.role.name, 0)
 
 
 def describe_memory_shortage(task_name: str, needed_bytes: int, profiles: Sequence[NodeProfile]) -> str:

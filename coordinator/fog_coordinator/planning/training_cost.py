@@ -8,6 +8,8 @@ checkpoints, and may send to another role:
   An op is one call of a tensor computation.
 - A transfer takes the latency + the fixed cost of a message at both ends (`message_end_s`) + bytes / the slowest hop's
   rate. One that the broker relays adds one chunk / the faster hop's rate (see `fog_common.wire.facts.LinkMatrix`).
+- Phases in micro-batches overlap. They take the time of one micro-batch through all of them, plus one period for each
+  other. The period is that of the busiest processor or link, or of a task that waits for its window to free up.
 - Energy is the idle power of every participating node over the whole step, plus busy power while it computes
   (`core_w`), plus joules per byte at both ends (`byte_j`).
 
@@ -19,6 +21,7 @@ which it occurs.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from math import ceil
 from typing import Final
@@ -120,6 +123,8 @@ def step_cost(
         accumulator.add_phase(phase, concurrent_phases=() if index else requirements.beside)
         for index, phase in enumerate(requirements.cycle)
     ]
+    if pieces := [(phase, s) for phase, s in zip(requirements.cycle, phase_times, strict=True) if phase.parts > 1]:
+        phase_times.append((pieces[0][0].parts - 1) * accumulator.period_s(pieces))
     # If successive cycles overlap like a pipeline, the slowest phase sets the pace.
     cycle_s = max(phase_times, default=0.0) if requirements.overlaps else sum(phase_times)
     seconds = cycle_s / requirements.steps
@@ -182,6 +187,13 @@ def sampled_period(times: Sequence[float], size: int, concurrency: int) -> float
     return size / sum(1 / (time + idle_s) for time in times)
 
 
+def _micro_batch(phase: Phase) -> Phase:
+    count = phase.parts
+    if count == 1:
+        return phase
+    return replace(phase, flops=phase.flops / count, ops=phase.ops / count, bytes=phase.bytes / count)
+
+
 class _CostAccumulator:
     """Adds up joules and bytes of a step while the phases are timed."""
 
@@ -208,9 +220,10 @@ class _CostAccumulator:
         """Add a phase's energy and traffic to the totals, and return its seconds.
 
         `fraction` is the part of the phase that counts towards one step. `concurrent_phases` is what other roles do
-        meanwhile.
+        meanwhile. The seconds are those of one micro-batch.
         """
-        fraction = phase.often * (1.0 / self.requirements.steps if fraction is None else fraction)
+        fraction = phase.often * phase.parts * (1.0 / self.requirements.steps if fraction is None else fraction)
+        phase = _micro_batch(phase)
         role_profiles = self.profiles_by_role.get(phase.role, ())
         if not role_profiles:
             return 0.0
@@ -247,8 +260,33 @@ class _CostAccumulator:
         if phase.to:
             self._add_seconds(f"{phase.role} to {phase.to}", fraction * (arrived_at - ready_at))
         if concurrent_phases:
-            self._add_seconds(f"waiting for the {concurrent_phases[0].role}", fraction * (phase_s - arrived_at))
+            waiting_s = fraction / phase.parts * (phase_s - arrived_at)
+            self._add_seconds(f"waiting for the {concurrent_phases[0].role}", waiting_s)
         return phase.often * phase_s
+
+    def period_s(self, timed_phases: Sequence[tuple[Phase, float]]) -> float:
+        """Return the seconds between two micro-batches, given the phases that they pass and the seconds of each."""
+        cpu_s, up_s, down_s = (defaultdict[NodeProfile, float](float) for _ in range(3))
+        period = 0.0
+        for index, (phase, _) in enumerate(timed_phases):
+            piece = _micro_batch(phase)
+            senders, receivers = (self.profiles_by_role.get(role, ()) for role in (phase.role, phase.to))
+            for sender in senders:
+                cpu_s[sender] += compute_s(piece, sender)
+            for nodes, others, link_s in ((senders, receivers, up_s), (receivers, senders, down_s)):
+                for node in nodes if others else ():
+                    pairs = [(node.node, other.node) for other in others if other.node != node.node]
+                    active_fraction = self._active_fraction(len(others))
+                    cpu_s[node] += active_fraction * len(others) * node.message_end_s
+                    link_s[node] += active_fraction * self._hub_traffic(piece.bytes, node, pairs)[1]
+            returns = [later for later, (other, _) in enumerate(timed_phases) if other.role == phase.role][-1]
+            if phase.window:
+                period = max(period, sum(seconds for _, seconds in timed_phases[index : returns + 1]) / phase.window)
+        busy_s = dict(zip(cpu_s, finish_times(list(cpu_s.items())), strict=True))
+        for profiles in self.profiles_by_role.values():
+            loads = [max(busy_s.get(node, 0.0), up_s[node], down_s[node]) for node in profiles]
+            period = max(period, self._quorum_time(loads))
+        return period
 
     def _checkpoint_s(self, profile: NodeProfile) -> float:
         """Nodes of one machine disturb each other's measurement, so the fastest counts for all."""
@@ -299,9 +337,7 @@ class _CostAccumulator:
         self._add_traffic(
             sent_bytes, fraction * active_fraction, [(profile, size) for profile in remote], (hub, sent_bytes)
         )
-        sending_s = _handling_s(hub, others, active_fraction, phase.cast) + active_fraction * seconds
-        # The hub computes in `parts` equal parts and sends after each, so computing and sending overlap.
-        queue_end = max(start_at / phase.parts + sending_s, start_at + sending_s / phase.parts)
+        queue_end = start_at + _handling_s(hub, others, active_fraction, phase.cast) + active_fraction * seconds
         times = [transfer_s(phase.node_bytes.get(other.node, size), hub, other, self.links) for other in others]
         return max(start_at + self._quorum_time(times), queue_end)
 

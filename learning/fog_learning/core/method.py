@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from fog_common.errors import OpError
 from fog_common.runtime.machine import Machine, Peer, RoundRecord
-from fog_learning.core.costs.demands import Requirements
+from fog_learning.core.costs.demands import ChainCosts, Requirements
 from fog_learning.core.costs.traffic import TrafficEstimate
 from fog_learning.core.evaluation.anomaly_scores import MEAN_SCORE, THRESHOLD
 from fog_learning.core.evaluation.average_precision import MAP50, MAP50_95
@@ -217,6 +217,8 @@ class Segments(Struct, frozen=True):
     """Returns the parameter shapes of all segments together, or none if only placement or the nodes know them."""
     partial_batches: Callable[[AnyPlan, tuple[str, ...]], Sequence[int]] = lambda plan, blocks: ()
     """Given the plan and the names of the blocks, returns those that are trained on one node's part of each batch."""
+    costs: Callable[[JobFile, AnyPlan, ModelSpec, int, int], ChainCosts] | None = None
+    """Given the arguments of `Method.demands`, returns the costs from which `auto` chooses a list of cuts."""
 
     def is_cut_automatic(self, job: JobFile) -> bool:
         """Whether the job leaves the cut to placement."""
@@ -456,6 +458,11 @@ class Method(Struct, frozen=True):
             for role in self.roles
             if role.bound == "slot" or role.rates or (role.name == self.root and job.evaluation.at_root)
         ]
+
+    @property
+    def is_chain(self) -> bool:
+        """Whether the method cuts a model that no node ever holds whole."""
+        return self.segments is not None and self.rates_at_slots
 
     @property
     def root_holds_all_state(self) -> bool:

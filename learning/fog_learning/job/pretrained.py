@@ -32,7 +32,7 @@ class PinnedFront(Struct, frozen=True):
     """The blocks before the cut of a job with a frozen front, as an ONNX graph in a file like that of a frozen base."""
 
     file: StoredFile
-    cut: int | str
+    cut: int | str | tuple[int | str, ...]
     """The job's `method.cut`, for which it was exported."""
     source: str = ""
     """Its `NAME:N` in the registry. It is empty in a job that is only planned."""
@@ -132,7 +132,7 @@ def pretrained_of(model: Mapping[str, Any]) -> Pretrained | None:
 def may_export_front(method: Mapping[str, Any], model: Mapping[str, Any]) -> bool:
     """Whether a job with these sections has a front that is only the first blocks of its base, and stays so."""
     is_frozen = method.get("name") == "fcddt" and method.get("backward") == "frozen_front"
-    return is_frozen and model.get("name") == PRETRAINED and "weights" not in model
+    return is_frozen and method.get("cut") != "auto" and model.get("name") == PRETRAINED and "weights" not in model
 
 
 def front_of(model: Mapping[str, Any]) -> Pretrained | None:

@@ -40,6 +40,11 @@ class BlockFacts(Struct, frozen=True):
     """How many of the parameters of a custom module are frozen, and so are not sent between nodes."""
     kept_values: int = 0
     """How many values a custom module's block keeps for the backward pass, if that was measured."""
+    mixing: str = ""
+    borrowed: int = 0
+    is_tied: bool = False
+    has_mask: bool = False
+    """For these four, see `BlockReport`."""
 
 
 class SideHead(Struct, frozen=True):

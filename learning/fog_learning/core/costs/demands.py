@@ -7,22 +7,13 @@ describes a model as blocks (top-level layers), and has a `factory` if the model
 Training repeats a cycle, which is a sequence of phases. In a phase, all tasks of one role compute in parallel and then
 send. The next phase begins when the slowest message has arrived. FLOPs are counted as in `fog_learning.models.layers`,
 and a backward pass costs two forward passes.
-
-For example, this is the cycle of the split-learning method `fcddt` (decomposed deep training, Qian and Barzegaran
-2021), whose `front` tasks hold the data and the first blocks, and whose `trunk` task holds the rest of the model:
-
-1. The fronts run forward and send their activations to the trunk.
-2. The trunk computes for the cost of two forward passes and returns the gradients at the cut.
-3. The fronts run backward and send the gradients of their weights.
-4. The trunk updates those weights and broadcasts them.
-5. The trunk computes the gradients of its own weights (one forward pass's cost) during the fronts' next forward pass.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from math import prod
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
@@ -105,7 +96,9 @@ class Phase(Struct, frozen=True):
     rates: bool = False
     """Whether the FLOPs are those of an evaluation."""
     parts: int = 1
-    """The number of equal parts in which one task computes for many others. It sends after each part."""
+    """The micro-batches into which the work and the bytes are divided. The phases that have several overlap."""
+    window: int = 0
+    """How many micro-batches may be under way between this phase and its role's next one, or 0 for any number."""
     batch_flops: float = 0.0
     """The part of `flops` that shrinks with the batch."""
     batch_shares: dict[str, float] = {}
@@ -146,7 +139,7 @@ class Requirements(Struct, frozen=True, kw_only=True):
     head_start: tuple[Phase, ...] = ()
     """The last phases of the previous cycle, during which the work in `beside` is already running."""
     memory: dict[str, int] = {}
-    """The memory of each role's worker, in bytes."""
+    """The memory of each role's worker, in bytes. Tasks that differ go by their ids, here and in the phases."""
     concurrency: int | None = None
     """With `buffered`, the number of data tasks that work at one time, or None if all do."""
     replicas: tuple[int, float] | None = None
@@ -155,6 +148,28 @@ class Requirements(Struct, frozen=True, kw_only=True):
     @property
     def round_steps(self) -> int:
         return self.steps * self.cycles
+
+
+class ChainCosts(Protocol):
+    """The costs of a step for any cuts of a model. Part 0 runs on the nodes with data, 1 is the root, and 2 a stage."""
+
+    cuts: list[int]
+    """The blocks at which a part can begin, in order."""
+    first_cuts: list[int]
+    """Those at which part 1 can begin."""
+    end: int
+    """The block after the last part."""
+    thin_link_settings: dict[str, Any]
+    """The keys of the `method` section that would send fewer bytes, if the job allows any."""
+
+    def flops(self, first: int, end: int) -> float: ...
+
+    def cut_bytes(self, cut: int) -> float:
+        """Return the bytes in each direction."""
+
+    def memory_bytes(self, part: int, parts_behind: int, first: int, end: int) -> int: ...
+
+    def requirements(self, cut: int | tuple[int, ...]) -> Requirements: ...
 
 
 def value_bytes(job: JobFile) -> int:

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
+from itertools import accumulate
 from math import prod
 from typing import Final
 
 from msgspec import UNSET
 
-from fog_learning.core.costs.demands import (
-    TORCH_FREE_MARKER,
-    TORCH_FREE_WORKER_BYTES,
-    TRANSFORMERS_BYTES,
-    WORKER_BYTES,
-    value_bytes,
-)
-from fog_learning.job.pretrained import front_of, is_pretrained, pretrained_of
+from fog_learning.core.costs.demands import TORCH_FREE_MARKER, TORCH_FREE_WORKER_BYTES, WORKER_BYTES, value_bytes
+from fog_learning.job.pretrained import front_of, is_pretrained
 from fog_learning.job.sections import JobFile
-from fog_learning.models import ModelSpec
+from fog_learning.models import BlockFacts, ModelSpec
 from fog_learning.models.layers import Flatten, Relu
 
 EVALUATION_ACTIVATION_BYTES: Final = 2 << 20
@@ -25,33 +20,81 @@ EVALUATION_ACTIVATION_BYTES: Final = 2 << 20
 MAX_EVALUATION_ROWS: Final = 512
 ACTIVATION_COPIES: Final = 2.5
 """A step needs what it keeps for the backward pass, the gradients of that, and the gaps that they leave in the heap."""
+LOAN_COPIES: Final = 2
+"""A part that borrows a tied tensor also has its gradient, and that again as a message."""
+CUT_TRANSFORMERS_BYTES: Final = 95_000_000
+"""What the library of a pretrained model adds to a worker that runs some of its blocks."""
 MEASURING_BYTES: Final = 110_000_000
 """The parts of torch that the root imports to count the FLOPs of a custom module. transformers has them already."""
 ONNX_FRONT_BYTES: Final = TORCH_FREE_WORKER_BYTES + 45_000_000
 """A worker with ONNX Runtime and the readers of photos or texts, without a model."""
 
 
-def segment_memory_bytes(
-    job: JobFile, spec: ModelSpec, blocks: Iterable[int], rows: int, copies: float, trains: bool = True
-) -> int:
-    """Estimate the memory of a torch worker that takes `rows` examples through these blocks in each step.
+class BlockSums:
+    """Sums over the blocks `first` to `end - 1` of a model, in constant time. An `end` of None is the model's."""
 
-    It holds `copies` of their trained parameters. Unless it `trains`, it keeps one block's activations at a time.
+    def __init__(self, spec: ModelSpec) -> None:
+        self.blocks = blocks = spec.facts()
+        self._kept_by_block = [_kept_values(spec, index, block) for index, block in enumerate(blocks)]
+        self._flops, self._trained, self._frozen, self._borrowed, self._kept = (
+            list(accumulate(values, initial=0))
+            for values in (
+                (block.flops for block in blocks),
+                (block.parameters - block.frozen for block in blocks),
+                (block.frozen for block in blocks),
+                (block.borrowed for block in blocks),
+                self._kept_by_block,
+            )
+        )
+
+    def width(self, cut: int) -> int:
+        """Return the values of one row before this block."""
+        return prod(self.blocks[cut - 1].output_shape)
+
+    def flops(self, first: int, end: int | None) -> int:
+        return _between(self._flops, first, end)
+
+    def trained(self, first: int, end: int | None) -> int:
+        return _between(self._trained, first, end)
+
+    def lent(self, first: int, end: int | None) -> int:
+        """Return the trained parameters that the blocks share with earlier ones."""
+        return _between(self._borrowed, first, end) if first and self.blocks[first - 1].is_tied else 0
+
+    def values(self, first: int, end: int | None, copies: float, rows: int, held: int) -> float:
+        """Return the values that a worker needs for `copies` of the trained parameters, and `held` micro-batches.
+
+        Each micro-batch has `rows` rows. With none held, the worker keeps one block's activations at a time.
+        """
+        weights = copies * self.trained(first, end) + _between(self._frozen, first, end)
+        weights += _between(self._borrowed, first, end) * bool(first) + LOAN_COPIES * self.lent(first, end)
+        if not held:
+            return weights + rows * max(self._kept_by_block[first:end], default=0)
+        return weights + rows * (held + ACTIVATION_COPIES - 1) * _between(self._kept, first, end)
+
+    @staticmethod
+    def worker_bytes(job: JobFile) -> int:
+        """Return the memory of a worker without its blocks."""
+        return WORKER_BYTES + (CUT_TRANSFORMERS_BYTES if is_pretrained(job.model) else 0)
+
+
+def _between(sums: Sequence[int], first: int, end: int | None) -> int:
+    return sums[-1 if end is None else end] - sums[first]
+
+
+def segment_memory_bytes(job: JobFile, spec: ModelSpec, blocks: range, rows: int, copies: float) -> int:
+    """Estimate the memory of a torch worker that trains these blocks on whole batches."""
+    sums = BlockSums(spec)
+    return sums.worker_bytes(job) + int(value_bytes(job) * sums.values(blocks.start, blocks.stop, copies, rows, 1))
+
+
+def root_extra_bytes(job: JobFile, spec: ModelSpec, is_chain: bool = False) -> int:
+    """Estimate what the root needs besides its own blocks, to measure a custom module, and to evaluate the model.
+
+    The root of a chain does not evaluate, but collects the trained tensors for the result.
     """
-    facts = [spec.facts()[index] for index in blocks]
-    kept = [_kept_values(spec, block.name) for block in facts]
-    parameters = sum(block.frozen + copies * (block.parameters - block.frozen) for block in facts)
-    activations = rows * (ACTIVATION_COPIES * sum(kept) if trains else max(kept))
-    # Before it drops the other blocks, a node runs the whole pretrained base once, from its mapped file.
-    pretrained = pretrained_of(job.model)
-    base_bytes = TRANSFORMERS_BYTES + pretrained.base.file.size_bytes if pretrained and pretrained.base else 0
-    return WORKER_BYTES + base_bytes + int(value_bytes(job) * (parameters + activations))
-
-
-def root_extra_bytes(job: JobFile, spec: ModelSpec) -> int:
-    """Estimate what the root needs besides its own blocks, to measure a custom module and to evaluate the model."""
-    evaluation_bytes = value_bytes(job) * spec.parameters if job.evaluation.where == "central" else 0
-    return evaluation_bytes + (MEASURING_BYTES if spec.factory and not is_pretrained(job.model) else 0)
+    values = spec.exchanged if is_chain else spec.parameters * (job.evaluation.where == "central")
+    return value_bytes(job) * values + (MEASURING_BYTES if spec.factory and not is_pretrained(job.model) else 0)
 
 
 def onnx_front_memory_bytes(job: JobFile, cut_values: int) -> int | None:
@@ -70,10 +113,8 @@ def state_copies(job: JobFile) -> int:
     return 2 if job.train.momentum else 1
 
 
-def _kept_values(spec: ModelSpec, name: str) -> int:
+def _kept_values(spec: ModelSpec, index: int, facts: BlockFacts) -> int:
     """Return how many values a block keeps of one example for its backward pass."""
-    index = spec.block_names.index(name)
-    facts = spec.facts()[index]
     if spec.factory:
         return max(facts.kept_values, prod(facts.output_shape))
     count, shape = prod(facts.output_shape), facts.input_shape

@@ -1,23 +1,16 @@
-"""Estimates the traffic and resource requirements of `fcddt`, a form of split learning.
+"""Estimates the traffic, the time and the memory of `fcddt`. One cycle is one training step.
 
-The method is Fog Computing-based Decomposed Deep Training (Qian and Barzegaran 2021). The model, a sequence of blocks
-(top-level layers), is cut into a front, which runs on each node with data, and a trunk, which runs on one node. With
-`u_shaped`, the last blocks (the tail) run on the nodes with data too. `plan` holds these settings from the job file,
-and `plan.wire` is the codec for the values at a cut. `spec.facts()` gives each block's shape, parameters and FLOPs.
-
-The coordinator uses the requirements to choose nodes and a cut, and reports show the traffic beside the measured bytes.
-The cost model describes a round as repeated cycles, and here one cycle is one training step. A cycle is a sequence of
-phases, in each of which the fronts or the trunk compute and then send. Only the bytes of tensors are counted.
-
-In the formulas, B_i is the batch size of node i, l_m the number of values per row (example) at the cut, and |w_local|
-the number of parameters below the cut.
+Only the bytes of tensors are counted. In the formulas, B_i is the batch size of node i, l_m the number of values per row
+at the first cut, and |w_local| the number of parameters below it.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from math import prod
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from math import ceil, prod
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -32,14 +25,10 @@ from fog_learning.core.costs.demands import (
     evaluation_phases,
     value_bytes,
 )
-from fog_learning.core.costs.segments import (
-    onnx_front_memory_bytes,
-    root_extra_bytes,
-    segment_memory_bytes,
-    state_copies,
-)
+from fog_learning.core.costs.segments import BlockSums, onnx_front_memory_bytes, root_extra_bytes, state_copies
 from fog_learning.core.costs.traffic import Traffic, TrafficEstimate, row_bytes, target_bytes
 from fog_learning.core.method import AUTO
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fcddt.plan import Plan, cut_points
 from fog_learning.models import ModelSpec
@@ -49,22 +38,19 @@ def traffic_per_step(
     spec: ModelSpec, plan: Plan, batches: Sequence[float], value_bytes: int = 4, regression: bool = False
 ) -> Traffic:
     """Return the bytes that one step sends. `batches` holds each node's B_i, and `value_bytes` is the dtype's size."""
-    trunk_start, *_, trunk_end = cut_points(plan, spec.block_names)
-    blocks = spec.facts()
-    cut_values = prod(blocks[trunk_start - 1].output_shape)
-    tail_values = prod(blocks[trunk_end - 1].output_shape) if plan.u_shaped else 0
-    front_bytes = value_bytes * _trained_parameters(spec, [*range(trunk_start), *range(trunk_end, len(blocks))])
-    cut_row_bytes = row_bytes(cut_values, plan.wire, value_bytes)
-    tail_row_bytes = row_bytes(tail_values, plan.wire, value_bytes)
+    sums = BlockSums(spec)
+    *cuts, end = cut_points(plan, spec.block_names)
+    first_bytes, *stage_bytes, tail_bytes = (row_bytes(sums.width(cut), plan.wire, value_bytes) for cut in (*cuts, end))
     label_bytes = 0 if plan.u_shaped else target_bytes(spec.classes, value_bytes if regression else 0)
-    total_rows = sum(batches)
-    front_count = len(batches)
-    if plan.is_front_frozen:
-        return Traffic(up=total_rows * (cut_row_bytes + label_bytes), down=0.0, broadcast=0.0)
+    # The labels and the tail's inputs pass the trunk, and so travel twice if there are stages.
+    hops = 2 if stage_bytes else 1
+    inner_bytes = sum(stage_bytes) + hops * tail_bytes * plan.u_shaped
+    trains_front = not plan.is_front_frozen
+    front_bytes = trains_front * value_bytes * (sums.trained(0, cuts[0]) + sums.trained(end, None)) / plan.sync_every
     return Traffic(
-        up=total_rows * (cut_row_bytes + tail_row_bytes + label_bytes) + front_count * front_bytes / plan.sync_every,
-        down=total_rows * (cut_row_bytes + tail_row_bytes),
-        broadcast=front_bytes / plan.sync_every,
+        up=sum(batches) * (first_bytes + inner_bytes + hops * label_bytes) + len(batches) * front_bytes,
+        down=sum(batches) * (trains_front * first_bytes + inner_bytes),
+        broadcast=front_bytes,
     )
 
 
@@ -82,10 +68,10 @@ def traffic(
     """Estimate the traffic of the recorded rounds.
 
     The result has both the bytes that this implementation should send and those of the paper's formula. It is None with
-    federated evaluation, because the history does not say how many rows the fronts hold out. `stored_value_bytes`, the
+    an evaluation by the fronts, because the history does not say how many rows they send for it. `stored_value_bytes`, the
     size of a raw input value, is unused because no inputs are sent.
     """
-    if job.evaluation.where == "federated":
+    if job.evaluation.where == "federated" or (plan.is_chain and job.evaluation.where == "central"):
         return None
     trunk_start, *_ = cut_points(plan, spec.block_names)
     bytes_per_value = value_bytes(job)
@@ -105,168 +91,186 @@ def traffic(
 
 
 def requirements(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> tuple[Requirements, ...]:
-    """Return the requirements of the cut that the job names or, with `auto`, of every possible cut.
+    """Return the requirements of the cuts that the job names or, with `auto`, of every single cut."""
+    costs = CutCosts(job, plan, spec, slots, test_examples)
+    if plan.cut == AUTO:
+        return tuple(map(costs.requirements, costs.first_cuts))
+    cuts = cut_points(plan, spec.block_names)[:-1]
+    return (costs.requirements(cuts if plan.is_chain else cuts[0]),)
 
-    `slots` is the number of nodes with data. Raise ConfigError if the model cannot be cut.
-    """
-    names = spec.block_names
-    if plan.cut != AUTO:
-        return (_requirements_for_cut(job, plan, spec, slots, test_examples),)
-    trunk_end = len(names) - (plan.tail if plan.u_shaped else 0)
-    if trunk_end < 2:
-        raise ConfigError(
-            f"method.cut: model {spec.name} has {len(names)} blocks ({', '.join(names)}); there is no place to cut it"
+
+class CutCosts:
+    """The `ChainCosts` of a job with `slots` nodes with data. Raises ConfigError if `auto` has no cut to choose."""
+
+    def __init__(self, job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> None:
+        self.job, self.plan, self.sums = job, plan, BlockSums(spec)
+        self.sample_size = None if job.participation is None else job.participation.sample_size(slots)
+        self.fronts, self.batch, self.value_bytes = self.sample_size or slots, job.train.batch_size, value_bytes(job)
+        self.evaluations = evaluation_phases(job, spec, "trunk", test_examples)
+        self.test_examples = test_examples
+        self.root_bytes = {is_chain: root_extra_bytes(job, spec, is_chain) for is_chain in (False, True)}
+        self.worker_bytes = self.sums.worker_bytes(job)
+        self.label_bytes = 0 if plan.u_shaped else target_bytes(spec.classes, self.value_bytes * job.regression)
+        self.is_users_module = bool(spec.factory) and not is_pretrained(job.model)
+        self.defers = not spec.factory
+        """Whether a part computes its weights' gradient for the last micro-batch after it has answered."""
+        blocks = self.sums.blocks
+        self.end = len(blocks) - (plan.tail if plan.u_shaped else 0)
+        self.mixes = any(block.mixing for block in blocks)
+        self.cuts = [
+            cut
+            for cut, block in enumerate(blocks[: max(0, self.end - 1)], 1)
+            if block.output_shape and (plan.wire == "float32" or not block.has_mask)
+        ]
+        self.first_cuts = list(filter(self._suits_fronts, self.cuts))
+        may_round = (
+            "wire" not in job.method and self.value_bytes == 4 and not (plan.u_shaped and blocks[self.end - 1].has_mask)
         )
-    return tuple(
-        _requirements_for_cut(job, replace(plan, cut=trunk_start), spec, slots, test_examples)
-        for trunk_start in range(1, trunk_end)
-    )
+        has_cut = any(not blocks[cut - 1].has_mask for cut in self.first_cuts)
+        self.thin_link_settings: dict[str, Any] = {"wire": "int8"} if may_round and has_cut else {}
+        if plan.cut == AUTO and not self.first_cuts:
+            raise ConfigError(
+                f"method.cut: model {spec.name} has {len(blocks)} blocks ({', '.join(spec.block_names)}); there is no "
+                "place to cut it exactly. Name a cut to learn the reason"
+            )
 
+    def _suits_fronts(self, cut: int) -> bool:
+        plan, job, blocks = self.plan, self.job, self.sums.blocks
+        if blocks[cut - 1].is_tied and (plan.is_front_frozen or plan.takes_local_steps):
+            return False
+        may_have_several = self.fronts > 1 or (job.data.local and not job.stated_data_node_count)
+        if plan.is_front_frozen:
+            return True
+        is_inexact = self.mixes and may_have_several and any(block.mixing for block in blocks[:cut])
+        return self.sums.trained(0, cut) > 0 and (bool(job.method.get("inexact_batchnorm") or not is_inexact))
 
-def _requirements_for_cut(job: JobFile, plan: Plan, spec: ModelSpec, slots: int, test_examples: int) -> Requirements:
-    """Return the phases and the memory of training with the cut in `plan`.
+    def flops(self, first: int, end: int) -> float:
+        passes = 1.0 if self.plan.is_front_frozen and not first else TRAINING_STEP_COST
+        return passes * self.fronts * self.batch * self.sums.flops(first, end)
 
-    A Phase takes a role, its FLOPs, and its number of `ops` (dispatched computations, each with an overhead). `often`
-    is the fraction of the cycles in which it happens, `cast` means a broadcast, `parts` counts micro-batches, and
-    `saves` counts checkpoints.
-    """
-    trunk_start, *_, trunk_end = cut_points(plan, spec.block_names)
-    sample_size = None if job.participation is None else job.participation.sample_size(slots)
-    slots = sample_size or slots
-    blocks = spec.facts()
-    batch = job.train.batch_size
-    front_flops = sum(block.flops for block in blocks[:trunk_start])
-    trunk_flops = sum(block.flops for block in blocks[trunk_start:trunk_end])
-    tail_flops = sum(block.flops for block in blocks[trunk_end:])
-    # The tail's weights travel with the front's.
-    front_parameters = _trained_parameters(spec, [*range(trunk_start), *range(trunk_end, len(blocks))])
-    trunk_parameters = _trained_parameters(spec, range(trunk_start, trunk_end))
-    bytes_per_value = value_bytes(job)
-    activation_bytes = batch * row_bytes(prod(blocks[trunk_start - 1].output_shape), plan.wire, bytes_per_value)
-    if plan.u_shaped:
-        tail_bytes = batch * row_bytes(prod(blocks[trunk_end - 1].output_shape), plan.wire, bytes_per_value)
-        label_bytes = 0
-    else:
-        tail_bytes = 0.0
-        label_bytes = batch * target_bytes(spec.classes, bytes_per_value if job.regression else 0)
-    total_rows = batch * slots
-    front_bytes = float(front_parameters * bytes_per_value)
-    sync_frequency = 1.0 / plan.sync_every
+    def cut_bytes(self, cut: int) -> float:
+        return self.fronts * self.batch * row_bytes(self.sums.width(cut), self.plan.wire, self.value_bytes)
 
-    forward_phase = Phase("front", float(front_flops * batch), to="trunk", bytes=activation_bytes + label_bytes)
-    # The trunk defers the gradient of its weights until it has answered the fronts. A user's own module, which has a
-    # `factory`, computes it at once.
-    deferred_flops = 0.0 if spec.factory else float(trunk_flops * total_rows)
-    update_phase = Phase("trunk", deferred_flops + ELEMENTWISE_FLOPS_PER_PARAMETER * trunk_parameters)
-    gradient_phase = Phase("trunk", flops=0.0, ops=0.0, to="front", bytes=activation_bytes)
-    backward_phases = _backward_phases(plan, front_flops * batch, front_parameters, front_bytes, slots, sync_frequency)
-    if sample_size is not None:
-        backward_phases = tuple(replace(phase, cast=False) for phase in backward_phases)
-    micro_batches = plan.micro_batch_count(batch, slots, prod(blocks[trunk_start - 1].output_shape))
-    if plan.is_front_frozen:
-        training_flops = TRAINING_STEP_COST * trunk_flops * total_rows
-        update_flops = ELEMENTWISE_FLOPS_PER_PARAMETER * (trunk_parameters + front_parameters * slots)
-        cycle: tuple[Phase, ...] = (forward_phase, Phase("trunk", training_flops + update_flops, ops=2))
-    elif plan.u_shaped:
-        cycle = (
-            forward_phase,
-            Phase("trunk", float(trunk_flops * total_rows), to="front", bytes=tail_bytes),
-            Phase("front", TRAINING_STEP_COST * tail_flops * batch, to="trunk", bytes=tail_bytes),
-            replace(gradient_phase, flops=BACKWARD_PASS_COST * trunk_flops * total_rows - deferred_flops, ops=1.0),
-            *backward_phases,
-        )
-    else:
-        cycle = (
-            forward_phase,
-            replace(
-                gradient_phase,
-                flops=TRAINING_STEP_COST * trunk_flops * total_rows - deferred_flops,
-                ops=micro_batches,
-                parts=micro_batches,
+    def memory_bytes(self, part: int, parts_behind: int, first: int, end: int) -> int:
+        plan = replace(self.plan, cut=(1,) * (part + parts_behind))
+        own_cuts = [cut for cut in (first, end) if 0 < cut < self.end]
+        return self._memory_bytes(plan, part, self._micro_batches(plan, own_cuts), first, end)
+
+    def _micro_batches(self, plan: Plan, cuts: Sequence[int]) -> int:
+        return 1 if self.mixes else plan.micro_batch_count(self.batch, self.fronts, max(map(self.sums.width, cuts)))
+
+    def _memory_bytes(self, plan: Plan, part: int, count: int, first: int, end: int) -> int:
+        job, sums = self.job, self.sums
+        if job.resources.memory_mb is not None:
+            return job.resources.memory_mb * 1_000_000
+        rows = ceil(self.batch / count) * (self.fronts if part else 1)
+        held = min(count, plan.window(part))
+        if not part:
+            # A front has its initial weights, the received ones, their gradients, and those again as a message.
+            copies = 2 if plan.is_front_frozen else 4 + plan.takes_local_steps * state_copies(job)
+            held *= not plan.is_front_frozen
+            values = sums.values(0, end, copies, rows, held) + sums.values(self.end, None, copies, rows, 1)
+            return onnx_front_memory_bytes(job, sums.width(end)) or self.worker_bytes + int(self.value_bytes * values)
+        # The others have their state, that again as a checkpoint, and the gradients.
+        copies = 2 * state_copies(job) + 1
+        values = sums.values(first, end, copies, rows, held)
+        if part == 1:  # it also has the state of the fronts, and a loan and its gradient for each stage
+            values += copies * (sums.trained(0, first) + sums.trained(self.end, None)) + 2 * sums.lent(end, self.end)
+        return self.worker_bytes + int(self.value_bytes * values) + (self.root_bytes[plan.is_chain] if part == 1 else 0)
+
+    def requirements(self, cut: int | tuple[int, ...]) -> Requirements:
+        plan, sums = replace(self.plan, cut=cut), self.sums
+        cuts = cut if isinstance(cut, tuple) else (cut,)
+        spans = dict(zip(("front", "trunk", *plan.stage_tasks), pairwise((0, *cuts, self.end)), strict=True))
+        count = self._micro_batches(plan, cuts)
+        later_spans = list(spans.items())[1:]
+        deferred = {name: self.defers * self.flops(*span) / TRAINING_STEP_COST / count for name, span in later_spans}
+        passes = [replace(phase, parts=count, ops=phase.ops * count) for phase in self._passes(plan, spans, deferred)]
+        loans = [
+            Phase(sender, 0.0, 0.0, receiver, float(self.value_bytes * sums.lent(*spans[stage])))
+            for stage in plan.stage_tasks
+            for sender, receiver in ((stage, "trunk"), ("trunk", stage))
+            if sums.lent(*spans[stage])
+        ]
+        syncs = self._syncs(sums.trained(0, cuts[0]) + sums.trained(self.end, None))
+        updates = [
+            Phase(name, deferred[name] + ELEMENTWISE_FLOPS_PER_PARAMETER * sums.trained(*span))
+            for name, span in later_spans
+        ]
+        # An update runs beside the fronts' next forward pass, and begins while they finish the step before. If they are
+        # averaged in every step, the last update of a round comes before its checkpoint, and overlaps nothing.
+        last_updates = updates[:1] if plan.sync_every == 1 and not plan.is_front_frozen else []
+        beside = [replace(update, often=1.0 - len(last_updates) / plan.round_steps) for update in updates]
+        head_start = [replace(passes[-2], flops=0.0, ops=0.0), passes[-1]] if plan.takes_local_steps else syncs[-1:]
+        runs_ahead = plan.is_front_frozen and count == 1 and not plan.stage_tasks
+        if runs_ahead:
+            passes[-1], beside = replace(passes[-1], flops=passes[-1].flops + updates[0].flops, ops=2), []
+        names = [sums.blocks[cut - 1].name for cut in cuts]
+        # A user's module is divided into blocks by the names that its job gives, so a number might mean another cut.
+        entries: Sequence[int | str] = names if self.is_users_module else cuts
+        return Requirements(
+            title=f"cut after {' and '.join(names)}",
+            settings={"cut": list(entries) if plan.is_chain else entries[0]},
+            blocks=cuts[0],
+            cycle=(*passes, *loans, *syncs),
+            cycles=plan.round_steps,
+            overlaps=runs_ahead,
+            chosen=self.sample_size,
+            waits_for=1.0 - plan.straggler_rate,
+            beside=tuple(beside),
+            head_start=tuple(head_start),
+            round=(
+                *last_updates,
+                *(self._chain_evaluation(spans) if plan.is_chain else self.evaluations),
+                *(Phase(name, flops=0.0, ops=0.0, saves=1) for name in (*plan.stage_tasks[-1:], "trunk")),
             ),
-            *backward_phases,
+            memory={
+                name: self._memory_bytes(plan, part, count, *span) for part, (name, span) in enumerate(spans.items())
+            },
         )
 
-    # If the fronts are averaged in every step, the trunk's last update of a round comes before its checkpoint, and
-    # overlaps nothing.
-    syncs_every_step = not plan.is_front_frozen and not plan.takes_local_steps
-    round_end_updates = (update_phase,) if syncs_every_step else ()
-    # All its other updates run `beside` the fronts' next forward pass.
-    overlapped_updates: tuple[Phase, ...] = ()
-    if not plan.is_front_frozen:
-        overlapped_updates = (replace(update_phase, often=1.0 - len(round_end_updates) / plan.round_steps),)
-    # Those updates get a head start, because they begin during the last phases of the step before: the sending of the
-    # last gradients at the cut, the fronts' backward pass, and the sending of the fronts' new weights.
-    head_start: tuple[Phase, ...] = ()
-    if plan.takes_local_steps or micro_batches > 1:
-        head_start = (replace(gradient_phase, often=1.0 / micro_batches), backward_phases[0])
-    if not plan.takes_local_steps:
-        head_start += (replace(backward_phases[-1], flops=0.0, ops=0.0),)
+    def _passes(self, plan: Plan, spans: dict[str, tuple[int, int]], deferred: dict[str, float]) -> Iterator[Phase]:
+        """Yield the phases of the forward and the backward pass, with the ops of one micro-batch."""
+        names, rows = list(spans), self.fronts * self.batch
+        flops = {
+            name: float(self.sums.flops(*span) * (rows if span[0] else self.batch)) for name, span in spans.items()
+        }
+        sizes = {name: self.cut_bytes(first) for name, (first, _) in spans.items()}
+        sizes["trunk"] /= self.fronts
+        for part, (name, after) in enumerate(pairwise(names)):
+            size = sizes[after] + (0 if part else self.batch * self.label_bytes)
+            yield Phase(name, flops[name], to=after, bytes=size, window=plan.window(part))
+        if plan.u_shaped:  # the trunk passes on what a last stage and the tails send each other
+            size, last = self.cut_bytes(self.end), names[-1]
+            relays = [Phase(last, flops[last], to="trunk", bytes=size)] if last != "trunk" else []
+            yield from relays
+            yield Phase("trunk", 0.0 if relays else flops[last], float(not relays), "front", size / self.fronts)
+            tail_flops = TRAINING_STEP_COST * self.sums.flops(self.end, None) * self.batch
+            yield Phase("front", tail_flops, to="trunk", bytes=size / self.fronts)
+            yield from (Phase("trunk", 0.0, 0.0, last, size) for _ in relays)
+        for before, name in reversed(list(pairwise(names))):
+            passes = TRAINING_STEP_COST if name == names[-1] and not plan.u_shaped else BACKWARD_PASS_COST
+            receiver = "" if before == "front" and plan.is_front_frozen else before
+            yield Phase(name, passes * flops[name] - deferred[name], to=receiver, bytes=sizes[name] * bool(receiver))
+        if not plan.is_front_frozen:
+            yield Phase("front", BACKWARD_PASS_COST * flops["front"])
 
-    return Requirements(
-        title=f"cut after {spec.block_names[trunk_start - 1]}",
-        settings={"cut": trunk_start},
-        blocks=trunk_start,
-        cycle=cycle,
-        cycles=plan.round_steps,
-        overlaps=plan.is_front_frozen,
-        chosen=sample_size,
-        waits_for=1.0 - plan.straggler_rate,
-        beside=overlapped_updates,
-        head_start=head_start,
-        round=(
-            *round_end_updates,
-            *evaluation_phases(job, spec, "trunk", test_examples),
-            Phase("trunk", flops=0.0, ops=0.0, saves=1),
-        ),
-        memory=_memory_by_role(job, plan, spec, total_rows),
-    )
+    def _syncs(self, parameters: int) -> list[Phase]:
+        """Return the phases in which the fronts' weights are updated."""
+        if self.plan.is_front_frozen:
+            return []
+        flops, size = ELEMENTWISE_FLOPS_PER_PARAMETER * parameters, float(parameters * self.value_bytes)
+        often = 1.0 / self.plan.sync_every
+        return [
+            *([Phase("front", flops, 0.0)] if self.plan.takes_local_steps else []),
+            Phase("front", 0.0, 0.0, "trunk", size, often=often),
+            Phase("trunk", flops * self.fronts, 1.0, "front", size, cast=self.sample_size is None, often=often),
+        ]
 
-
-def _memory_by_role(job: JobFile, plan: Plan, spec: ModelSpec, total_rows: int) -> dict[str, int]:
-    trunk_start, *_, trunk_end = cut_points(plan, spec.block_names)
-    on_nodes = [*range(trunk_start), *range(trunk_end, len(spec.block_names))]
-    # A front has its initial weights, the received ones, their gradients, and those again as a message.
-    front_copies = 2 if plan.is_front_frozen else 4 + plan.takes_local_steps * state_copies(job)
-    front_bytes = onnx_front_memory_bytes(job, prod(spec.shape_before(trunk_start))) or segment_memory_bytes(
-        job, spec, on_nodes, job.train.batch_size, front_copies, trains=not plan.is_front_frozen
-    )
-    # The trunk has the state of all blocks, that again as a checkpoint, and the gradients.
-    trunk_copies = 2 * state_copies(job) + 1
-    trunk_bytes = segment_memory_bytes(job, spec, range(trunk_start, trunk_end), total_rows, trunk_copies)
-    front_state_bytes = trunk_copies * value_bytes(job) * _trained_parameters(spec, on_nodes)
-    return {"front": front_bytes, "trunk": trunk_bytes + front_state_bytes + root_extra_bytes(job, spec)}
-
-
-def _trained_parameters(spec: ModelSpec, indices: Iterable[int]) -> int:
-    blocks = spec.facts()
-    return sum(blocks[index].parameters - blocks[index].frozen for index in indices)
-
-
-def _backward_phases(
-    plan: Plan, flops: float, front_parameters: int, front_bytes: float, slots: int, sync_frequency: float
-) -> tuple[Phase, ...]:
-    """Return the phases between the arrival of the cut's gradient and the next step."""
-    if not plan.takes_local_steps:
-        return (
-            Phase("front", BACKWARD_PASS_COST * flops, to="trunk", bytes=front_bytes),
-            Phase(
-                "trunk",
-                ELEMENTWISE_FLOPS_PER_PARAMETER * front_parameters * slots,
-                to="front",
-                bytes=front_bytes,
-                cast=True,
-            ),
-        )
-    return (
-        Phase("front", BACKWARD_PASS_COST * flops + ELEMENTWISE_FLOPS_PER_PARAMETER * front_parameters),
-        Phase("front", flops=0.0, ops=0.0, to="trunk", bytes=front_bytes, often=sync_frequency),
-        Phase(
-            "trunk",
-            ELEMENTWISE_FLOPS_PER_PARAMETER * front_parameters * slots,
-            to="front",
-            bytes=front_bytes,
-            cast=True,
-            often=sync_frequency,
-        ),
-    )
+    def _chain_evaluation(self, spans: dict[str, tuple[int, int]]) -> Iterator[Phase]:
+        """One front takes the test set through the parts, one after another and without a codec."""
+        for whole in self.evaluations:
+            for (name, (first, end)), after in zip(spans.items(), (*list(spans)[1:], ""), strict=True):
+                size = self.test_examples * self.sums.width(end) * self.value_bytes / (1 if first else self.fronts)
+                flops = float(self.test_examples * self.sums.flops(first, end))
+                yield replace(whole, role=name, flops=flops, to=after, bytes=size)

@@ -49,7 +49,7 @@ from fog_learning.job.ineffective_keys import IneffectiveKeys
 from fog_learning.job.sections import JobFile
 from fog_learning.methods.fcddt import messages
 from fog_learning.methods.fcddt.chain import Chain
-from fog_learning.methods.fcddt.costs import requirements, traffic
+from fog_learning.methods.fcddt.costs import CutCosts, requirements, traffic
 from fog_learning.methods.fcddt.front import Front
 from fog_learning.methods.fcddt.op_table import OPS
 from fog_learning.methods.fcddt.plan import Plan, cut_points
@@ -96,16 +96,9 @@ def check(job: JobFile, plan: Plan) -> None:
             "participation.grants: a grant is for one upload in a round, "
             "but the fronts of fcddt send in every step; remove the key"
         )
-    built_in_model = MODELS.get(str(job.model.get("name")))
-    if plan.cut == AUTO and built_in_model is None:
-        raise ConfigError(
-            "method.cut: auto needs a built-in model; "
-            "name the last block of your module that runs on the nodes (`fogctl architectures show`)"
-        )
-    if built_in_model is not None:  # a custom module's blocks are known only on a node, where `preflight` checks them
+    if str(job.model.get("name")) in MODELS:  # a custom module's blocks are known only on a node, in `preflight`
         # The names of the blocks do not depend on the data, so a spec for a placeholder input will do.
-        plan_with_cut = replace(plan, cut=1) if plan.cut == AUTO else plan
-        cut_points(plan_with_cut, placeholder_spec(job.model).block_names)
+        cut_points(replace(plan, cut=1) if plan.cut == AUTO else plan, placeholder_spec(job.model).block_names)
 
 
 def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
@@ -114,8 +107,10 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
 
 
 def blocks_trained_on_nodes(plan: Plan, blocks: tuple[str, ...]) -> list[int]:
+    if plan.is_front_frozen or plan.cut == AUTO:
+        return []
     trunk_start, *_, trunk_end = cut_points(plan, blocks)
-    return [] if plan.is_front_frozen else [*range(trunk_start), *range(trunk_end, len(blocks))]
+    return [*range(trunk_start), *range(trunk_end, len(blocks))]
 
 
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
@@ -147,8 +142,8 @@ METHOD: Method = Method(
     preflight=preflight,
     demands=requirements,
     traffic=traffic,
-    segments=Segments("cut", cut_points, partial_batches=blocks_trained_on_nodes),
-    variant=lambda job: CHAIN if isinstance(job.method.get("cut"), list | tuple) else None,
+    segments=Segments("cut", cut_points, partial_batches=blocks_trained_on_nodes, costs=CutCosts),
+    variant=lambda job: CHAIN if isinstance(cut := job.method.get("cut"), list | tuple) or cut == AUTO else None,
     refuses={
         **SPLIT_MODEL_REFUSALS,
         "robust_rule": (
@@ -175,4 +170,4 @@ CHAIN: Method = replace(
     lockstep=True,
     rates_at_slots=True,
 )
-"""The descriptor of a job whose `cut` is a list."""
+"""The descriptor of a job whose `cut` is a list, or `auto` and so may become one."""

@@ -20,6 +20,7 @@ from torch import Tensor
 from fog_common.errors import OpError
 from fog_learning.core.backend import OpResult
 from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
+from fog_learning.core.method import AUTO
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
 from fog_learning.methods.fcddt.parts import TAIL, parts_of
@@ -137,6 +138,8 @@ def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
 
 def try_front(backend: TensorBackend, slot: int) -> None:
     """Dry-run the front's forward and backward pass, with a gradient of zeros from the trunk."""
+    if backend.job.method.get("cut") == AUTO:  # the worker starts again once the cut is chosen
+        return
     parts = parts_of(backend)
     inputs: dict[str, Any] = {"local": parts.initial_weights(parts.owned[0])[0]}
     params: Arguments = {"slot": slot, "step": 1, "index": 0, "count": 1, "total": 1}

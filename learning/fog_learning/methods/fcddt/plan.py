@@ -12,6 +12,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from fog_common.errors import ConfigError
 from fog_learning.core.costs.cut_codecs import CutCodec
+from fog_learning.core.method import AUTO
 from fog_learning.job.sections import Count
 
 MAX_CUTS: Final = 32
@@ -109,7 +110,10 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def cut_points(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, ...]:
-    """Return the first block of the trunk, of each stage and of the tail. Raise ConfigError for an impossible cut."""
+    """Return the first block of the trunk, of each stage and of the tail. Raise ConfigError for an impossible cut.
+
+    A worker sees `auto` only while it measures the model, and then there is only the tail's.
+    """
     names = ", ".join(blocks)
     if len(blocks) < 2:
         raise ConfigError(
@@ -117,7 +121,7 @@ def cut_points(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, ...]:
             "choose a method that trains it uncut"
         )
     starts: list[int] = []
-    for cut in plan.cuts:
+    for cut in () if plan.cut == AUTO else plan.cuts:
         if isinstance(cut, str) and cut not in blocks:
             raise ConfigError(f"method.cut: the model has no block {cut!r}; it has {names}")
         start = blocks.index(cut) + 1 if isinstance(cut, str) else cut
@@ -133,7 +137,7 @@ def cut_points(plan: Plan, blocks: tuple[str, ...]) -> tuple[int, ...]:
             )
         starts.append(start)
     tail_start = len(blocks) - (plan.tail if plan.u_shaped else 0)
-    if starts[-1] >= tail_start:
+    if max(starts, default=1) >= tail_start:
         raise ConfigError(
             f"method.tail: {plan.tail} blocks after the cut at {plan.cuts[-1]!r} leave the trunk none; "
             f"the model has {len(blocks)} ({names})"

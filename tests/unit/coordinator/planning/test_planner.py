@@ -171,10 +171,6 @@ def test_fedavg_gets_a_plan_with_a_predicted_step_time():
     [
         ({"placement": {"objective": "speed"}}, "objective"),
         ({"placement": {"weights": {"latency": 2}}}, "does not use weights"),
-        (
-            {"method": {"name": "fcddt", "cut": "auto"}, "model": {"import": "m:F"}, "placement": {}},
-            "method.cut: auto needs a built-in model",
-        ),
         ({"method": {"name": "fcddt", "cut": "auto"}, "model": {"name": "mlp", "hidden": []}}, "method.cut"),
     ],
 )

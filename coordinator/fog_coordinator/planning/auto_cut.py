@@ -1,0 +1,182 @@
+"""Chooses the cuts, their nodes and the codec of a job with `cut: auto`. It does no I/O.
+
+Every single cut is priced on every node that may run the root. A chain with stages is chosen only if no single cut
+fits, or if it is clearly cheaper than all of them, because each further node is one more that can fail.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fog_common.errors import ConfigError
+from fog_common.wire.text import format_list
+from fog_coordinator.planning import planner
+from fog_coordinator.planning.chain_cuts import ChainFiller
+from fog_coordinator.planning.free_tasks import free_tasks, with_settings
+from fog_coordinator.planning.planner import PlacementPlan, PlanningResult, PlanSearch
+from fog_learning.core.costs.demands import Requirements
+from fog_learning.core.registry import method_of, plan_of
+from fog_learning.job.node_profile import NodeProfile
+from fog_learning.job.objectives import OBJECTIVES
+from fog_learning.job.sections import JobFile, PlacementSection
+
+MIN_CODEC_SPEEDUP: Final = 1.5
+"""A codec that makes training inexact must speed up a step by this factor, which means that a link was the limit."""
+MAX_CHAIN_NODES: Final = 32
+MAX_MISSING_MB: Final = 1 << 20
+
+
+class CutPermissions(Struct, frozen=True):
+    """Where the parts of a model may run."""
+
+    nodes_by_task: Mapping[str, Collection[str]]
+    """The stages, whose number is open, go by their role."""
+    usual_root: str = ""
+    """The node that gets the root of a single cut if it has room, or '' if the price decides."""
+    without_test_set: Collection[str] = ()
+    """The nodes on which the root could not evaluate the whole model."""
+
+
+def chooses_cuts(file: JobFile) -> bool:
+    """Whether the job leaves its cuts to `best_cuts`."""
+    segments = method_of(file).segments
+    return segments is not None and segments.costs is not None and segments.is_cut_automatic(file)
+
+
+def best_cuts(
+    file: JobFile,
+    roster: Sequence[NodeProfile],
+    candidates: Sequence[NodeProfile],
+    blocks: planner.BlockReports,
+    permissions: CutPermissions,
+) -> PlanningResult:
+    """Return the best plan and a runner-up, or what is missing."""
+    candidates = [_with_speed_of_peers(node, (*roster, *candidates)) for node in candidates]
+    try:
+        search = _CutSearch(file, roster, candidates, blocks, permissions)
+    except ConfigError as error:
+        return PlanningResult(reason=str(error))
+    if not (plans := search.plans()):
+        return PlanningResult(reason=search.describe_shortage())
+    exact = plans[0]
+    nodes = [*roster, *(node for node in candidates if node.node in exact.node_by_task.values())]
+    if not search.codec or not any(node.effective_facts.bandwidth_bytes_s for node in nodes):
+        return PlanningResult(tuple(plans[:2]))
+    lossy_plans = _CutSearch(with_settings(file, search.codec), roster, candidates, blocks, permissions).plans()
+    for lossy in lossy_plans[:1]:
+        if lossy.seconds * MIN_CODEC_SPEEDUP < exact.seconds and lossy.objective_value < exact.objective_value:
+            plans.insert(0, replace(lossy, settings={**lossy.settings, **search.codec}))
+    return PlanningResult(tuple(plans[:2]))
+
+
+def _with_speed_of_peers(node: NodeProfile, nodes: Sequence[NodeProfile]) -> NodeProfile:
+    """A node that has never run a worker is more like the measured nodes of its tier than like the tier's default."""
+    facts = node.effective_facts
+    peers = (other.effective_facts for other in nodes if other.effective_facts.tier == facts.tier)
+    flops = facts.flops or next((peer.flops for peer in peers if peer.flops), None)
+    return node if flops == facts.flops else NodeProfile(node.node, replace(facts, flops=flops))
+
+
+class _CutSearch:
+    """The search with one codec."""
+
+    def __init__(
+        self,
+        file: JobFile,
+        roster: Sequence[NodeProfile],
+        candidates: Sequence[NodeProfile],
+        blocks: planner.BlockReports,
+        permissions: CutPermissions,
+    ) -> None:
+        self.file, self.roster, self.permissions = file, roster, permissions
+        self.placement = file.placement or PlacementSection()
+        self.method, settings = plan_of(file)
+        assert self.method.segments is not None and self.method.segments.costs is not None
+        spec = planner.model_spec_of(file, blocks)
+        self.costs = self.method.segments.costs(file, settings, spec, len(roster), planner.count_test_examples(file))
+        self.codec = self.costs.thin_link_settings
+        allowed = dict(permissions.nodes_by_task)
+        self.roots = [node for node in candidates if node.node in allowed[self.method.root]]
+        del allowed[self.method.root]
+        self.stages = [node for node in candidates if any(node.node in names for names in allowed.values())]
+
+    def plans(self) -> list[PlacementPlan]:
+        """Return the plans, best first."""
+        usual = self._single_cuts([node for node in self.roots if node.node == self.permissions.usual_root])
+        others = self._single_cuts([node for node in self.roots if node.node != self.permissions.usual_root])
+        limit = min((plan.objective_value for plan in (*usual, *others)), default=inf)
+        chains = [
+            plan
+            for plan in self._chains()
+            if limit == inf or (len(plan.node_by_task) > 1 and plan.objective_value < limit * self._margin)
+        ]
+        # Each further stage must gain a little, too.
+        chains.sort(key=lambda plan: plan.objective_value * 1.03 ** len(plan.node_by_task))
+        return [*chains, *(usual or others)]
+
+    @property
+    def _margin(self) -> float:
+        return 1.0 - self.placement.hysteresis()[0]
+
+    def _search(
+        self, options: Sequence[Requirements], nodes: Sequence[NodeProfile], is_ordered: bool = False
+    ) -> PlanSearch:
+        file = with_settings(self.file, options[0].settings)
+        method = method_of(file)
+        pairs = zip(free_tasks(file, method), nodes, strict=True) if is_ordered else ()
+        return PlanSearch(file, method, options, self.roster, nodes, {task.task: (node.node,) for task, node in pairs})
+
+    def _single_cuts(self, nodes: Sequence[NodeProfile]) -> list[PlacementPlan]:
+        """In a list of one cut, the nodes with data evaluate the model."""
+        plans = []
+        for is_list in (False, True):
+            lacking = self.permissions.without_test_set if self.method.is_chain else ()
+            if self.costs.first_cuts and (group := [node for node in nodes if (node.node in lacking) == is_list]):
+                options = [self.costs.requirements((cut,) if is_list else cut) for cut in self.costs.first_cuts]
+                plans += self._search(options, group).plans_for_one_task(2)
+        return sorted(plans, key=lambda plan: plan.objective_value)
+
+    def _chains(self) -> Iterator[PlacementPlan]:
+        proposals = {
+            (chain.cuts, chain.nodes): None
+            for order in self._orders()
+            for chain in ChainFiller(self.costs, self.roster, order).balanced_chains()
+        }
+        for cuts, nodes in proposals:
+            yield from self._search([self.costs.requirements(cuts)], nodes, is_ordered=True).plans_for_many_tasks(1)
+
+    def _orders(self) -> list[tuple[NodeProfile, ...]]:
+        """Return a root with the nodes for stages, best first by each criterion, without and with the data nodes."""
+        keys = (*OBJECTIVES[self.placement.objective].shortlist_keys[:2], lambda node: -(node.memory_bytes or inf))
+        orders = []
+        for excluded in ({node.node for node in self.roster}, set()) if self.method.is_chain else ():
+            for key in keys:
+                roots, stages = (
+                    sorted((node for node in nodes if node.node not in excluded), key=key)
+                    for nodes in (self.roots, self.stages)
+                )
+                for root in roots[:1]:
+                    orders.append((root, *[node for node in stages if node != root][:MAX_CHAIN_NODES]))
+        return list(dict.fromkeys(orders))
+
+    def describe_shortage(self) -> str:
+        orders = self._orders()
+
+        def fits_with(extra_mb: int) -> bool:
+            return any(ChainFiller(self.costs, self.roster, order, extra_mb * 10**6).fill(inf) for order in orders)
+
+        if not orders or not self.stages or self.file.resources.memory_mb:
+            options = [self.costs.requirements(cut) for cut in self.costs.first_cuts]
+            return self._search(options, self.roots).describe_shortage()
+        names = sorted({node.node for node in (*self.roster, *self.roots, *self.stages)})
+        return (
+            f"the model needs {max(1, bisect_left(range(MAX_MISSING_MB), True, key=fits_with))} MB more on each of "
+            f"{format_list(names, 6)}, wherever it is cut; lower train.batch_size, or add a node with the rights "
+            "aggregate and see_samples"
+        )
