@@ -37,7 +37,7 @@ from fog_learning.methods.fcddt.messages import (
     TrunkOutputs,
     is_newer,
 )
-from fog_learning.methods.fcddt.micro_batches import WORK, Inbox, MicroBatches
+from fog_learning.methods.fcddt.micro_batches import Inbox, MicroBatches
 from fog_learning.methods.fcddt.plan import MAX_MICRO_BATCHES, Plan
 
 FRONT_WEIGHTS, OPT = Handle("local"), Handle("opt")
@@ -185,7 +185,7 @@ class Front(Machine):
                 self.front_weights, self.opt = FRONT_WEIGHTS, OPT
                 self.examples_since_sync += self.batch_examples
                 ops += [
-                    replace(op, into={"local": FRONT_WEIGHTS, "opt": OPT, "work": WORK}),
+                    replace(op, into={"local": FRONT_WEIGHTS, "opt": OPT}),
                     *self._begin_next_step(now),
                 ]
         if ops:

@@ -59,5 +59,6 @@ class MicroBatches(Struct):
 
     def op(self, name: str, kind: str, index: int, refs: Mapping[str, Ref], params: OpParams) -> RunOp:
         """Return the op for one pass. Its tag is (kind, *key, index)."""
+        begins = not index and name in ("front_forward", "trunk_forward", "trunk_step")
         params = {"step": self.key[1], "index": index, "count": self.count, **params}
-        return RunOp(name, {**refs, "work": WORK}, (kind, *self.key, index), params, {"work": WORK})
+        return RunOp(name, {**refs, "work": WORK}, (kind, *self.key, index), params, {"work": WORK} if begins else {})

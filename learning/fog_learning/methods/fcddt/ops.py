@@ -133,7 +133,10 @@ def front_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
     if not parts.plan.u_shaped:
         rows["labels"] = to_wire_targets(y, backend.models.spec.classes)
     examples = sum(len(y) for _, y in work.batch)
-    return {"rows": rows, "work": work}, {"examples": float(examples), "labels": float(work.labels[slot])}
+    return {"rows": rows} | ({} if index else {"work": work}), {
+        "examples": float(examples),
+        "labels": float(work.labels[slot]),
+    }
 
 
 def try_front(backend: TensorBackend, slot: int) -> None:
@@ -215,7 +218,7 @@ def trunk_forward(backend: TensorBackend, task: str, inputs: dict[str, Any], par
         .requires_grad_(wants_gradient)
         for slot in numbers_after_prefix(inputs, "rows")
     }
-    outputs: dict[str, Any] = {"work": work}
+    outputs: dict[str, Any] = {} if index else {"work": work}
     if part == 1 and (labels := _checked_labels(backend, work, activations, inputs, params)):
         outputs["labels"] = Weights({"labels": to_wire_targets(torch.cat(labels), backend.models.spec.classes)})
     seed = ("trunk",) if part == 1 else ("stage", part)
@@ -288,9 +291,10 @@ def trunk_backward(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
 
 def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Run forward and backward in a trunk that computes the loss itself."""
-    forward_outputs, _ = trunk_forward(backend, task, inputs, params)
-    outputs, metrics = trunk_backward(backend, task, forward_outputs, params)
-    return {**outputs, "work": forward_outputs["work"]}, metrics
+    outputs, _ = trunk_forward(backend, task, inputs, params)
+    cuts, metrics = trunk_backward(backend, task, inputs | outputs, params)
+    del outputs["labels"]
+    return outputs | cuts, metrics
 
 
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
