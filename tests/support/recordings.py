@@ -37,6 +37,7 @@ from fog_coordinator.state.jobs.job import Job, decode_job
 from fog_coordinator.state.nodes.node import decode_node
 from fog_learning.core.arrays import Arrays, to_float64
 from fog_learning.job.base_weights import pinned_base_files
+from fog_learning.methods.fcddt.trunk import Trunk
 from fog_learning.protocols.star.server import Server
 from fog_learning.protocols.star.tally import RoundTally
 from fog_learning.protocols.star.trainer import Trainer
@@ -252,8 +253,12 @@ def without_unused_fields(stored: Any, machine: object) -> Any:
 
     These are `eras` and `stock` if they are empty, which they are unless the job moves training rows between nodes, and
     the fields that are now in `RoundTally`. That is the server's count of an open round, which a checkpoint does not
-    need because it lies between two rounds.
+    need because it lies between two rounds. For the same reason, the trunk of `fcddt` may drop what it knew of a step.
     """
+    if isinstance(machine, Trunk):
+        assert not any((*stored["rows"].values(), stored["heads"], stored["locals"], stored["graph"]))
+        of_a_step = "rows heads locals graph backwards examples loss micro_batches needs_whole_batch"
+        return {name: value for name, value in stored.items() if name not in of_a_step.split()}
     if not isinstance(machine, Server | Trainer):
         return stored
     return {
