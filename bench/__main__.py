@@ -66,6 +66,7 @@ PARTS: Final = {
     "frozen_front": Part(
         "cut.dinov2:measure", "DINOv2 with a frozen front (needs CIFAR-10)", on_request=True, needs_data=True
     ),
+    "chain": Part("cut.chain:measure", "ViT-base and a GPT-2 on four small boards, beside pipelining", on_request=True),
     "large": Part("large.figures:measure", "models of 25 M and 100 M parameters", on_request=True),
     "huge": Part("large.figures:measure_huge", "a model of 600 M parameters", on_request=True),
     "privacy": Part(

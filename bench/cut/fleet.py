@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
@@ -40,12 +40,24 @@ class SeparateFleet(LocalFleet):
         return False
 
 
+def importable_benchmarks() -> AbstractContextManager[Any]:
+    """Let the workers of a fleet that starts meanwhile import the networks from here."""
+    paths = str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")
+    return patch.dict(os.environ, PYTHONPATH=os.pathsep.join(filter(None, paths)))
+
+
+def peak_mb(pid: int) -> float:
+    """Return a process's peak resident memory, or 0 if it has just ended."""
+    with suppress(OSError, IndexError):
+        return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024 / 1e6
+    return 0.0
+
+
 @contextmanager
 def board_and_server(datasets: dict[str, str]) -> Iterator[SeparateFleet]:
     options = {"allow_models": ALLOWED, "datasets": datasets}
-    repository = str(Path(__file__).parents[2])  # the workers import the network from there
     with (
-        patch.dict(os.environ, PYTHONPATH=os.pathsep.join(filter(None, (repository, os.environ.get("PYTHONPATH"))))),
+        importable_benchmarks(),
         TemporaryDirectory(prefix="foglearn-bench-") as folder,
         SeparateFleet(Path(folder), 1, broker="mosquitto", agent_options=options) as fleet,
     ):
@@ -62,10 +74,7 @@ def measure_peaks(fleet: LocalFleet, job: dict[str, Any]) -> Peaks:
         handle = connection.submit(job)
         while handle.status().state not in ("finished", "failed"):
             for role, node in NODES.items():
-                for pid in fleet.workers_of(node):
-                    with suppress(OSError, IndexError):  # it has just ended
-                        kib = Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]
-                        peaks[role] = max(peaks[role], int(kib) * 1024 / 1e6)
+                peaks[role] = max([peaks[role], *map(peak_mb, fleet.workers_of(node))])
             time.sleep(0.2)
         handle.wait()  # raises if the job has failed
         return Peaks(peaks, {role: size / 1e6 for role, size in planned.items()}, handle.history()[-1])
