@@ -28,6 +28,7 @@ def measure_cut_module(spec: dict[str, Any], allow_models: Sequence[str]) -> tup
     may_run = is_pretrained(job.model) or is_factory_allowed(job.model.get("import", ""), allow_models)
     if not (_cuts_module(job) and may_run and find_spec("torch")):
         return ()
+    from fog_learning.models.module_cuts import CutTrial
     from fog_learning.training.backends.cut_checks import check_job_cuts, describe_cut_blocks
     from fog_learning.training.backends.device import Device
     from fog_learning.training.backends.models import Models
@@ -36,9 +37,9 @@ def measure_cut_module(spec: dict[str, Any], allow_models: Sequence[str]) -> tup
         raise ConfigError("the shape of the data is not known here; set model.input_shape and model.classes")
 
     models = Models(job, Device(job, "cpu"), unknown_shape, allow_models)
-    outline, module = models.cut_module.outline, models.build_module()
+    outline, module = models.cut_module.outline, models.build_stand_in()
     blocks = describe_cut_blocks(module, outline)
-    check_job_cuts(job, outline, module)
+    check_job_cuts(job, outline, CutTrial(module, outline))
     return blocks
 
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import ctypes
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 from weakref import finalize
 
@@ -36,6 +37,19 @@ def keep_freed_memory() -> None:
     if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES):  # a 32-bit system may refuse
         mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
         mallopt(_M_ARENA_MAX, 1)
+
+
+@contextmanager
+def returning_freed_memory() -> Iterator[None]:
+    """Return freed buffers to the system at once, for work that runs once and would leave gaps in the heap."""
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", lambda *_: 0)
+    mallopt(_M_MMAP_THRESHOLD, 1 << 18)
+    try:
+        yield
+    finally:
+        mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
+        return_freed_memory()
 
 
 def return_freed_memory() -> None:

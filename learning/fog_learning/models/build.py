@@ -37,6 +37,7 @@ from fog_learning.models.layers import (
 from fog_learning.models.module_outline import ModuleOutline
 from fog_learning.models.module_segment import Segment
 from fog_learning.models.pretrained.specs import is_full_pretrained_network
+from fog_learning.models.small_trials import share_large_weights
 from fog_learning.models.spec import ModelSpec
 from fog_learning.models.spectral import spectral_features
 from fog_learning.models.user_code import import_factory
@@ -111,7 +112,7 @@ def build_module(
         Refused: The module's code was sent by the coordinator, and this process does not trust it.
     """
     if spec.factory and (first, last) == (0, None):
-        return _build_whole(spec, seed, dtype, nullcontext())
+        return _tested(_build_whole(spec, seed, dtype, nullcontext()), spec)
     if dtype == torch.bfloat16:  # the initial weights are written through numpy, which lacks bfloat16
         return build_module(spec, first, last, seed, torch.float64).to(dtype)
     shape = spec.shape_before(first)
@@ -140,6 +141,14 @@ def build_deferred(spec: ModelSpec, seed: int, dtype: torch.dtype) -> tuple[nn.M
     """Build a custom module whose large weights read as zeros and take no memory, until they are materialised."""
     deferred = DeferredInit()
     return _build_whole(spec, seed, dtype, deferred), deferred
+
+
+def build_stand_in(spec: ModelSpec, seed: int, dtype: torch.dtype) -> nn.Module:
+    """Build a custom module for trials, in which large weights of one shape share their values and their memory."""
+    module, deferred = build_deferred(spec, seed, dtype)
+    share_large_weights(module)
+    deferred.materialise()
+    return _tested(module, spec)
 
 
 def keep_segment(
@@ -189,6 +198,15 @@ def _build_layer(layer: Layer, shape: Shape, dtype: torch.dtype) -> nn.Module:
             raise ConfigError("the model detector is trained with numpy, and has no torch module")
         case _:
             assert_never(layer)
+
+
+def _tested(module: nn.Module, spec: ModelSpec) -> nn.Module:
+    if is_full_pretrained_network(spec):
+        from fog_learning.models.pretrained.network import Backbone, check_backbone
+
+        assert isinstance(module.backbone, Backbone)
+        check_backbone(module.backbone, spec.arguments["section"])
+    return module
 
 
 def _build_pretrained(spec: ModelSpec, seed: int) -> nn.Module:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from math import prod
+from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import flop_registry
 
 from fog_learning.models.call_interception import as_if_compiling
 from fog_learning.models.layers import Shape
@@ -16,6 +20,22 @@ from fog_learning.models.module_outline import ModuleOutline
 from fog_learning.models.spec import BlockFacts
 
 BATCH_SIZE = 2
+
+
+class _FlopCounter(TorchDispatchMode):
+    """Counts as torch's FlopCounterMode does, which would import the compiler and take 110 MB."""
+
+    flops = 0
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if formula := flop_registry.get(func.overloadpacket):
+            self.flops += int(formula(*args, **(kwargs or {}), out_val=result))
+        return result
 
 
 def outlined_blocks(outline: ModuleOutline) -> tuple[BlockFacts, ...]:
@@ -28,21 +48,19 @@ def outlined_blocks(outline: ModuleOutline) -> tuple[BlockFacts, ...]:
 
 def measure_blocks(module: nn.Module, outline: ModuleOutline) -> tuple[BlockFacts, ...]:
     """Measure each block with the calls that follow it."""
-    from torch.utils.flop_counter import FlopCounterMode
-
-    counter = FlopCounterMode(display=False)
+    counter = _FlopCounter()
     flops_at_start = {outline.blocks[0]: 0}
     weight_addresses = {tensor.untyped_storage().data_ptr() for tensor in module.parameters()}
-    kept: dict[int, tuple[str, int]] = {}
+    kept_bytes, counted = Counter[str](), WeakSet[torch.UntypedStorage]()
 
-    def keep(tensor: Tensor) -> Tensor:
+    def count_and_drop(tensor: Tensor) -> None:
         storage = tensor.untyped_storage()
-        if storage.data_ptr() not in weight_addresses:
-            kept.setdefault(storage.data_ptr(), (next(reversed(flops_at_start)), storage.nbytes()))
-        return tensor.detach()
+        if storage.data_ptr() not in weight_addresses and storage not in counted:
+            counted.add(storage)
+            kept_bytes[next(reversed(flops_at_start))] += storage.nbytes()
 
     def on_start(name: str) -> None:
-        flops_at_start.setdefault(name, counter.get_total_flops())
+        flops_at_start.setdefault(name, counter.flops)
 
     hooks = [
         module.get_submodule(name).register_forward_pre_hook(lambda *_, name=name: on_start(name))
@@ -52,7 +70,7 @@ def measure_blocks(module: nn.Module, outline: ModuleOutline) -> tuple[BlockFact
     was_training = module.training
     with (
         torch.random.fork_rng(devices=[]),
-        saved_tensors_hooks(keep, lambda tensor: tensor),
+        saved_tensors_hooks(count_and_drop, lambda tensor: tensor),
         counter,
         as_if_compiling(),
     ):
@@ -60,10 +78,7 @@ def measure_blocks(module: nn.Module, outline: ModuleOutline) -> tuple[BlockFact
     module.train(was_training)
     for hook in hooks:
         hook.remove()
-    kept_bytes = Counter[str]()
-    for name, size_bytes in kept.values():
-        kept_bytes[name] += size_bytes
-    flops = [*(flops_at_start[name] for name in outline.blocks), counter.get_total_flops()]
+    flops = [*(flops_at_start[name] for name in outline.blocks), counter.flops]
     value_bytes = parameter_dtype(module).itemsize
     unassigned = dict(module.named_parameters())
     blocks = []
@@ -88,9 +103,7 @@ def measure_blocks(module: nn.Module, outline: ModuleOutline) -> tuple[BlockFact
 
 def measure_as_one_block(module: nn.Module, input_shape: Shape) -> BlockFacts:
     """Measure the entire module as a single block."""
-    from torch.utils.flop_counter import FlopCounterMode
-
-    with torch.no_grad(), torch.random.fork_rng(devices=[]), FlopCounterMode(display=False) as counter:
+    with torch.no_grad(), torch.random.fork_rng(devices=[]), _FlopCounter() as counter:
         shape = tuple(module(probe_examples(module, input_shape, BATCH_SIZE)).shape[1:])
     value_bytes = parameter_dtype(module).itemsize
     parameters = sum(parameter.numel() for parameter in module.parameters())
@@ -100,6 +113,6 @@ def measure_as_one_block(module: nn.Module, input_shape: Shape) -> BlockFacts:
         shape,
         parameters,
         parameters * value_bytes,
-        int(counter.get_total_flops()) // BATCH_SIZE,
+        counter.flops // BATCH_SIZE,
         prod(shape) * value_bytes,
     )

@@ -1,7 +1,7 @@
 """Decides where a custom module can be cut, and says why not elsewhere. Imports torch.
 
 A cut is known by the index of the block behind it. `cut_problem` needs only the module's outline, so every node can
-afford it. `CutTrial` runs the whole module and its segments, and is for the node that holds all weights anyway.
+afford it. `CutTrial` runs the whole module and its segments, which only the root's node does.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from fog_learning.models.module_costs import measure_blocks
 from fog_learning.models.module_effects import UNCUT_REMEDY
 from fog_learning.models.module_outline import Flow, ModuleOutline, outline_module
 from fog_learning.models.module_segment import Segment
+from fog_learning.models.small_trials import gradient_digests
 from fog_learning.models.spec import BlockFacts
 
 CutProblem = Callable[[int], str]
 """Gives the reason why a cut does not work, or '' if it does."""
+MAX_COMPARED_VALUES: Final = 1 << 16
 MAX_TRIED_CUTS: Final = 8
 """How many other cuts are tried for a refusal, the nearest first."""
 
@@ -99,7 +101,7 @@ def _flow_problem(outline: ModuleOutline, flow: Flow, cut: int) -> str:
 class CutTrial:
     """Compares the segments of a module with the whole. It takes over `module`, which is of no use afterwards."""
 
-    def __init__(self, module: nn.Module, outline: ModuleOutline) -> None:
+    def __init__(self, module: nn.Module, outline: ModuleOutline, compares_gradients: bool = True) -> None:
         self._module = module
         self._outline = outline
         examples = probe_examples(module, outline.input_shape, 3)
@@ -111,16 +113,19 @@ class CutTrial:
         self._weights = {name: weight for name, weight in module.named_parameters() if weight.requires_grad}
         with _same_random_numbers(), torch.no_grad():
             module.eval()
-            self._expected = module(self._union.clone())
-            apart = torch.cat([module(batch.clone()) for batch in self._batches])
+            self._expected = _thinned(module(self._union.clone()))
+            apart = torch.cat([_thinned(module(batch.clone())) for batch in self._batches])
         if not _is_close(apart, self._expected) or not (any(outline.mixing) or self._keeps_rows_apart()):
             raise ConfigError(
                 "the module cannot be cut: what it gives for an example depends on the other examples of the batch; "
                 f"{UNCUT_REMEDY}"
             )
         self._buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
-        with _same_random_numbers(), as_if_compiling():
-            self._expected_gradients = self._gradients(module.train()(self._union.clone()))
+        try:
+            with as_if_compiling():
+                self._expected_gradients = self._gradients(module.train()) if compares_gradients else {}
+        except RuntimeError as error:
+            raise ConfigError(f"the module has no gradients: {error}") from None
         # In training, a segment is given its weights for one forward pass. It must not reach the module's own.
         self._weights = {name: weight.detach().requires_grad_() for name, weight in self._weights.items()}
         for name, weight in self._weights.items():
@@ -128,12 +133,14 @@ class CutTrial:
 
     def _keeps_rows_apart(self) -> bool:
         """Check in training what the outline may have missed, where weights without values gave NaN."""
-        first_rows, other = [], self._union.clone()
-        other[1:] += other[1:].frac()  # ids and padding stay, since the number of random draws may depend on them
-        for batch in (self._union.clone(), other):
+        changed = self._union + self._union.frac()  # ids and padding stay, since the random draws may depend on them
+
+        def outputs(*rows: Tensor) -> Tensor:
             with _same_random_numbers(), torch.no_grad(), as_if_compiling():
-                first_rows.append(self._module.train()(batch)[0])
-        return _is_close(*first_rows)
+                return _thinned(self._module.train()(torch.cat(rows)))
+
+        mixed = outputs(self._union[:1], changed[1:])
+        return _is_close(mixed[0], outputs(self._union)[0]) and _is_close(mixed[1:], outputs(changed)[1:])
 
     def problem(self, cut: int) -> str:
         """Return why the two segments compute something else than the whole, or ''."""
@@ -145,11 +152,11 @@ class CutTrial:
         try:
             with _same_random_numbers(), torch.no_grad():
                 joined = torch.cat([self._run([first], batch, training=False) for batch in self._batches])
-                output = self._run(others, joined, training=False)
+                output = _thinned(self._run(others, joined, training=False))
             if not _is_close(output, self._expected):
                 return "its parts give another result than the whole"
-            with _same_random_numbers():
-                gradients = self._gradients(self._run([first, *others], self._union, training=True))
+            train_parts = partial(self._run, [first, *others], training=True)
+            gradients = self._gradients(train_parts) if self._expected_gradients else {}
         except Exception as error:  # a user's module may raise any exception
             return " ".join(str(error).split())[:200] or type(error).__name__
         noise = 1e-5 * max((float(gradient.norm()) for gradient in self._expected_gradients.values()), default=0)
@@ -166,10 +173,18 @@ class CutTrial:
             x = functional_call(segment.train(training), tensors, (x,))
         return x
 
-    def _gradients(self, output: Tensor) -> dict[str, Tensor]:
-        loss = (output * torch.arange(output.numel()).reshape(output.shape).cos()).sum()
-        gradients = torch.autograd.grad(loss, list(self._weights.values()), materialize_grads=True)
-        return dict(zip(self._weights, gradients, strict=True))
+    def _gradients(self, forward: Callable[[Tensor], Tensor]) -> dict[str, Tensor]:
+        def loss() -> Tensor:
+            with _same_random_numbers():
+                output = _thinned(forward(self._union.clone()))
+            return (output * torch.arange(output.numel()).reshape(output.shape).cos()).sum()
+
+        return gradient_digests(loss, self._weights)
+
+
+def _thinned(output: Tensor) -> Tensor:
+    """Return evenly spread values of each example, because a score for each token and word takes much memory."""
+    return output.reshape(len(output), -1)[:, :: output[0].numel() // MAX_COMPARED_VALUES | 1].clone()
 
 
 def _padded(examples: Tensor) -> Tensor:

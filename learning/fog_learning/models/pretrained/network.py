@@ -7,6 +7,7 @@ the base when the job was submitted, such as its number of features (`width`).
 
 from __future__ import annotations
 
+import mmap
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -14,18 +15,31 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 import torch
-from safetensors.torch import load_file
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from fog_common.errors import ConfigError, FogError
+from fog_common.wire import tensors
 from fog_common.wire.data.media import PADDING_TOKEN
 from fog_learning.job.pretrained import Pretrained
+from fog_learning.models.custom_checks import DTYPES
 from fog_learning.models.pretrained.base_file import BaseDescription, find_base, read_description
 
 FEATURE_NORM: Final = 8.0
 """Every example's features are scaled to this L2 norm, so that one learning rate suits all bases."""
 OPTIONAL_TENSORS: Final = ("mask_token", "num_batches_tracked")
 """Tensors that a checkpoint may lack."""
+
+
+class _PlainMetaTensors(TorchFunctionMode):
+    """transformers builds a model on the meta device, where these two functions would import 35 MB of sympy."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is torch.empty_like and args[0].is_meta and kwargs.keys() == {"device"}:
+            return args[0].new_empty(args[0].shape, **kwargs)
+        is_idle = func is torch.randn and str(kwargs.get("device")) == "meta" and "generator" not in kwargs
+        return (torch.empty if is_idle else func)(*args, **kwargs)
 
 
 class Backbone(nn.Module):
@@ -45,7 +59,7 @@ class Backbone(nn.Module):
 
         config = safe_config(description.config)
         self._preprocessing = description.preprocessing
-        with torch.random.fork_rng(devices=[]):
+        with torch.random.fork_rng(devices=[]), _PlainMetaTensors():
             torch.manual_seed(0)  # tensors that the checkpoint lacks get the same values on every node
             model, report = MODEL_MAPPING[type(config)].from_pretrained(
                 None,
@@ -197,16 +211,27 @@ def _add_adapters(model: nn.Module, rank: int) -> None:
 
 
 def load_backbone(section: Pretrained, files: Mapping[str, str]) -> Backbone:
-    """Build the backbone in evaluation mode from the memory-mapped base file, and test it on one example.
+    """Build the backbone in evaluation mode from the mapped base file, whose tensors take memory once they are used.
 
     `files` maps model names to the paths of weight files. Raise `ConfigError` if the base is missing or unusable.
     """
     file = find_base(section, files)
     description = read_description(file, section.source)
+    with translate_transformers_errors(section.source), file.open("rb") as stream:
+        # The loader of safetensors would touch every tensor, which makes a seventh of the file resident.
+        stored = tensors.unpack(memoryview(mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_COPY)))
+        state = {
+            each.name: torch.frombuffer(each.buffer, dtype=DTYPES[each.dtype]).view(each.shape)
+            for each in stored
+            if len(each.buffer)
+        }
+        return Backbone(description, state)
+
+
+def check_backbone(backbone: Backbone, section: Pretrained) -> Backbone:
+    """Test the backbone on one example, and return it."""
     with translate_transformers_errors(section.source):
-        backbone = Backbone(description, load_file(file))
         try:
-            # `raw_shape` is the shape of one example's pixels or token ids.
             width = backbone.feature_width(section.raw_shape)
         except (ValueError, RuntimeError, IndexError) as error:
             remedy = "remove data.image.size" if section.pinned.image else "lower model.max_tokens"

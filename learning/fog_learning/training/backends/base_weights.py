@@ -62,7 +62,7 @@ def candidate_paths(name: str, paths: Mapping[str, str], env: Mapping[str, str])
 
 
 def load_weights(
-    name: str, paths: Mapping[str, str], env: Mapping[str, str], only: Collection[str] | None = None
+    name: str, paths: Mapping[str, str], env: Mapping[str, str], skip: Collection[str] | None = None
 ) -> StoredWeights:
     """Load the weights file of that name.
 
@@ -70,7 +70,7 @@ def load_weights(
         name: The name of the weights.
         paths: The file of each name, from the section `weights:` in the configuration of the node's daemon (agent).
         env: The environment, from which FOGLEARN_DATA is read.
-        only: The names of the tensors to read, for a node that has a part of the model.
+        skip: The names of tensors not to read, for a node that has a part of the model.
 
     Raises:
         ConfigError: The file is missing or malformed, or has an unknown format version.
@@ -91,15 +91,15 @@ def load_weights(
             content = map_file(stream)
             tensors.unpack(content)  # only to validate it
         # The registry's files are named by their digest and never change. Any other could change while it is mapped.
-        if only is None and not re.fullmatch("[0-9a-f]{64}", file.name):
+        if skip is None and not re.fullmatch("[0-9a-f]{64}", file.name):
             content = memoryview(file.read_bytes())
         hasher = hashlib.sha256()
         for chunk in iter_chunks(content):
             hasher.update(chunk)
         metadata = tensors.metadata(content)
         check_format_version(f"model.weights {name}: {file}", metadata)
-        if only is not None:
-            part = {key: array.copy() for key, array in Arrays.decode(content).items() if key in only}
+        if skip is not None:
+            part = {key: array.copy() for key, array in Arrays.decode(content).items() if key not in skip}
             return StoredWeights(Arrays(part), hasher.hexdigest()[:16], None)
         untrained = msgspec.json.decode(metadata.get(UNTRAINED_METADATA_KEY, "null"), type=frozenset[str] | None)
         frozen = msgspec.json.decode(metadata.get(FROZEN_METADATA_KEY, "[]"), type=frozenset[str])
@@ -125,10 +125,8 @@ def merge_stored_weights(
     merged = dict(state)
     for key, tensor in stored_arrays.items():
         if key not in state:
-            raise ConfigError(
-                f"model.weights {name} holds {key!r}, "
-                f"which model {model_name} does not have (it has {', '.join(list(state)[:4])} …)"
-            )
+            others = f" (it has {', '.join(list(state)[:4])} …)" if state else ""
+            raise ConfigError(f"model.weights {name} holds {key!r}, which model {model_name} does not have{others}")
         if tensor.shape != state[key].shape:
             raise ConfigError(
                 f"model.weights {name}: {key!r} has shape {tuple(tensor.shape)}, "

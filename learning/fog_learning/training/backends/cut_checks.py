@@ -22,15 +22,17 @@ def cuts_of(job: JobFile, blocks: tuple[str, ...]) -> tuple[int, ...]:
     return () if method.segments is None else method.segments.cut(plan, blocks)
 
 
-def check_job_cuts(job: JobFile, outline: ModuleOutline, whole_module: nn.Module | None = None) -> None:
-    """Raise ConfigError unless the job's cuts work. They are also tried if `whole_module` is given, which spoils it."""
+def check_job_cuts(job: JobFile, outline: ModuleOutline, trial: CutTrial | None = None) -> None:
+    """Raise ConfigError unless the job's cuts work. With a `trial`, they are also tried."""
     cuts = cuts_of(job, outline.blocks)
-    trial = None if whole_module is None else CutTrial(whole_module, outline)
-    module_problem: CutProblem = partial(cut_problem, outline) if trial is None else trial.problem
+    problem = trial.problem_of_segments(cuts) if trial is not None and len(cuts) > 1 else ""
+    module_problem: CutProblem = partial(cut_problem, outline)
+    if trial is not None and (problem or len(cuts) == 1):
+        module_problem = trial.problem
     for cut in cuts:
         joins_sources = cut == cuts[0] and plan_of(job)[0].branches
         check_cut(outline, cut, partial(_job_problem, job, outline, module_problem, joins_sources))
-    if trial is not None and len(cuts) > 1 and (problem := trial.problem_of_segments(cuts)):
+    if problem:
         names = " and before ".join(outline.blocks[cut] for cut in cuts)
         raise ConfigError(f"the module cannot be cut both before {names}: {problem}; move or remove one of these cuts")
 

@@ -26,14 +26,14 @@ from fog_learning.data.random_streams import stream
 from fog_learning.data.tables.columns import encoding_changes_shape
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
-from fog_learning.models.build import build_deferred, build_module, keep_segment
+from fog_learning.models.build import build_deferred, build_module, build_stand_in, keep_segment
 from fog_learning.models.custom_checks import takes_integer_inputs
 from fog_learning.models.frozen import frozen_names, is_bitwise_equal, trainable_names
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_blocks import nested_blocks
 from fog_learning.models.module_effects import tensor_aliases
 from fog_learning.models.module_outline import ModuleOutline, outline_module
-from fog_learning.models.pretrained.specs import with_weight_files
+from fog_learning.models.pretrained.specs import is_full_pretrained_network, with_weight_files
 from fog_learning.models.sources import branch_spec, source_input_shape
 from fog_learning.training.backends.base_weights import load_weights, merge_stored_weights
 from fog_learning.training.backends.dense import DenseNetwork
@@ -154,11 +154,14 @@ class Models:
         if self._cut_module is None:
             spec = self.spec
             module, _ = build_deferred(spec, self._job.seed, self._device.dtype)
+            aliases = tensor_aliases(module)
+            if is_full_pretrained_network(spec):  # running it would read all of its file
+                module = self.build_stand_in()
             named = [value for value in tree_leaves(self._job.method) if isinstance(value, str)]
             blocks = tuple(self._job.method.get("blocks", ())) or nested_blocks(module, named)
             outline = outline_module(module, spec.input_shape, blocks)
             types = {name: (tensor.dtype, tuple(tensor.shape)) for name, tensor in self._describe(module).items()}
-            self._cut_module = CutModule(outline, types, takes_integer_inputs(module), tensor_aliases(module))
+            self._cut_module = CutModule(outline, types, takes_integer_inputs(module), aliases)
         return self._cut_module
 
     @property
@@ -190,6 +193,9 @@ class Models:
         for name, tensor in self._from_weights_file(state).items():
             state[name].copy_(tensor)
         return segment
+
+    def build_stand_in(self) -> nn.Module:
+        return build_stand_in(self.spec, self._job.seed, self._device.dtype)
 
     def module(self, first: int = 0, last: int | None = None) -> nn.Module:
         """Return the cached module of the blocks `first` to `last - 1`, on the device. Load weights before using it."""
@@ -229,11 +235,12 @@ class Models:
         """Return the values that `model.weights` has for these tensors. The rest of the file stays on the disk."""
         if not (name := self._job.model.get("weights")):
             return {}
-        stored = load_weights(name, self._weight_files, self._env, only=tensors.keys())
+        known = self.cut_module.tensor_types if self.spec.factory else self.spec.parameter_shapes()
+        stored = load_weights(name, self._weight_files, self._env, skip=known.keys() - tensors.keys())
         self.weights_file_digest = stored.digest
         if not stored.arrays:
             return {}
-        state = as_arrays({key: tensors[key] for key in stored.arrays})
+        state = as_arrays({key: tensors[key] for key in stored.arrays if key in tensors})
         return as_weights(merge_stored_weights(name, stored, state, self.spec.name, self.untrained))
 
     def _describe(self, module: nn.Module) -> dict[str, Tensor]:

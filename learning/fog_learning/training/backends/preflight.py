@@ -10,18 +10,19 @@ so may leave the node.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from fog_common.buffers import is_large
 from fog_common.disclosure import Problem, problem_of, public, wrap_problem
 from fog_common.errors import ConfigError, FogError
-from fog_common.system.heap import release_spare_buffer, return_freed_memory
+from fog_common.system.heap import release_spare_buffer, returning_freed_memory
 from fog_common.wire.control.preflight_findings import BlockReport
 from fog_common.wire.tensors import layout
 from fog_learning.core.model_card import shared_layout
@@ -30,10 +31,12 @@ from fog_learning.core.registry import method_of
 from fog_learning.core.torch_weights import DTYPE_NAMES
 from fog_learning.data import Dataset, NoData
 from fog_learning.data.lazy import iter_row_blocks
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.models.call_interception import as_if_compiling
 from fog_learning.models.custom_checks import takes_integer_inputs
 from fog_learning.models.layers import Shape
 from fog_learning.models.module_costs import measure_as_one_block
+from fog_learning.models.module_cuts import CutTrial
 from fog_learning.models.spec import ModelSpec
 from fog_learning.training.backends.cut_checks import check_job_cuts, cut_warnings, describe_cut_blocks
 from fog_learning.training.backends.data_checks import PreflightFindings, check_dataset, evaluates_centrally_here
@@ -43,7 +46,9 @@ from fog_learning.training.backends.tensors import TensorBackend
 from fog_learning.validation.job_reader import missing_shape_reason
 
 
-def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype, label_maps: bool = False) -> Shape:
+def check_module_on_zeros(
+    module: nn.Module, spec: ModelSpec, dtype: torch.dtype, label_maps: bool = False, backward: bool = True
+) -> Shape:
     """Run a custom module forwards and backwards on two all-zero examples, and return the shape of one's output.
 
     Raises:
@@ -76,7 +81,8 @@ def check_module_on_zeros(module: nn.Module, spec: ModelSpec, dtype: torch.dtype
             )
         try:
             trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
-            torch.autograd.grad(output.sum(), trainable, allow_unused=True)
+            if backward:
+                torch.autograd.grad(output.sum(), trainable, allow_unused=True)
         except RuntimeError as error:
             raise ConfigError(f"has no gradients: {error}") from None
     module.eval()
@@ -151,11 +157,11 @@ def run_preflight(
         slots: The data slots of the local tasks.
         evaluates: Whether central evaluation runs here. With None, it does if there are no slots.
         group_backends: Copies of the backend for each other model in use here, if groups of nodes have their own.
-        runs_root: Whether the job's root runs here. If the job cuts its model, only that node holds it whole.
+        runs_root: Whether the job's root runs here. If the job cuts its model, only that node tries it whole.
     """
     findings = PreflightFindings()
     slots = set(slots)
-    holds_whole_model = runs_root or not _method_cuts_model(backend)
+    holds_whole_model = not _method_cuts_model(backend) or (runs_root and not method_of(backend.job).rates_at_slots)
     model_checks: tuple[Callable[[], list[str]], ...] = (
         lambda: [] if device.problem is None else [device.problem],
         lambda: [problem] if (problem := missing_shape_reason(backend.job)) else [],
@@ -164,7 +170,7 @@ def run_preflight(
             findings,
             has_no_data_slots=not slots,
             needs_no_data=not (slots or evaluates_centrally_here(backend.job, slots, evaluates)),
-            holds_whole_model=holds_whole_model,
+            runs_root=runs_root,
         ),
         lambda: _check_weights(backend, findings, holds_whole_model),
         lambda: _check_model_for_dp(backend) if slots and backend.job.privacy.dp else [],
@@ -177,14 +183,13 @@ def run_preflight(
     for check in (*model_checks, *data_checks):
         reads_rows = check in data_checks
         try:
-            problems = check()
+            with returning_freed_memory() if _method_cuts_model(backend) else nullcontext():
+                problems = check()
             findings.problems += problems if reads_rows else map(public, problems)
         except FogError as error:
             findings.problems.append(problem_of(error, reads_rows=reads_rows))
         if findings.problems:
             break
-    if _method_cuts_model(backend):
-        return_freed_memory()
     return findings
 
 
@@ -193,7 +198,7 @@ def _check_model(
     findings: PreflightFindings,
     has_no_data_slots: bool,
     needs_no_data: bool,
-    holds_whole_model: bool = True,
+    runs_root: bool = True,
 ) -> list[str]:
     """Check that the model can be built and suits the method, and record its layout in `findings`."""
     try:
@@ -209,7 +214,7 @@ def _check_model(
         )
         return _check_method(backend, list(shapes))
     if backend.models.is_cut_module:
-        return _check_cut_module(backend, findings, holds_whole_model)
+        return _check_cut_module(backend, findings, runs_root)
     module = backend.models.build_module()
     findings.layout = _result_layout(
         backend, {name: (DTYPE_NAMES[tensor.dtype], tensor.shape) for name, tensor in module.state_dict().items()}
@@ -226,7 +231,9 @@ def _check_model(
 def _module_problems(backend: TensorBackend, module: nn.Module, findings: PreflightFindings) -> list[str]:
     label_maps = method_of(backend.job).reads_data and not backend.job.models  # the data's check compares the shapes
     try:
-        findings.output_shape = check_module_on_zeros(module, backend.models.spec, backend.dtype, label_maps)
+        findings.output_shape = check_module_on_zeros(
+            module, backend.models.spec, backend.dtype, label_maps, backward=not backend.models.is_cut_module
+        )
     except ConfigError as error:
         return [f"model {backend.models.spec.name} {error}"]
     return []
@@ -289,26 +296,29 @@ def _method_cuts_model(backend: TensorBackend) -> bool:
     return method_of(backend.job).segments is not None
 
 
-def _check_cut_module(backend: TensorBackend, findings: PreflightFindings, holds_whole_model: bool) -> list[str]:
-    """Check a custom module that the job cuts. Only a node that holds it whole runs it with its weights."""
+def _check_cut_module(backend: TensorBackend, findings: PreflightFindings, runs_root: bool) -> list[str]:
+    """Check a custom module that the job cuts. The root's node also measures and tries it, without its real weights."""
     models, job = backend.models, backend.job
-    module = models.build_module() if holds_whole_model else None
-    with as_if_compiling():  # as its segments will run
-        if module is not None and (problems := _module_problems(backend, module, findings)):
-            return problems
+    is_trusted = is_pretrained(job.model)  # we know its outputs, and `fogctl plan` compares its gradients
+    if runs_root and not is_trusted:
+        with as_if_compiling(), saved_tensors_hooks(lambda _: None, lambda _: Tensor()):  # as its segments will run
+            if problems := _module_problems(backend, models.build_stand_in(), findings):
+                return problems
     cut_module = models.cut_module
     findings.output_shape = cut_module.outline.shape_before(len(cut_module.outline.blocks))
     if problems := _scale_problems(backend, cut_module.takes_integers) or _check_method(
         backend, list(cut_module.tensor_types)
     ):
         return problems
-    if module is not None:
+    if not runs_root:
+        check_job_cuts(job, cut_module.outline)
+    else:
+        module = models.build_stand_in()
         with suppress(Exception):  # whatever torch raises when it counts does not stop the job
             findings.blocks = describe_cut_blocks(module, cut_module.outline)
-    check_job_cuts(job, cut_module.outline, module)
-    if holds_whole_model:
+        check_job_cuts(job, cut_module.outline, CutTrial(module, cut_module.outline, not is_trusted))
         findings.warnings = cut_warnings(job, cut_module.outline, backend.roster_size)
-    if holds_whole_model or not method_of(job).branches:  # the layout of a joint model takes all of its parts
+    if runs_root or not method_of(job).branches:  # the layout of a joint model takes all of its parts
         findings.layout = _result_layout(
             backend, {name: (DTYPE_NAMES[dtype], shape) for name, (dtype, shape) in cut_module.tensor_types.items()}
         )

@@ -20,7 +20,7 @@ from blake3 import blake3
 from fog_learning.data import Dataset
 from fog_learning.data.lazy import LazyRows, lazy_rows
 from fog_learning.job.pretrained import Pretrained
-from fog_learning.models.pretrained.network import Backbone, load_backbone
+from fog_learning.models.pretrained.network import Backbone, check_backbone, load_backbone
 from fog_learning.training.backends.device import Device
 from fog_learning.training.backends.feature_cache import FeatureCache
 from fog_learning.training.backends.model_outline import ReadDataset
@@ -78,7 +78,8 @@ class FeatureExtractor:
 
     @cached_property
     def _backbone(self) -> Backbone:
-        return load_backbone(self._section, self._weight_files).to(self._device.torch_device)
+        backbone = load_backbone(self._section, self._weight_files)
+        return check_backbone(backbone, self._section).to(self._device.torch_device)
 
     @cached_property
     def _cache_key_prefix(self) -> bytes:
