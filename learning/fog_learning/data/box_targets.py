@@ -29,7 +29,7 @@ def are_boxes(y: Array) -> bool:
 
 def label_map_shape(y: Array) -> tuple[int, ...]:
     """Return the shape of one row's labels if each token or pixel has one, and otherwise ()."""
-    return y.shape[1:] if y.dtype.kind == "i" else ()
+    return tuple(y.shape[1:]) if y.dtype.kind == "i" else ()
 
 
 def label_classes(y: Array) -> Array:

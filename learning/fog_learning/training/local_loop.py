@@ -600,7 +600,9 @@ def label_map_sums(backend: TensorBackend, outputs: Tensor, y: Tensor) -> Metric
     return {"loss": loss, "accuracy": int((labels == predicted).sum()), EXAMPLES: len(labels), **answers}
 
 
-def label_map_metrics(backend: TensorBackend, rows: Examples, sums: Metrics, with_answers: bool = False) -> Metrics:
+def label_map_metrics(
+    backend: TensorBackend, rows: Examples, sums: Mapping[str, float], with_answers: bool = False
+) -> Metrics:
     """Turn the total `label_map_sums` of these rows into a partial result, whose examples are the labels that count."""
     if not (count := float(sums[EXAMPLES])):
         return {EXAMPLES: 0.0}

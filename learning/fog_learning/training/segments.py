@@ -304,7 +304,10 @@ def segment_batch_size(backend: TensorBackend, last: int) -> int:
     """Return how many rows a node evaluates at once in the blocks before `last`."""
     models = backend.models
     shape_before = models.cut_module.outline.shape_before if models.spec.factory else models.spec.shape_before
-    return rows_per_evaluation(backend.job, max(prod(shape_before(index)) for index in range(last + 1)))
+    values = max(prod(shape_before(index)) for index in range(last + 1))
+    if len(output := shape_before(len(models.block_names))) > 1:  # scores for each token or pixel come back to it
+        return rows_per_evaluation(backend.job, max(values, prod(output)), min_rows=1)
+    return rows_per_evaluation(backend.job, values)
 
 
 def forward_in_eval_mode(module: nn.Module, weights: Mapping[str, Tensor], value: Any) -> Tensor:

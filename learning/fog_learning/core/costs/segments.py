@@ -124,9 +124,9 @@ def _kept_values(spec: ModelSpec, index: int, facts: BlockFacts) -> int:
     return count
 
 
-def rows_per_evaluation(job: JobFile, row_values: int) -> int:
+def rows_per_evaluation(job: JobFile, row_values: int, min_rows: int = 0) -> int:
     """Return the batch size with which a node with data evaluates. `row_values` is its blocks' largest output."""
     if job.evaluation.batch_size is not UNSET:
         return job.evaluation.batch_size
     rows_that_fit = EVALUATION_ACTIVATION_BYTES // (row_values * value_bytes(job))
-    return max(job.train.batch_size, min(MAX_EVALUATION_ROWS, rows_that_fit))
+    return max(min_rows or job.train.batch_size, min(MAX_EVALUATION_ROWS, rows_that_fit))

@@ -23,10 +23,11 @@ from fog_learning.core.evaluation.evaluation_sums import EXAMPLES
 from fog_learning.core.method import AUTO
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
+from fog_learning.data.box_targets import label_map_shape
 from fog_learning.methods.fcddt.parts import TAIL, parts_of
 from fog_learning.training.backends.row_sources import from_wire_targets, to_wire_targets
 from fog_learning.training.backends.tensors import TensorBackend
-from fog_learning.training.local_loop import compute_metrics
+from fog_learning.training.local_loop import compute_metrics, label_map_metrics, label_map_sums
 from fog_learning.training.segments import (
     ForwardGraph,
     WeightGradients,
@@ -363,6 +364,7 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
     """
     parts, is_central = parts_of(backend), backend.job.evaluation.where == "central"
     held_out = backend.rows.test() if is_central else backend.rows.held_out(backend.slot_of(task, params))
+    has_maps = bool(label_map_shape(held_out.stored()[1]))
     batch_size = segment_batch_size(backend, parts.blocks[parts.last][0])
     batch = int(params["batch"])
     outputs = inputs["outputs"] if batch else Weights()
@@ -373,13 +375,20 @@ def front_evaluate(backend: TensorBackend, task: str, inputs: dict[str, Any], pa
             raise OpError(f"outputs of {len(output)} rows came back for a batch of {len(y)}")
         if parts.plan.u_shaped:
             output = _evaluate_part(backend, TAIL, inputs, output)
-        outputs[f"output{batch}"] = output.cpu()
-        outputs[f"loss{batch}"] = backend.loss.total(output, y).cpu()
+        if has_maps:
+            for name, value in label_map_sums(backend, output, y).items():
+                outputs[name] = torch.tensor(value, dtype=torch.float64) + outputs.get(name, 0)
+        else:
+            outputs[f"output{batch}"] = output.cpu()
+            outputs[f"loss{batch}"] = backend.loss.total(output, y).cpu()
     if batch * batch_size < len(held_out):
         x, _ = held_out.take(slice(batch * batch_size, (batch + 1) * batch_size))
         return {"rows": Weights({"z": _evaluate_part(backend, 0, inputs, x)}), "outputs": outputs}, {}
     if not len(held_out):
         return {"outputs": outputs}, {EXAMPLES: 0.0}
+    if has_maps:
+        sums = {name: float(total) for name, total in outputs.items()}
+        return {"outputs": Weights()}, label_map_metrics(backend, held_out, sums)
     all_outputs = torch.cat([outputs[f"output{batch_number}"] for batch_number in range(1, batch + 1)])
     loss = sum(float(outputs[f"loss{batch_number}"]) for batch_number in range(1, batch + 1))
     # The metrics of a regression are computed on unscaled values.

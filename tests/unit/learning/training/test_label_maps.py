@@ -144,6 +144,10 @@ def test_evaluations_in_batches_and_on_several_nodes_pool_to_the_plain_figures(t
     ("network", "method"),
     [
         ("classes first", {"name": "centralized"}),
+        ("classes first", {"name": "fcddt", "cut": 1, "micro_batches": 4}),
+        ("classes last", {"name": "fcddt", "cut": [1, 2, 3], "micro_batches": 4}),
+        ("classes last", {"name": "fcddt", "cut": [1, 2], "micro_batches": 3, "u_shaped": True}),
+        ("pixels", {"name": "fcddt", "cut": 1, "micro_batches": 2}),
     ],
 )
 def test_training_equals_plain_torch_on_the_batches_of_all_nodes(tmp_path: Path, network: str, method: dict[str, Any]):
@@ -169,6 +173,34 @@ def test_training_equals_plain_torch_on_the_batches_of_all_nodes(tmp_path: Path,
     parts = [backend.rows.held_out(slot) for slot in range(2)] if is_cut else [backend.rows.test()]
     expected = plain_figures(module, *map(torch.cat, zip(*(rows.take(slice(None)) for rows in parts), strict=True)))
     assert {name: metrics[name] for name in expected} == pytest.approx(expected, abs=1e-12)
+
+
+@pytest.mark.parametrize(
+    "method", [{"name": "fedavg", "local_steps": 2}, {"name": "fcddt", "cut": [1, 2], "round_steps": 2}]
+)
+def test_steps_and_nodes_in_which_nothing_counts_change_nothing(tmp_path: Path, method: dict[str, Any]):
+    arrays = texts()
+    arrays["y"][1:] = -100
+    arrays["y"][0] = 6
+    role, train = "front" if "cut" in method else "trainer", {"rounds": 1, "batch_size": 1}
+    backend = backend_for(tmp_path, arrays, role, method=method, train=train, evaluation={"where": "federated"})
+    assert backend.preflight() == []
+    run = InlineRun(backend.job, backend, 2)
+    run.run()
+    assert run.closed_rounds[1].numbers["loss"] == 0
+    torch.testing.assert_close(dict(run.weights()), dict(backend.models.initial_weights()))
+
+
+def test_a_front_evaluates_a_large_vocabulary_in_few_rows_and_keeps_only_sums(tmp_path: Path):
+    method, model = {"name": "fcddt", "cut": [1]}, TOKENS | {"classes": 50257}
+    backend = backend_for(tmp_path, texts(), "front", method=method, model=model)
+    assert backend.preflight() == []
+    inputs = backend.run("split_init", "trunk", {}, {"part": 1})[0]
+    for batch in range(3):
+        inputs |= backend.run("front_evaluate", "front-0", inputs, {"batch": batch})[0]
+        inputs |= backend.run("trunk_evaluate", "trunk", inputs, {"part": 1})[0]
+        assert inputs["features"]["z"].shape == (1, 5, 50257)
+    assert inputs["outputs"].size_bytes == 3 * 8
 
 
 def test_the_report_predict_and_an_export_agree_with_the_module(
