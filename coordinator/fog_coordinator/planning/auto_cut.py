@@ -28,7 +28,9 @@ from fog_learning.job.sections import JobFile, PlacementSection
 
 MIN_CODEC_SPEEDUP: Final = 1.5
 """A codec that makes training inexact must speed up a step by this factor, which means that a link was the limit."""
-MAX_CHAIN_NODES: Final = 32
+CLEARLY_CHEAPER: Final = 0.8
+STAGE_SURCHARGE: Final = 1.03
+MAX_STAGES: Final = 15
 MAX_MISSING_MB: Final = 1 << 20
 
 
@@ -65,8 +67,10 @@ def best_cuts(
     if not (plans := search.plans()):
         return PlanningResult(reason=search.describe_shortage())
     exact = plans[0]
-    nodes = [*roster, *(node for node in candidates if node.node in exact.node_by_task.values())]
-    if not search.codec or not any(node.effective_facts.bandwidth_bytes_s for node in nodes):
+    rates = (node.effective_facts.bandwidth_bytes_s for node in (*roster, *candidates))  # only the measured ones
+    widest_bytes = max(map(search.costs.cut_bytes, search.costs.cuts))
+    most_link_s = 2 * len(exact.node_by_task) * widest_bytes / min(filter(None, rates), default=inf)
+    if not search.codec or most_link_s < exact.seconds * (1 - 1 / MIN_CODEC_SPEEDUP):
         return PlanningResult(tuple(plans[:2]))
     lossy_plans = _CutSearch(with_settings(file, search.codec), roster, candidates, blocks, permissions).plans()
     for lossy in lossy_plans[:1]:
@@ -110,19 +114,20 @@ class _CutSearch:
         """Return the plans, best first."""
         usual = self._single_cuts([node for node in self.roots if node.node == self.permissions.usual_root])
         others = self._single_cuts([node for node in self.roots if node.node != self.permissions.usual_root])
-        limit = min((plan.objective_value for plan in (*usual, *others)), default=inf)
-        chains = [
-            plan
-            for plan in self._chains()
-            if limit == inf or (len(plan.node_by_task) > 1 and plan.objective_value < limit * self._margin)
-        ]
-        # Each further stage must gain a little, too.
-        chains.sort(key=lambda plan: plan.objective_value * 1.03 ** len(plan.node_by_task))
-        return [*chains, *(usual or others)]
+        limit = CLEARLY_CHEAPER * min((plan.objective_value for plan in (*usual, *others)), default=inf)
+        data_nodes = {node.node for node in self.roster}
 
-    @property
-    def _margin(self) -> float:
-        return 1.0 - self.placement.hysteresis()[0]
+        def price(plan: PlacementPlan) -> float:
+            """A part that takes turns with a front on its node must be clearly better, and any part must gain a little."""
+            shares_node = not data_nodes.isdisjoint(plan.node_by_task.values())
+            return (
+                plan.objective_value
+                * STAGE_SURCHARGE ** len(plan.node_by_task)
+                / (CLEARLY_CHEAPER if shares_node else 1.0)
+            )
+
+        chains = (plan for plan in self._chains() if limit == inf or len(plan.node_by_task) > 1)
+        return [*sorted((plan for plan in chains if plan.objective_value < limit), key=price), *(usual or others)]
 
     def _search(
         self, options: Sequence[Requirements], nodes: Sequence[NodeProfile], is_ordered: bool = False
@@ -162,7 +167,7 @@ class _CutSearch:
                     for nodes in (self.roots, self.stages)
                 )
                 for root in roots[:1]:
-                    orders.append((root, *[node for node in stages if node != root][:MAX_CHAIN_NODES]))
+                    orders.append((root, *[node for node in stages if node != root][:MAX_STAGES]))
         return list(dict.fromkeys(orders))
 
     def describe_shortage(self) -> str:

@@ -316,6 +316,7 @@ class PlanSearch:
         self.all_candidates = all_candidates
         self.links = links_of((*roster, *all_candidates))  # the network connections between the nodes
         self.data_nodes = {profile.node for profile in roster}
+        effort = len(roster) + BASE_PRICING_EFFORT * (len(options) // 2)  # many cuts count like more data nodes
         self.candidates_by_task: dict[str, list[NodeProfile]] = {}
         for task in tasks:
             allowed = [
@@ -328,7 +329,7 @@ class PlanSearch:
                 for profile in allowed
                 if any(self._fits_memory(option, {task.task: profile}) for option in options)
             ]
-            self.candidates_by_task[task.task] = shortlist(fitting, self.data_nodes, placement.objective, len(roster))
+            self.candidates_by_task[task.task] = shortlist(fitting, self.data_nodes, placement.objective, effort)
 
     def plans_for_one_task(self, keep: int) -> list[PlacementPlan]:
         """Price every candidate with every cut of the model. Ties go to the earlier node, then to the earlier cut."""

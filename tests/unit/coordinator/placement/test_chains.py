@@ -87,7 +87,7 @@ def test_a_module_that_fits_no_board_is_measured_and_spread_over_them():
 def test_no_part_goes_to_a_node_that_may_not_see_samples(cut: Any):
     world = boards(5)
     for name in world.nodes:
-        world.reply_body("node.set", node=name, rights=["aggregate", "see_samples"])
+        world.reply_body("node.set", node=name, tier="edge", site="home", rights=["aggregate", "see_samples"])
     world.reply_body("node.set", node="pi-3", without=["see_samples"])
     assert run(world, method={"name": "fcddt", "cut": cut})["state"] == "running"
     assert sorted(world.live_tasks().values()) == ["pi-1", "pi-2", "pi-4", "pi-5"]
@@ -137,7 +137,7 @@ def best(
     return result.plans[0]
 
 
-@pytest.mark.parametrize("speeds", [(4e9, 4e9, 4e9, 4e9), (1e9, 8e9, 2e9, 4e9), (6e9, 2e9, 2e9, 5e9)])
+@pytest.mark.parametrize("speeds", [(4e9, 4e9, 4e9, 4e9), (1e9, 8e9, 2e9, 4e9), (3e9, 2e9, 2e9, 5e9)])
 def test_the_chain_is_nearly_the_best_of_all(speeds: tuple[float, ...]):
     front, *others = nodes = profiles(*speeds)
     fastest_s = min(
@@ -165,12 +165,12 @@ def test_boards_that_all_have_data_pool_their_memory():
 @pytest.mark.parametrize(
     ("bytes_s", "has_mask", "changes", "wire"),
     [
-        (1e5, False, {}, "int8"),
+        (1e4, False, {}, "int8"),
         (1e8, False, {}, None),
         (None, False, {}, None),
-        (1e5, True, {}, None),
-        (1e5, False, {"method": JOB["method"] | {"wire": "float32"}}, None),
-        (1e5, False, {"train": {"dtype": "float64"}}, None),
+        (1e4, True, {}, None),
+        (1e4, False, {"method": JOB["method"] | {"wire": "float32"}}, None),
+        (1e4, False, {"train": {"dtype": "float64"}}, None),
     ],
 )
 def test_eight_bits_are_chosen_only_for_a_measured_thin_link(
@@ -183,9 +183,9 @@ def test_eight_bits_are_chosen_only_for_a_measured_thin_link(
 
 def test_cuts_that_do_not_work_are_skipped():
     blocks = tuple(
-        block if index in (0, 6, 11) else replace(block, output_shape=()) for index, block in enumerate(LAYERS)
+        block if index in (2, 6, 11) else replace(block, output_shape=()) for index, block in enumerate(LAYERS)
     )
-    assert best(profiles(4e9, 4e9, 4e9, 4e9), blocks).settings["cut"] == ["layers.0", "layers.6"]
+    assert best(profiles(4e9, 4e9, 4e9, 4e9), blocks).settings["cut"] == ["layers.2", "layers.6"]
 
 
 @pytest.mark.parametrize(("fronts", "cut"), [(1, "layers.10"), (2, "layers.1")])
