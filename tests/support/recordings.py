@@ -256,7 +256,7 @@ def without_unused_fields(stored: Any, machine: object) -> Any:
     need because it lies between two rounds. For the same reason, the trunk of `fcddt` may drop what it knew of a step.
     """
     if isinstance(machine, Trunk):
-        assert not any((*stored["rows"].values(), stored["heads"], stored["locals"], stored["graph"]))
+        assert not any((*stored.get("rows", {}).values(), *map(stored.get, ("heads", "locals", "graph"))))
         of_a_step = "rows heads locals graph backwards examples loss micro_batches needs_whole_batch"
         return {name: value for name, value in stored.items() if name not in of_a_step.split()}
     if not isinstance(machine, Server | Trainer):

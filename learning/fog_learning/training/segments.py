@@ -240,8 +240,7 @@ def unpack_activations(
     scale = tensors.get(f"{name}.scale")
     if scale is None:
         return _ensure_aligned(tensor) if aligned else tensor
-    broadcast_axes = (1,) * (tensor.dim() - 1)
-    return tensor * scale.to(backend.device, backend.dtype).reshape(-1, *broadcast_axes)
+    return (tensor.reshape(len(scale), -1) * scale.to(backend.device, backend.dtype)[:, None]).reshape(tensor.shape)
 
 
 def _decode_activations(coded: Tensor, shape: tuple[int, ...], wire: CutCodec) -> Tensor:

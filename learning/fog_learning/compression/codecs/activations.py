@@ -27,7 +27,7 @@ from fog_learning.compression.codecs.fields import (
 from fog_learning.compression.codecs.quantize import dequantize_rows, quantize_rows, split_into_two_levels
 from fog_learning.core.arrays import Array
 from fog_learning.core.costs.codec_sizes import kept_value_count, scales_per_bucket
-from fog_learning.core.costs.cut_codecs import SCALE_BYTES, CutCodec, position_encoding
+from fog_learning.core.costs.cut_codecs import SCALE_BYTES, CutCodec, int8_groups, position_encoding
 from fog_learning.job.compression_scheme import Scheme
 
 TINY: Final = np.finfo(np.float32).tiny
@@ -75,15 +75,16 @@ def pack_for_cut(
 ) -> dict[str, Array]:
     """Encode `values` (R, ...) with a training job's codec `wire`, as the arrays to send.
 
-    With float32, they are sent as `name`. With float16 and int8, the receiver multiplies `name` by `name.scale` (R,).
-    With any other codec, the rows are in `name.coded` (R, bytes of a row), and an empty `name` (0, ...) gives their
-    shape.
+    With float32, they are sent as `name`. With float16 and int8, `name.scale` has a factor for each of the equal parts
+    of `name`. With any other codec, the rows are in `name.coded` (R, bytes of a row), and an empty `name` (0, ...) gives
+    their shape.
     """
     if wire == "float32":
         return {name: values}
     rows = values.reshape(len(values), -1)
     if isinstance(wire, str):
-        scaled, scale = normalise_rows(rows, as_int8=wire == "int8")
+        groups = rows.reshape(len(rows) * int8_groups(rows.shape[1]), -1) if wire == "int8" else rows
+        scaled, scale = normalise_rows(groups, as_int8=wire == "int8")
         return {name: (scaled if wire == "int8" else as_float16(scaled)).reshape(values.shape), f"{name}.scale": scale}
     if (coded := encode_rows(rows, wire.scheme)) is None:
         return {name: values}

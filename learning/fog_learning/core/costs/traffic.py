@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, coded_row_bytes
+from fog_learning.core.costs.cut_codecs import BYTES_PER_VALUE, SCALE_BYTES, CutCodec, coded_row_bytes, int8_groups
 
 
 class Traffic(Struct, frozen=True):
@@ -36,7 +36,7 @@ def row_bytes(value_count: int, codec: CutCodec, value_bytes: int) -> float:
     if codec == "float32" or not value_count:
         return value_count * value_bytes
     if isinstance(codec, str):
-        return value_count * BYTES_PER_VALUE[codec] + SCALE_BYTES
+        return value_count * BYTES_PER_VALUE[codec] + SCALE_BYTES * (int8_groups(value_count) if codec == "int8" else 1)
     return coded_row_bytes(codec.scheme, value_count)
 
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import OpError
+from fog_learning.core.costs.traffic import row_bytes
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.participation import Participation, random_draw
 from fog_learning.job.sections import Evaluation, JobFile
@@ -26,7 +27,7 @@ from fog_learning.models import resolve_model
 from fog_learning.models.build import build_module
 from fog_learning.protocols.star import traffic as fedavg_traffic
 from fog_learning.training.backends.torch import TorchBackend
-from fog_learning.training.segments import pack_activations
+from fog_learning.training.segments import pack_activations, unpack_activations
 from fog_learning.validation.job_reader import resolve_method
 from support import uncut
 from support.few import tiered_cases
@@ -371,6 +372,15 @@ def test_int8_rows_are_within_half_a_step_of_their_scale() -> None:
     back = sent["z"] * sent["z.scale"][:, None, None]
     assert bool(((back - values).abs() <= 0.501 * sent["z.scale"][:, None, None]).all())
     assert bool((pack_activations("z", torch.zeros(2, 3), "int8")["z"] == 0).all())
+
+
+def test_int8_keeps_the_small_tokens_beside_a_huge_one(toy):
+    values = torch.randn(2, 17, 256, generator=torch.Generator().manual_seed(0))
+    values[:, 0] *= 1000
+    sent = pack_activations("z", values, "int8")
+    back = unpack_activations("z", sent, backend_of(job_for("mlp", "sgd", 1), toy, 1), "int8")
+    assert ((back - values).norm(dim=2) / values.norm(dim=2)).max() < 0.01
+    assert sum(tensor.nbytes for tensor in sent.values()) == 2 * row_bytes(17 * 256, "int8", 4) < 0.26 * values.nbytes
 
 
 @pytest.mark.parametrize("size", [1e-12, 1e-6, 1.0, 1e7])
