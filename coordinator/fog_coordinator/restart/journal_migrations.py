@@ -3,8 +3,8 @@
 A job of version 1 is recognised by its field `top`, the highest incarnation (start count) of its workers, and each of
 its rounds by the field `bytes`. The stored field `seats` holds a job's assignments of tasks to nodes.
 
-Up to version 3, a job could read its data by the rules of release 0.2, count a module's blocks as release 0.3 did, and
-have the energy total of version 1.
+Up to version 3, a job could read its data by the rules of release 0.2, count a module's blocks as release 0.3 did,
+train BatchNorm in several fronts without asking for that, and have the energy total of version 1.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from fog_coordinator.state.jobs.history import ClosedRound
 from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.jobs.usage import SPANS_PER_PAGE, UsageRow, UsageSpan
 from fog_learning.data.known import BUILT_IN_NAMES, find_known_dataset
+from fog_learning.models import is_custom_model
 
 OLD_DATA_RULES_REASON: Final = (
     "stopped by the upgrade, because it began under foglearn 0.2 or earlier, which divided the rows between training "
@@ -49,6 +50,8 @@ def migrate_rows(tables: JournalTables) -> list[JournalRow]:
                 _count_all_energy(job)
             if job.state not in ENDED_STATES:
                 _pin_blocks(job)
+            if job.is_in_progress and job.method == "fcddt" and is_custom_model(job.spec["model"]):
+                job.spec["method"]["inexact_batchnorm"] = True
             if (stored.get("legacy_rule_nodes") or not stored.get("new_data_rules")) and rows_depend_on_rules(job):
                 _stop(job)
             rows += [job.row(), *_migrate_history(job, rounds.get(job.id, []))]

@@ -215,8 +215,6 @@ class Segments(Struct, frozen=True):
         spec.parameter_shapes()
     )
     """Returns the parameter shapes of all segments together, or none if only placement or the nodes know them."""
-    partial_batches: Callable[[AnyPlan, tuple[str, ...]], Sequence[int]] = lambda plan, blocks: ()
-    """Given the plan and the names of the blocks, returns those that are trained on one node's part of each batch."""
     costs: Callable[[JobFile, AnyPlan, ModelSpec, int, int], ChainCosts] | None = None
     """Given the arguments of `Method.demands`, returns the costs from which `auto` chooses a list of cuts."""
 

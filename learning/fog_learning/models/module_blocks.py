@@ -29,16 +29,18 @@ def top_level_blocks(module: nn.Module) -> tuple[str, ...]:
     return tuple(prefix + name for name in children)
 
 
-def nested_blocks(module: nn.Module, named: Collection[str] = ()) -> tuple[str, ...]:
+def nested_blocks(module: nn.Module, named: Collection[str] = (), fine: bool = False) -> tuple[str, ...]:
     """Like `top_level_blocks`, but with its children in place of each child that holds a list of layers.
 
-    The submodules in `named` become blocks, however deep they lie.
+    The submodules in `named` become blocks, however deep they lie. With `fine`, an `nn.Sequential` counts as a
+    list too.
     """
 
     def expand(name: str) -> Iterator[str]:
         block = module.get_submodule(name)
         holds_named = any(other.startswith(f"{name}.") for other in named)
         holds_list = isinstance(block, nn.ModuleDict) or any(map(_is_list_of_layers, block.modules()))
+        holds_list |= fine and (isinstance(block, nn.Sequential) or any(map(_is_stack, block.modules())))
         children = _weighted_children(block)
         if children and (holds_named or (holds_list and (name not in named or _cannot_be_called(block)))):
             for child in children:
@@ -110,6 +112,12 @@ def _weighted_children(module: nn.Module) -> dict[str, nn.Module]:
 
 def _is_list_of_layers(module: nn.Module) -> bool:
     return isinstance(module, nn.ModuleList) and not isinstance(module, ParametrizationList)
+
+
+def _is_stack(module: nn.Module) -> bool:
+    """Whether it is a sequence of blocks, and not just a block's own few layers."""
+    children = _weighted_children(module).values()
+    return isinstance(module, nn.Sequential) and len(children) > 1 and all(map(_weighted_children, children))
 
 
 def _cannot_be_called(module: nn.Module) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import pairwise
+from itertools import filterfalse, islice, pairwise
 from math import prod
 from typing import Final
 
@@ -36,14 +36,15 @@ MAX_TRIED_CUTS: Final = 8
 """How many other cuts are tried for a refusal, the nearest first."""
 
 
-def check_cut(outline: ModuleOutline, cut: int, problem_of: CutProblem) -> None:
-    """Raise `ConfigError` if the cut has a problem, and name the nearest one that has none."""
-    if not (problem := problem_of(cut)):
+def check_cut(outline: ModuleOutline, cut: int, problem_of: CutProblem, trial: CutTrial | None) -> None:
+    """Raise `ConfigError` if the cut has a problem or fails the trial, and name the nearest one that works."""
+    try_cut: CutProblem = trial.problem if trial is not None else lambda _: ""
+    if not (problem := problem_of(cut) or try_cut(cut)):
         return
     names = outline.blocks
     others = sorted(set(range(1, len(names))) - {cut}, key=lambda other: (abs(other - cut), other))
-    candidates = [other for other in others if not cut_problem(outline, other)][:MAX_TRIED_CUTS]
-    if (nearest := next((other for other in candidates if not problem_of(other)), None)) is None:
+    candidates = islice(filterfalse(problem_of, others), MAX_TRIED_CUTS)
+    if (nearest := next(filterfalse(try_cut, candidates), None)) is None:
         remedy = f"no other cut works, so change that or {UNCUT_REMEDY}"
     else:
         remedy = f"the nearest cut that works is between {names[nearest - 1]} and {names[nearest]}"

@@ -106,13 +106,6 @@ def ineffective_keys(job: JobFile, plan: Plan) -> Iterator[IneffectiveKeys]:
         yield IneffectiveKeys("method", ("tail",), "the trunk has all blocks behind the cut", "set u_shaped: true")
 
 
-def blocks_trained_on_nodes(plan: Plan, blocks: tuple[str, ...]) -> list[int]:
-    if plan.is_front_frozen or plan.cut == AUTO:
-        return []
-    trunk_start, *_, trunk_end = cut_points(plan, blocks)
-    return [*range(trunk_start), *range(trunk_end, len(blocks))]
-
-
 def preflight(model: ModelFacts, plan: Plan) -> list[str]:
     """Check the cut against the model as a node has built it, before the job starts. Raise ConfigError if it fails."""
     cut_points(plan, model.blocks)
@@ -142,7 +135,7 @@ METHOD: Method = Method(
     preflight=preflight,
     demands=requirements,
     traffic=traffic,
-    segments=Segments("cut", cut_points, partial_batches=blocks_trained_on_nodes, costs=CutCosts),
+    segments=Segments("cut", cut_points, costs=CutCosts),
     variant=lambda job: CHAIN if isinstance(cut := job.method.get("cut"), list | tuple) or cut == AUTO else None,
     refuses={
         **SPLIT_MODEL_REFUSALS,

@@ -56,6 +56,10 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
     and hold fewer activations. It does not change the result. `auto` takes up to 16, each with at least 32 768 values
     at a cut. A network that mixes the rows of a batch, as BatchNorm does, always keeps whole batches.
     """
+    inexact_batchnorm: bool = False
+    """If `true`, several nodes may train a layer that mixes the rows of a batch, such as BatchNorm. Each then
+    normalises by its own rows, and their statistics are averaged. That costs accuracy if the nodes' data differs.
+    """
     blocks: tuple[str, ...] | UnsetType = UNSET
     """Do not set this yourself. An upgrade records here the blocks by which a running job has cut a custom module."""
 

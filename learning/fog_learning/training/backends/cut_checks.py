@@ -9,10 +9,10 @@ from torch import nn
 
 from fog_common.errors import ConfigError
 from fog_common.wire.control.preflight_findings import BlockReport
-from fog_learning.core.registry import plan_of
+from fog_learning.core.registry import method_of, plan_of
 from fog_learning.job.sections import JobFile
 from fog_learning.models.module_costs import measure_blocks
-from fog_learning.models.module_cuts import CutProblem, CutTrial, check_cut, cut_problem
+from fog_learning.models.module_cuts import CutTrial, check_cut, cut_problem
 from fog_learning.models.module_outline import ModuleOutline
 
 
@@ -22,54 +22,58 @@ def cuts_of(job: JobFile, blocks: tuple[str, ...]) -> tuple[int, ...]:
     return () if method.segments is None else method.segments.cut(plan, blocks)
 
 
-def check_job_cuts(job: JobFile, outline: ModuleOutline, trial: CutTrial | None = None) -> None:
-    """Raise ConfigError unless the job's cuts work. With a `trial`, they are also tried."""
-    cuts = cuts_of(job, outline.blocks)
-    problem = trial.problem_of_segments(cuts) if trial is not None and len(cuts) > 1 else ""
-    module_problem: CutProblem = partial(cut_problem, outline)
-    if trial is not None and (problem or len(cuts) == 1):
-        module_problem = trial.problem
+def check_job_cuts(job: JobFile, outline: ModuleOutline, trial: CutTrial | None = None, slots: int = 1) -> None:
+    """Raise ConfigError unless the job's cuts work for so many nodes with data. With a `trial`, they are also tried."""
+    cuts = [cut for cut in cuts_of(job, outline.blocks) if cut < len(outline.blocks)]
+    problem = trial.problem_of_segments(cuts) if trial is not None and cuts else ""
     for cut in cuts:
-        joins_sources = cut == cuts[0] and plan_of(job)[0].branches
-        check_cut(outline, cut, partial(_job_problem, job, outline, module_problem, joins_sources))
+        begins_tail = bool(job.method.get("u_shaped")) and cut == cuts[-1]
+        on_nodes = "behind" if begins_tail else "before" if cut == cuts[0] else None
+        check_cut(outline, cut, partial(_job_problem, job, outline, slots, on_nodes), trial if problem else None)
     if problem:
         names = " and before ".join(outline.blocks[cut] for cut in cuts)
         raise ConfigError(f"the module cannot be cut both before {names}: {problem}; move or remove one of these cuts")
 
 
-def _job_problem(
-    job: JobFile, outline: ModuleOutline, module_problem: CutProblem, joins_sources: bool, cut: int
-) -> str:
+def _job_problem(job: JobFile, outline: ModuleOutline, slots: int, on_nodes: str | None, cut: int) -> str:
+    """`on_nodes` says whether the nodes with data run the blocks "before" the cut or those "behind" it."""
     if problem := cut_problem(outline, cut):
         return problem
-    if tied := outline.shared_names(cut) & outline.trained:
-        return f"{min(tied)} is used on both sides"
-    values = outline.training.crossing(cut).values()
-    if joins_sources and len(values) > 1:
-        return f"{len(values)} tensors cross it (a skip connection or a mask?), and sources can be joined only at one"
+    values, tied = outline.training.crossing(cut).values(), outline.shared_names(cut) & outline.trained
+    is_frozen = job.method.get("backward") == "frozen_front"
     if job.method.get("wire", "float32") != "float32" and not all(value.has_gradient for value in values):
         return "a mask crosses it, which the codec in method.wire would change; remove that key"
-    return module_problem(cut)
-
-
-def cut_warnings(job: JobFile, outline: ModuleOutline, slots: int) -> list[str]:
-    """Return what a user should know about cuts that work."""
-    method, plan = plan_of(job)
-    assert method.segments is not None
-    cuts = cuts_of(job, outline.blocks)
-    warnings = []
-    for index in method.segments.partial_batches(plan, outline.blocks) if slots > 1 else ():
-        if statistics := outline.statistics & outline.tensor_names(index, index + 1):
-            warnings.append(
-                f"training is not exact: {min(statistics).rpartition('.')[0]} keeps statistics of its batch, as "
-                "BatchNorm does, and each node has only a part of the batch; use GroupNorm in the blocks on the nodes"
+    if method_of(job).branches:
+        if on_nodes and len(values) > 1:
+            return (
+                f"{len(values)} tensors cross it (a skip connection or a mask?), and sources can be joined only at one"
             )
-            break
-    if any(value.is_sample for value in outline.training.crossing(cuts[0]).values()):
-        warnings.append(
-            f"a part of each example leaves its node as it is, because forward uses it from {outline.blocks[cuts[0]]} on"
-        )
-    return warnings
+        return f"{min(tied)} is used on both sides, which only fcddt allows" if tied else ""
+    if not on_nodes:
+        return ""
+    if tied and (is_frozen or job.method.get("sync_every", 1) > 1):
+        copy = "a frozen front" if is_frozen else "a node between two syncs (method.sync_every)"
+        return f"{min(tied)} is used on both sides, and {copy} would have other values of it"
+    slots = max(slots, job.stated_data_node_count or 0)
+    may_grow = job.data.local and not job.stated_data_node_count
+    if (slots > 1 or may_grow) and not job.method.get("inexact_batchnorm"):
+        for block in range(cut) if on_nodes == "before" else range(cut, len(outline.blocks)):
+            uses_old_statistics = is_frozen and outline.statistics & outline.tensor_names(block, block + 1)
+            if outline.mixing[block] and not uses_old_statistics:
+                return (
+                    f"{outline.mixing[block]} mixes the rows of a batch, as BatchNorm does, and each node would have "
+                    f"only its own; {'' if slots > 1 else 'set nodes.count: 1 so that no second node joins, '}"
+                    "use GroupNorm, or accept inexact training with method.inexact_batchnorm: true"
+                )
+    return ""
+
+
+def cut_warnings(job: JobFile, outline: ModuleOutline) -> list[str]:
+    """Return what a user should know about cuts that work."""
+    cut = cuts_of(job, outline.blocks)[0]
+    if cut == len(outline.blocks) or not any(value.is_sample for value in outline.training.crossing(cut).values()):
+        return []
+    return [f"a part of each example leaves its node as it is, because forward uses it from {outline.blocks[cut]} on"]
 
 
 def describe_cut_blocks(module: nn.Module, outline: ModuleOutline) -> tuple[BlockReport, ...]:

@@ -20,10 +20,12 @@ from fog_common.errors import OpError
 from fog_common.system.heap import allocate_recycled, return_freed_memory
 from fog_common.wire.data.inputs import Inputs
 from fog_learning.core.arrays import ARRAY_TYPES, Arrays
+from fog_learning.core.method import AUTO
 from fog_learning.core.registry import method_of
 from fog_learning.core.torch_weights import DTYPE_NAMES, Weights, as_arrays, as_weights
 from fog_learning.data.random_streams import stream
 from fog_learning.data.tables.columns import encoding_changes_shape
+from fog_learning.job.pretrained import is_pretrained
 from fog_learning.job.sections import JobFile
 from fog_learning.models import ModelSpec
 from fog_learning.models.build import build_deferred, build_module, build_stand_in, keep_segment
@@ -152,13 +154,15 @@ class Models:
     @property
     def cut_module(self) -> CutModule:
         if self._cut_module is None:
-            spec = self.spec
+            spec, method = self.spec, self._job.method
             module, _ = build_deferred(spec, self._job.seed, self._device.dtype)
             aliases = tensor_aliases(module)
             if is_full_pretrained_network(spec):  # running it would read all of its file
                 module = self.build_stand_in()
-            named = [value for value in tree_leaves(self._job.method) if isinstance(value, str)]
-            blocks = tuple(self._job.method.get("blocks", ())) or nested_blocks(module, named)
+            named = [value for value in tree_leaves(method) if isinstance(value, str)]
+            # `auto` cuts a user's module at names, so it can have finer blocks than those that a number counts.
+            is_counted = method.get("cut") != AUTO or method.get("u_shaped") or is_pretrained(self._job.model)
+            blocks = tuple(method.get("blocks", ())) or nested_blocks(module, named, fine=not is_counted)
             outline = outline_module(module, spec.input_shape, blocks)
             types = {name: (tensor.dtype, tuple(tensor.shape)) for name, tensor in self._describe(module).items()}
             self._cut_module = CutModule(outline, types, takes_integer_inputs(module), aliases)
@@ -236,12 +240,15 @@ class Models:
         if not (name := self._job.model.get("weights")):
             return {}
         known = self.cut_module.tensor_types if self.spec.factory else self.spec.parameter_shapes()
-        stored = load_weights(name, self._weight_files, self._env, skip=known.keys() - tensors.keys())
+        aliases = self.cut_module.aliases if self.spec.factory else {}
+        wanted = {key: tensors[first] for key in known if (first := aliases.get(key, key)) in tensors}
+        stored = load_weights(name, self._weight_files, self._env, skip=known.keys() - wanted.keys())
         self.weights_file_digest = stored.digest
         if not stored.arrays:
             return {}
-        state = as_arrays({key: tensors[key] for key in stored.arrays if key in tensors})
-        return as_weights(merge_stored_weights(name, stored, state, self.spec.name, self.untrained))
+        state = as_arrays({key: tensor for key, tensor in wanted.items() if key in stored.arrays})
+        merged = as_weights(merge_stored_weights(name, stored, state, self.spec.name, self.untrained))
+        return {aliases.get(key, key): tensor for key, tensor in merged.items()}
 
     def _describe(self, module: nn.Module) -> dict[str, Tensor]:
         """Record which tensors the whole module has, and return them."""

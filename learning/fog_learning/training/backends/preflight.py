@@ -311,13 +311,15 @@ def _check_cut_module(backend: TensorBackend, findings: PreflightFindings, runs_
     ):
         return problems
     if not runs_root:
-        check_job_cuts(job, cut_module.outline)
+        check_job_cuts(job, cut_module.outline, slots=backend.roster_size)
     else:
         module = models.build_stand_in()
         with suppress(Exception):  # whatever torch raises when it counts does not stop the job
             findings.blocks = describe_cut_blocks(module, cut_module.outline)
-        check_job_cuts(job, cut_module.outline, CutTrial(module, cut_module.outline, not is_trusted))
-        findings.warnings = cut_warnings(job, cut_module.outline, backend.roster_size)
+        check_job_cuts(
+            job, cut_module.outline, CutTrial(module, cut_module.outline, not is_trusted), backend.roster_size
+        )
+        findings.warnings = cut_warnings(job, cut_module.outline)
     if runs_root or not method_of(job).branches:  # the layout of a joint model takes all of its parts
         findings.layout = _result_layout(
             backend, {name: (DTYPE_NAMES[dtype], shape) for name, (dtype, shape) in cut_module.tensor_types.items()}

@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 
 from fog_common.errors import ConfigError
 from fog_coordinator.jobs.admission import parse_job_spec
 from fog_coordinator.restart.journal_migrations import migrate_rows
+from fog_coordinator.state.jobs.job import Job
+from fog_learning.validation.job_reader import job_from, resolve_method
 from support.running_jobs import trained_world
 from support.stand_ins import CoordinatorWorld
 
@@ -40,6 +43,16 @@ def test_a_job_of_an_earlier_version_goes_on():
         "a worker without the checkpoints of the last one must not pass for it"
     )
     assert len(world.live_tasks()) == 4
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+def test_only_a_cut_module_that_has_begun_to_train_keeps_its_inexact_batch_norm(has_begun):
+    row = msgspec.msgpack.decode(trained_world().journal_rows["jobs"]["digits",], type=Job)
+    row.method, row.started_at = "fcddt", row.started_at if has_begun else None
+    row.spec |= {"method": {"name": "fcddt", "cut": 1}, "model": {"import": "ours:Net"}}
+    (migrated,) = migrate_rows({"jobs": [(("digits",), row.row().body)]})
+    _, plan = resolve_method(job_from(msgspec.msgpack.decode(migrated.body, type=Job).spec))
+    assert plan.inexact_batchnorm == has_begun
 
 
 def test_a_job_that_this_version_cannot_read_holds_up_no_other():

@@ -116,13 +116,29 @@ def test_batch_norm_in_the_trunk_is_exact_because_it_keeps_whole_batches():
 
 
 @pytest.mark.parametrize("method", [{}, {"sync_every": 2}])
-def test_batch_norm_on_several_fronts_averages_its_statistics_and_says_that_it_is_inexact(method):
-    backend = backend_for("Normed", {"cut": "features.0", **method}, 2)
+def test_batch_norm_on_several_fronts_averages_its_statistics_if_the_job_asks_for_that(method):
+    backend = backend_for("Normed", {"cut": "features.0", "inexact_batchnorm": True, **method}, 2)
     weights, expected = trained(backend), trained_uncut(backend)
     assert weights["features.0.1.num_batches_tracked"] == STEPS
     assert torch.allclose(weights["features.0.1.running_mean"], expected["features.0.1.running_mean"], atol=0.01)
-    (warning,) = backend.warnings
-    assert warning.startswith("training is not exact: features.0.1 keeps statistics of its batch")
+
+
+@pytest.mark.parametrize(
+    ("method", "remedy"),
+    [
+        ({"cut": "features.2"}, "the nearest cut that works is between features.1 and features.2"),
+        ({"cut": "features.0", "u_shaped": True, "tail": 2}, "the nearest cut that works is between features.2 and"),
+    ],
+)
+def test_batch_norm_on_several_nodes_is_refused_with_the_nearest_cut(method, remedy):
+    (text,) = backend_for("Normed", method, 2, model={"arguments": {"early": False}}).preflight()
+    assert "features.2.1 mixes the rows of a batch, as BatchNorm does" in text
+    assert remedy in text
+
+
+def test_auto_is_offered_the_entries_of_a_sequence():
+    blocks = backend_for("Normed", {"cut": "auto"}).models.block_names
+    assert {"features.0.0", "features.2.1"} <= set(blocks)
 
 
 def test_a_frozen_front_keeps_its_statistics():
