@@ -373,4 +373,9 @@ def _plans_for_placed_job(
     root = job.assignment_of(job.root)
     usual_root = nodes_by_name.get(root.node) if root is not None else None
     permissions = _permissions(file, candidates_by_task, map(nodes_by_name.get, job.roster), usual_root)
-    return _best_plans(partial(node_table.search, job.id), file, roster, candidates, job.blocks, permissions)
+
+    def search(question: object, find: Callable[[], planner.PlanningResult]) -> planner.PlanningResult:
+        """An answer from before these workers measured their nodes must not serve again."""
+        return node_table.search(job.id, (job.state, job.planned_settings, question), find)
+
+    return _best_plans(search, file, roster, candidates, job.blocks, permissions)
