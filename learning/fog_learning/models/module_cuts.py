@@ -45,7 +45,7 @@ def check_cut(outline: ModuleOutline, cut: int, problem_of: CutProblem, trial: C
     others = sorted(set(range(1, len(names))) - {cut}, key=lambda other: (abs(other - cut), other))
     candidates = islice(filterfalse(problem_of, others), MAX_TRIED_CUTS)
     if (nearest := next(filterfalse(try_cut, candidates), None)) is None:
-        remedy = f"no other cut works, so change that or {UNCUT_REMEDY}"
+        remedy = f"no cut between other blocks works, so change that or {UNCUT_REMEDY}"
     else:
         remedy = f"the nearest cut that works is between {names[nearest - 1]} and {names[nearest]}"
     raise ConfigError(f"the module cannot be cut between {names[cut - 1]} and {names[cut]}: {problem}; {remedy}")

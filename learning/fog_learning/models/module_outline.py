@@ -181,10 +181,10 @@ def outline_module(module: nn.Module, input_shape: Shape, blocks: Collection[str
         raise uncuttable(f"forward changes {min(unowned)}, which no block uses", "move that buffer into a layer")
     layers = {name.rpartition(".")[0] for name in changed}
     stored = module.state_dict().keys()
-    statistics = {name for name, _ in module.named_buffers() if name in stored and name.rpartition(".")[0] in layers}
+    statistics = [name for name, _ in module.named_buffers() if name in stored and name.rpartition(".")[0] in layers]
     for index in range(len(training.blocks)):
-        if names := training.tensor_names(index, index + 1) & statistics:
-            mixing[index] = min(names).rpartition(".")[0] or min(names)
+        if name := next(filter(training.tensor_names(index, index + 1).__contains__, statistics), ""):
+            mixing[index] = name.rpartition(".")[0] or name
         elif index in mixing:
             named = module.get_submodule(mixing[index]).named_modules(prefix=mixing[index])
             mixing[index] = next((name for name, layer in named if isinstance(layer, _BatchNorm)), mixing[index])

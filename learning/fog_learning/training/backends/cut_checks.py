@@ -59,11 +59,13 @@ def _job_problem(job: JobFile, outline: ModuleOutline, slots: int, on_nodes: str
     if (slots > 1 or may_grow) and not job.method.get("inexact_batchnorm"):
         for block in range(cut) if on_nodes == "before" else range(cut, len(outline.blocks)):
             uses_old_statistics = is_frozen and outline.statistics & outline.tensor_names(block, block + 1)
-            if outline.mixing[block] and not uses_old_statistics:
+            if (layer := outline.mixing[block]) and not uses_old_statistics:
+                is_inner = layer.startswith(f"{outline.blocks[block]}.")
                 return (
-                    f"{outline.mixing[block]} mixes the rows of a batch, as BatchNorm does, and each node would have "
-                    f"only its own; {'' if slots > 1 else 'set nodes.count: 1 so that no second node joins, '}"
-                    "use GroupNorm, or accept inexact training with method.inexact_batchnorm: true"
+                    f"{layer} mixes the rows of a batch, as BatchNorm does, and each node would have only its own; "
+                    + ("" if slots > 1 else "set nodes.count: 1 so that no second node joins, ")
+                    + ("name the layer before it as the cut, " if is_inner and on_nodes == "before" else "")
+                    + "use GroupNorm, or accept inexact training with method.inexact_batchnorm: true"
                 )
     return ""
 

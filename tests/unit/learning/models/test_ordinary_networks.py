@@ -102,6 +102,7 @@ def largest_difference(weights, expected):
         ("shared", {"cut": [2, 3, 4]}, 2),
         ("shared", {"cut": [1, 3], "u_shaped": True, "tail": 2}, 2),
         ("vit", {"cut": ["blocks.0", "blocks.2"]}, 2),
+        ("unet", {"cut": ["inc.0", "down2"]}, 2),
         ("unet", {"cut": ["inc", "down2", "up1"]}, 1),
         ("mobilenet", {"cut": ["features.0", "features.2", "features.3"]}, 1),
     ],
@@ -142,7 +143,7 @@ def test_drop_path_keeps_the_rows_apart(paths):
             "the nearest cut that works is between norms.1 and norms.2",
         ),
         ("unet", {"cut": [1, 3]}, {"slots": 2}, "inc.1 mixes the rows of a batch, as BatchNorm does"),
-        ("unet", {"cut": 1}, {"slots": 2}, "method.inexact_batchnorm: true; no other cut works"),
+        ("unet", {"cut": 1}, {"slots": 2}, "name the layer before it as the cut, use GroupNorm, or accept inexact"),
         ("unet", {"cut": 1}, {"local": True}, "set nodes.count: 1"),
     ],
 )

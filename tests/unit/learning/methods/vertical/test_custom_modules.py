@@ -240,6 +240,11 @@ def test_placement_costs_of_a_custom_module_equal_those_of_a_built_in_model(meth
             {"name": "fpl", "junction": {"before": "neck"}},
             "the model has no block 'neck'; it has stem, deep, body, head",
         ),
+        (
+            "Tied",
+            {"name": "fpl", "junction": {"before": "third"}},
+            "second.weight is used on both sides, which only fcddt allows; the nearest cut that works is between first",
+        ),
         pytest.param(
             "Skipping",
             {"name": "fpl", "junction": {"before": "third"}},
