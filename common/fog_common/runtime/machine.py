@@ -397,6 +397,8 @@ class RollBack(Struct, frozen=True, tag="Rewind"):
 
     A crash before that moment, or a move before the next replica has arrived, restores an undone checkpoint as if there
     had been no rollback. A machine should therefore compare the label of `Restored` with the one agreed on.
+
+    A root that is being stopped may still go back to an older checkpoint, from which it is stopped again.
     """
 
     label: CheckpointLabel

@@ -38,6 +38,7 @@ from fog_sim.world import Simulation
 from fog_testkit.bad_link import BadLink, LinkSchedule, OnOffCycle
 from fog_testkit.campaigns.inspector import Inspector, ScheduleOutcome
 from fog_testkit.campaigns.oracles.links import RepeatOracle, transfer_deadline
+from fog_testkit.campaigns.oracles.split_training import SplitTrainingOracle
 from fog_testkit.campaigns.oracles.vectors import BUFFER_NAME, VectorOracle
 
 HEALTHY_FLEET: Final = Fleet(link=LinkModel(up_bytes_s=5e6, down_bytes_s=5e6, latency_s=0.005))
@@ -118,6 +119,16 @@ GATEWAY_ROOT_JOB: Final = STAR_JOB | {
 MOMENTUM_JOB: Final = STAR_JOB | {"method": {"name": "fedavg", "local_steps": 1, "server_optimizer": "momentum"}}
 # A round may close with half of the updates, and a late update counts in a later round.
 QUORUM_JOB: Final = STAR_JOB | {"train": {"rounds": 5}, "stragglers": {"quorum": 0.5, "late": "accept"}}
+# With the front behind the bad link, a step is repeated after each outage. With a stage, all go back to a checkpoint.
+CHAIN_JOB: Final = {
+    "name": "chaos",
+    "method": {"name": "fcddt", "cut": [1, 2, 3], "round_steps": 1, "micro_batches": 2},
+    "model": {"name": "mlp", "hidden": [8] * 4},
+    "nodes": {"select": {"names": ["node-1"]}},
+    "train": {"rounds": 3},
+    "evaluation": {"where": "none"},
+    "placement": {"roles": {"trunk": {"names": ["cloud-1"]}, "stage": {"names": ["node-2"]}}},
+}
 ONE_NODE, TWO_NODES, THREE_NODES = (tuple(flat_fleet(count)) for count in (1, 2, 3))
 # A site is a local network, here of two small devices (the tier "thing") and one edge server.
 ONE_SITE, TWO_SITES = (tuple(nodes_of_groups([Group("thing", sites, 2), Group("edge", sites, 1)])) for sites in (1, 2))
@@ -154,6 +165,11 @@ SCENARIOS: Final = {
             start=TrafficBound(down=1),
             end=TrafficBound(up=1),
             train_s=LONG_TRAINING_S,
+        ),
+        LinkScenario("link-chain-front", CHAIN_JOB, TWO_NODES, ("node-1",), TrafficBound(up=1, down=3)),
+        # the stages send their replicas, and at the end their weights
+        LinkScenario(
+            "link-chain", CHAIN_JOB, TWO_NODES, ("node-2",), TrafficBound(up=3, down=1), end=TrafficBound(up=4)
         ),
     )
 }
@@ -248,11 +264,12 @@ def run_scenario(
 
     With `sealed`, the job's messages are encrypted end to end.
     """
-    backends: list[SizedBackend] = []
+    backends: list[SizedBackend | SplitTrainingOracle] = []
     model_bytes = conditions.update_bytes * scenario.compression
 
     def open_backend(job_file: JobFile, slots: dict[str, int], roster_size: int) -> tuple[Backend, OpCosts]:
-        backends.append(SizedBackend(job_file, slots, roster_size, model_bytes))
+        backend_type = SplitTrainingOracle if scenario.job is CHAIN_JOB else SizedBackend
+        backends.append(backend_type(job_file, slots, roster_size, model_bytes))
         train_flops = {"train": conditions.train_s * HEALTHY_FLEET.node.flops}
         float32_count = model_bytes // 4
         # The FLOPs of "train" are per example, so the data is given a single one (`rows`).

@@ -258,6 +258,36 @@ STEPWISE_SCENARIOS: Final = tuple(
         "collected": {**CENTRALIZED_JOB, "train": {"rounds": 60}},
     }.items()
 )
+CHAINS: Final = tuple(
+    Scenario(
+        f"chain-{name}",
+        {
+            **NODE_EVALUATED_JOB,
+            "model": {"name": "mlp", "hidden": [8] * 6},
+            "method": {
+                "name": "fcddt",
+                "cut": list(range(1, cuts + 1)),
+                "round_steps": 3,
+                "micro_batches": 3,
+                **method,
+            },
+            "evaluation": {"where": where, "keep_best": where == "federated"},
+        },
+        (*flat_fleet(3), *(replace(CLOUD_2, name=f"cloud-{number}") for number in range(2, cuts + 2))),
+        replace(STEPWISE_FLEET, node=NodeModel(op_overhead_s=0.04), cloud=NodeModel(op_overhead_s=0.04)),
+        SplitTrainingOracle,
+        (*NODE_FAULTS, *FLEET_FAULTS, "lose_disk", "lose_disk"),
+        slots=3,
+        large=name != "small",
+    )
+    for name, cuts, where, method in (
+        ("five", 5, "central", {}),
+        ("small", 2, "federated", {}),
+        ("u-shaped", 3, "federated", {"u_shaped": True}),
+        ("frozen", 4, "central", {"backward": "frozen_front"}),
+    )
+)
+"""Chains of `fcddt`, with a node for each part and one to spare. All but the small one replicate only anchors."""
 # The oracle's model grows by every row, so a host needs more bytes.
 MOVING_ROWS = Scenario(
     "moving", MOVING_ROWS_JOB, (*flat_fleet(4), CLOUD_2), STEPWISE_FLEET, MovingRowsOracle, max_bytes=200_000
@@ -711,6 +741,7 @@ SCENARIOS: Final = (
     SCHEDULED,
     OVER_AIR,
     *STEPWISE_SCENARIOS,
+    *CHAINS,
     *PERSONALISED,
     *PERSONALISED_BUFFERED,
     DISTILLED,
@@ -733,6 +764,7 @@ SERVING_CAMPAIGNS: Final[dict[str, tuple[Callable[[int], Schedule], Callable[...
 }
 """For each serving campaign, the function that draws a seed's schedule and the class that runs it."""
 FAMILIES: Final[dict[str, tuple[Scenario | bad_links.LinkScenario, ...]]] = {
+    "chains": CHAINS,
     "learners": LEARNERS,
     "paused": LOST_PAUSES,
     "sites": SITES_FAMILY,

@@ -146,7 +146,7 @@ class CheckpointBarrier:
                 case SaveCheckpoint():
                     self._checkpoint(now, task, command, commands[index + 1 :])
                 case RollBack():
-                    if not (task.stopping or task.finished):
+                    if not task.finished and (not task.stopping or command.label < task.checkpoint_label):
                         task.pending_rollback = command
                     return
                 case CloseRound(record):

@@ -329,6 +329,8 @@ class PlacementHandler:
             host_state.acked_round_at_rollback = host_state.acked_round if undoes_acked_rounds else None
             host_state.update_endpoint_header(now)
         self._restore_task(now, task.peer, record, task)
+        if task.stopping:
+            self.stop_if_requested(now)
         host_state.mark_report_changed(urgent=True)
 
     def _restore_task(

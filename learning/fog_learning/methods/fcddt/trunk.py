@@ -266,8 +266,6 @@ class Trunk(Machine):
     def _on_roll_called(self, now: float) -> list[Command]:
         if (step := self.chain.last_common_step()) is None:
             return [*self._lending_ops(), *self._resume(now)]
-        if self.is_stopping:
-            return self.round_log.fail(f"the job was stopped when a stage had lost round {self.round_log.round}")
         return self._roll_back(step // self.plan.round_steps)
 
     def _roll_back(self, label: int) -> list[Command]:
@@ -311,7 +309,7 @@ class Trunk(Machine):
         # the job's placement in which the task began there.
         trunks = (f"{peer.node}.{peer.incarnation}.{peer.since}" for peer in roster if peer.role == "trunk")
         # When the job is stopped, the stages may have seen later attempts than the restored checkpoint knows of.
-        self.trunk_instance = next(trunks, "") + ".stop" * self.is_stopping
+        self.trunk_instance = next(trunks, "") + f".stop{self.step_number}" * self.is_stopping
 
     def _called_fronts(self) -> dict[int, str]:
         """Return the live fronts that are chosen for this round, as a task for each slot."""

@@ -373,6 +373,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         branch_count = len(self.parameters) - segment_count
         if self.weights is None or segment_count < len(self.segments) or branch_count == 0:
             return self.round_log.fail(f"{reason}; there was no model yet")
+        self.phase = "ending"
         return [*self._pending_evaluation_ops(), self._full_model_op(("whole",), {})]
 
     # -- the roll call: all tasks go on together from one checkpoint ----------------------

@@ -1,17 +1,15 @@
-"""The test oracle that checks split and centralised training after a simulation with injected faults.
+"""The test oracle that checks `fcddt` and `centralized` after a simulation with injected faults.
 
-The method `fcddt` is split learning (Qian and Barzegaran 2021). In its U-shaped form, each node runs the front (the
-first layers) and the head (the last layers and the loss), and a server runs the trunk between them. With the method
-`centralized`, nodes send their samples to a server that trains on all of them. A slot is the number of a node's data.
-
-The oracle replaces the job's ops (named tensor computations). Every weight, activation and gradient is just a count of
-the steps taken. It checks that each step is taken once, and that each evaluation uses the model of its own round.
+It replaces the job's ops. Every weight, activation and gradient is three numbers: the steps taken, a digest of the
+pieces that each of them trained on, and the pieces of the running step that it comes from, as bits. Values that meet
+must agree, so every part takes each step once and with the same fronts, and each evaluation uses its round's model.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
+from random import Random
 from typing import Any, Final
 
 from fog_common.runtime.machine import Metrics
@@ -20,18 +18,25 @@ from fog_testkit.campaigns.oracles.base import Verdict
 from fog_testkit.standins.integers import StandinBackend, Value
 
 HELD_OUT_BATCHES: Final = 2
-Counts = dict[str, Sequence[int]]
+ANY: Final = -1
+"""What a frozen front knows of the others' training."""
+SLOT_BITS: Final = 8
 
 
 class SplitTrainingOracle(StandinBackend):
-    """The oracle for U-shaped `fcddt` whose nodes synchronise their layers at every step, and for `centralized`.
+    """Fronts must synchronise at every step. The last of several stages has tied weights.
 
-    An accuracy is the evaluated model's number of steps divided by 1000.
+    An accuracy is the evaluated model's number of steps divided by 1000. Weights are padded to `model_bytes`, and other
+    values to 1/512 of that.
     """
 
-    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int) -> None:
+    def __init__(self, job: JobFile, slots: Mapping[str, int], roster_size: int, model_bytes: int = 0) -> None:
         super().__init__(job, slots, roster_size)
         self._round_steps = int(job.method["round_steps"])
+        self._pieces = int(job.method.get("micro_batches", 1))
+        self._last_part = len(cut) if isinstance(cut := job.method.get("cut"), list) else 1
+        self._is_frozen = job.method.get("backward") == "frozen_front"
+        self._model_bytes = model_bytes
         self.violations: list[str] = []
         self.trainings: set[tuple[int, int]] = set()
         """The (slot, round) of every forward pass through a node's front part of the model."""
@@ -39,56 +44,82 @@ class SplitTrainingOracle(StandinBackend):
     def run(
         self, op: str, task: str, inputs: Mapping[str, Any], params: Mapping[str, Any]
     ) -> tuple[dict[str, Value], Metrics]:
-        counts = {value.values[0] for name, value in inputs.items() if not name.startswith(("opt", "samples", "work"))}
-        if len(counts) > 1:
-            self.violations.append(f"in {op} of {task}, values after steps {sorted(counts)} meet")
-        outputs, metrics = self._run(op, max(counts, default=0), inputs, params)
-        return {name: Value(array("q", part)) for name, part in outputs.items()}, metrics
+        unused = ("opt", "samples", *(["work"] if op.endswith("forward") else []))
+        values = {name: value.values for name, value in inputs.items() if value and not name.startswith(unused)}
+        state = []
+        for position, what in enumerate(("steps", "histories")):
+            known = {numbers[position] for numbers in values.values()} - {ANY}
+            if len(known) > 1:
+                self.violations.append(f"in {op} of {task}, values of the {what} {sorted(known)} meet")
+            state.append(max(known, default=ANY if values else 0))
+        outputs, metrics = self._run(op, state, values, params)
+        for name in outputs.keys() - {"work", "opt"}:
+            size = self._model_bytes // (8 if name in ("trunk", "weights") else 8 * 512)
+            padding = Random(f"{task} {name} {outputs[name]}").randbytes(8 * size) if size else b""
+            outputs[name] = [*outputs[name], *array("q", padding)]
+        return {name: Value(array("q", numbers)) for name, numbers in outputs.items()}, metrics
 
     def _run(
-        self, op: str, steps_taken: int, inputs: Mapping[str, Any], params: Mapping[str, Any]
-    ) -> tuple[Counts, Metrics]:
-        """Compute an op's outputs, under the names that the real op uses.
+        self, op: str, state: list[int], inputs: Mapping[str, array[int]], params: Mapping[str, Any]
+    ) -> tuple[dict[str, list[int]], Metrics]:
+        """Compute the outputs of the real op. The third number of `work` sums the pieces that have gone backward."""
+        steps, history = state
+        index, part = int(params.get("index", 0)), params.get("part")
+        pieces = sum(value[2] for name, value in inputs.items() if name.startswith(("rows", "heads", "labels")))
+        slots = [slot for slot in range(self.roster_size) if pieces >> SLOT_BITS * slot & 0xFF]
 
-        `steps_taken` is the step count that its inputs carry. An input that comes from one node has that node's slot
-        as the last digit of its name.
-        """
+        def of_slots(prefix: str) -> dict[str, list[int]]:
+            return {f"{prefix}{slot}": [*state, pieces & 0xFF << SLOT_BITS * slot] for slot in slots}
 
-        def unchanged(*names: str) -> Counts:
-            return dict.fromkeys(names, (steps_taken,))
-
-        slots = [name[-1] for name in inputs if name[-1].isdigit()]
         match op:
-            case "init" | "split_join":
-                return unchanged("weights"), {}
+            case "init" | "split_join" | "samples" | "trunk_lend":
+                name = {"samples": "samples", "trunk_lend": "loan"}.get(op, "weights")
+                return {name: [*state, 0]}, {"examples": 10.0}
             case "split_init":
-                return unchanged("local", "trunk"), {}
-            case "samples":
-                return unchanged("samples"), {"examples": 10.0}
+                facts = {"pieces": self._pieces, f"borrows{self._last_part}": self._last_part > 2, "row_bytes": 1}
+                facts["state_bytes"] = max(self._model_bytes, 90)  # worth three rounds of three fronts
+                local = [ANY, ANY] if self._is_frozen else state
+                return {"local": [*local, 0], "trunk": [*state, 0]}, {name: float(n) for name, n in facts.items()}
             case "train_union":
-                return {"weights": [steps_taken + self._round_steps], "opt": [0]}, {"loss": 1.0, "examples": 10.0}
+                return {"weights": [steps + self._round_steps, 0, 0], "opt": [0]}, {"loss": 1.0, "examples": 10.0}
             case "front_forward":
-                self.trainings.add((int(params["slot"]), 1 + steps_taken // self._round_steps))
-                return unchanged("rows"), {"examples": 10.0, "labels": 10.0}
+                if steps not in (ANY, params["step"] - 1):
+                    self.violations.append(f"a front takes step {params['step']} after {steps} steps")
+                self.trainings.add((int(params["slot"]), 1 + (params["step"] - 1) // self._round_steps))
+                rows = [params["step"] - 1, history, 1 << SLOT_BITS * params["slot"] + index]
+                return {"rows": rows} | ({} if index else {"work": [*state, 0]}), {"examples": 10.0, "labels": 10.0}
             case "trunk_forward":
-                return unchanged(*(f"features{slot}" for slot in slots)), {}
+                outputs = {"rows0": [*state, pieces]} if part != self._last_part else {}
+                outputs |= of_slots("features") if part == self._last_part and self.job.method.get("u_shaped") else {}
+                outputs |= {"labels": [*state, pieces]} if part == 1 else {}
+                return outputs | ({} if index else {"work": [*state, 0]}), {}
             case "front_head":
-                return unchanged("heads"), {"loss": 1.0}
+                return {"heads": [*state, inputs["features"][2]]}, {"loss": 1.0}
             case "trunk_backward":
-                return unchanged(*(f"cut{slot}" for slot in slots)), {}
+                inputs["work"][2] += pieces
+                repays = part == self._last_part > 2 and index + 1 == self._pieces
+                outputs = of_slots("cut") if part == 1 else {"cut0": [*state, pieces]}
+                return outputs | ({"borrowed": [*state, 0]} if repays else {}), {
+                    "loss": 1.0
+                } if "labels" in inputs else {}
             case "front_backward":
-                return unchanged("gradient"), {}
-            case "split_apply":
-                return {"local": [steps_taken + 1], "opt": [0]}, {}
-            case "trunk_update":
-                return {"trunk": [steps_taken + 1], "opt": [0]}, {}
+                inputs["work"][2] += inputs["cut"][2]
+                return {"gradient": list(inputs["work"])} if index + 1 == self._pieces else {}, {}
+            case "split_apply" | "trunk_update":
+                trained = inputs["work"][2]
+                if op == "split_apply":
+                    trained = sum(value[2] for name, value in inputs.items() if name.startswith("gradient"))
+                if not trained or {*trained.to_bytes(self.roster_size)} - {0, (1 << self._pieces) - 1}:
+                    self.violations.append(f"{op} of step {steps + 1} has the pieces {trained:x}")
+                weights = [steps + 1, hash((history, trained)) & 0xFFFFFFFF, 0]
+                return {"local" if op == "split_apply" else "trunk": weights, "opt": [0]}, {}
             case "trunk_evaluate":
-                return unchanged("features"), {}
+                return {"features": [*state, 0]}, {}
             case "front_evaluate" if params["batch"] < HELD_OUT_BATCHES:
-                return unchanged("rows", "outputs"), {}
+                return {"rows": [*state, 0], "outputs": [*state, 0]}, {}
             case _:  # the end of an evaluation
-                outputs = unchanged("outputs") if op == "front_evaluate" else {}
-                return outputs, {"accuracy": steps_taken / 1000, "loss": 1.0, "examples": 8.0}
+                outputs = {"outputs": [*state, 0]} if op == "front_evaluate" else {}
+                return outputs, {"accuracy": steps / 1000, "loss": 1.0, "examples": 8.0}
 
     def verify(self, status: Mapping[str, Any], weights: bytes, slots: Iterable[int]) -> Verdict:
         """Check a finished job."""
