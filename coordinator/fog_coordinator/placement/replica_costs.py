@@ -21,7 +21,7 @@ from fog_coordinator.state.jobs.job import Job
 from fog_coordinator.state.nodes.node import Node
 from fog_learning.core.costs.demands import value_bytes
 from fog_learning.core.costs.large_models import CHECKPOINTS_ON_DISK
-from fog_learning.core.costs.segments import state_copies
+from fog_learning.core.costs.segments import replica_copies, state_copies
 from fog_learning.core.registry import method_of
 from fog_learning.validation.job_reader import job_from
 
@@ -65,7 +65,7 @@ def _estimate_cost(job: Job) -> ReplicaCost | None:
     slots = max(1, len(job.roster))
     try:
         file = job_from(job.worker_spec)
-        if not planner.can_plan(file, job.blocks):
+        if not planner.can_plan(file, job.blocks) or planner.is_cut_automatic(file):
             return None
         trained_parameters = planner.model_spec_of(file, job.blocks).exchanged
         requirements = planner.requirement_options(file, slots, job.blocks)[0]
@@ -73,7 +73,7 @@ def _estimate_cost(job: Job) -> ReplicaCost | None:
         return None
     cycle_bytes = sum(phase.bytes * phase.often for phase in requirements.cycle)
     replica_bytes, round_bytes = requirements.replicas or (
-        trained_parameters * value_bytes(file) * state_copies(file),
+        trained_parameters * value_bytes(file) * (replica_copies(file) if job.is_chain else state_copies(file)),
         cycle_bytes * requirements.cycles * (requirements.chosen or slots) / (1 if job.is_chain else slots),
     )
     return ReplicaCost(

@@ -7,11 +7,17 @@ from functools import cache
 from typing import Any
 
 import pytest
+import safetensors.torch
+import torch
 from msgspec.structs import replace
+from torch.nn.functional import cross_entropy
 
 from fog_common.runtime.checkpoints.record import CheckpointRecord
-from fog_common.wire.api.requests import PlanJob
+from fog_common.wire.api.requests import PlanJob, SetNode, StopJob
 from fog_coordinator.state.jobs.job import Job
+from fog_learning.models.build import build_module
+from fog_learning.training.backends.torch import TorchBackend
+from fog_learning.validation.job_reader import job_from
 from fog_sim.costs import torch_backend
 from fog_sim.faults import Fault, FaultKind, Schedule
 from fog_sim.links import Fleet, LinkModel, NodeModel
@@ -22,8 +28,11 @@ from fogctl.commands.plan import _replica_lines
 ROUNDS = 16
 METHODS: dict[str, dict[str, Any]] = {
     "split": {"name": "split", "before": "fc2", "stages": ["fc3", "fc4"], "round_steps": 2},
+    "fcddt": {"name": "fcddt", "cut": [1, 2, 3], "round_steps": 2, "micro_batches": 4},
 }
-TASKS = {"split": ("junction", "segment-0", "segment-1")}
+TASKS = {"split": ("junction", "segment-0", "segment-1"), "fcddt": ("trunk", "stage-0", "stage-1")}
+TRAINING_BYTES = ROUNDS * 2 * 3 * 2 * 64 * 160 * 8
+"""Two steps a round, over three links in both directions."""
 EACH_METHOD = pytest.mark.parametrize("method", METHODS)
 
 
@@ -94,6 +103,20 @@ class Run:
         assert [row["round"] for row in status["history"]] == list(range(1, ROUNDS + 1))
         return status["digest"]
 
+    def distance_from_plain_torch(self, rounds: int = ROUNDS) -> float:
+        """Return the largest difference between the result and the uncut model after so many rounds."""
+        job = job_from(self.file)
+        backend = TorchBackend(job, {"front-0": 0}, 1, {}, env={})
+        module = build_module(backend.models.spec, seed=job.seed, dtype=torch.float64)
+        optimizer = torch.optim.SGD(module.parameters(), lr=job.train.lr, momentum=job.train.momentum)
+        for step in range(2 * rounds):
+            x, y = backend.batches.batch_at(0, step)
+            optimizer.zero_grad()
+            cross_entropy(module(x), y).backward()
+            optimizer.step()
+        result = safetensors.torch.load(bytes(self.world.coordinator.results["chain"]))
+        return max(float((result[name] - tensor).abs().max()) for name, tensor in module.state_dict().items())
+
 
 @cache
 def undisturbed(method: str) -> Run:
@@ -109,10 +132,19 @@ def test_the_idle_board_gets_replicas_within_a_quarter_of_the_traffic_as_the_pla
     labels = sorted({label for _, _, label in run.replicas})
     assert set(run.replicas) == {(idle, task, label) for task in run.tasks for label in labels}
     assert labels[2] - labels[1] == labels[1] - labels[0] == 4
-    training_bytes = ROUNDS * 2 * 3 * 2 * 64 * 160 * 8  # two steps a round, over three links in both directions
-    assert 3 * sum(run.replicas.values()) <= training_bytes
-    assert run.plan[0] == f"replicas: 1.2 MiB to {idle} every 4 rounds, 24 % of the job's traffic"
+    assert 3 * sum(run.replicas.values()) <= TRAINING_BYTES
+    size, share = {"split": (1.2, 24), "fcddt": (1.4, 21)}[method]  # the trunk also has the front's weights
+    assert run.plan[0] == f"replicas: {size} MiB to {idle} every 4 rounds, {share} % of the job's traffic"
     assert run.plan[1].endswith("would cost up to 4 rounds")
+
+
+@EACH_METHOD
+def test_the_budget_also_covers_the_best_model_that_the_root_keeps(method: str):
+    views = {"views": {"all": "none"}} if method == "split" else {}
+    run = Run(method, data={"name": "digits", **views}, evaluation={"keep_best": True})
+    run.finish()
+    collected_bytes = ROUNDS * 2 * 160 * 160 * 8  # the weights of two stages, for each evaluation
+    assert 0 < 3 * sum(run.replicas.values()) <= TRAINING_BYTES + collected_bytes
 
 
 @EACH_METHOD
@@ -139,6 +171,7 @@ def test_a_lost_part_moves_to_the_idle_board_and_the_result_is_the_same(method, 
     assert run.idle <= set(map(run.node_of, tasks))
     assert run.lowest_round_until_the_end() >= kept
     assert run.finish() == undisturbed(method).finish()
+    assert method == "split" or run.distance_from_plain_torch() < 1e-12
 
 
 @EACH_METHOD
@@ -184,3 +217,28 @@ def test_a_stage_without_room_says_what_is_missing_and_goes_on_when_a_node_joins
     run.fail("join", "pi-9")
     run.until(lambda: run.node_of(task) == "pi-9")
     assert run.finish() == undisturbed(method).finish()
+
+
+@pytest.mark.parametrize("is_stage_lost", [False, True])
+def test_a_stopped_chain_delivers_the_newest_round_that_all_its_parts_have(is_stage_lost: bool):
+    run = Run("fcddt")
+    run.until(lambda: run.reported >= 10)
+    if is_stage_lost:
+        run.fail("kill_agent", run.node_of("stage-0"))
+    run.world.coordinator.ask(StopJob("chain"))
+    status = run.world.run("chain", 300.0)
+    assert status["state"] == "finished", status["line"]
+    rounds = len(status["history"])
+    assert rounds == 8 if is_stage_lost else rounds in (10, 11)
+    assert run.distance_from_plain_torch(rounds) < 1e-12
+
+
+def test_a_board_that_may_not_see_samples_gets_neither_replicas_nor_a_stage():
+    run = Run("fcddt")
+    (idle,) = run.idle
+    assert run.world.coordinator.ask(SetNode(idle, "edge", "home", ("aggregate", "hold_copies"), ("see_samples",)))
+    run.until(lambda: run.reported >= 10)
+    node = run.node_of("stage-1")
+    run.fail("kill_agent", node)
+    assert run.finish() == undisturbed("fcddt").finish()
+    assert run.node_of("stage-1") not in (node, idle) and all(holder != idle for holder, _, _ in run.replicas)

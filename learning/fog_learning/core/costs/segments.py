@@ -106,6 +106,11 @@ def onnx_front_memory_bytes(job: JobFile, cut_values: int) -> int | None:
     return memory_bytes // 1000 * 1000 + TORCH_FREE_MARKER
 
 
+def replica_copies(job: JobFile) -> int:
+    """Return the size of a chain's replicas in copies of the weights. To keep a round's model, the root holds two more."""
+    return state_copies(job) + 2 * (job.evaluation.keep_best or job.evaluation.keep_every is not None)
+
+
 def state_copies(job: JobFile) -> int:
     """Return the size of the weights together with the optimiser's state, in copies of the weights."""
     if job.train.optimizer != "sgd":

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from fog_common.runtime.machine import Metrics
 from fog_common.system.heap import return_freed_memory
-from fog_learning.core.costs.segments import state_copies
+from fog_learning.core.costs.segments import replica_copies
 from fog_learning.core.costs.traffic import row_bytes
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.pretrained import is_pretrained
@@ -112,7 +112,7 @@ class Parts:
         front_bytes = 0.0 if plan.is_front_frozen else size_bytes(self.owned[0]) / plan.sync_every
         return {
             "pieces": 1.0 if models.mixing_layer else float(pieces),
-            "state_bytes": state_copies(job) * size_bytes(*self.owned),
+            "state_bytes": replica_copies(job) * size_bytes(*self.owned),
             "row_bytes": 2 * sum(hops) - plan.is_front_frozen * hops[0],
             "step_bytes": 2 * (front_bytes + size_bytes(*map(self.borrowed, range(2, self.last + 1)))),
             **{f"borrows{part}": 1.0 for part in range(1, self.last + 1) if self.borrowed(part)},

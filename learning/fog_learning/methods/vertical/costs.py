@@ -32,7 +32,13 @@ from fog_learning.core.costs.demands import (
     Requirements,
     value_bytes,
 )
-from fog_learning.core.costs.segments import ACTIVATION_COPIES, root_extra_bytes, segment_memory_bytes, state_copies
+from fog_learning.core.costs.segments import (
+    ACTIVATION_COPIES,
+    replica_copies,
+    root_extra_bytes,
+    segment_memory_bytes,
+    state_copies,
+)
 from fog_learning.core.costs.traffic import TrafficEstimate, row_bytes, target_bytes
 from fog_learning.core.method import AUTO
 from fog_learning.job.sections import JobFile
@@ -216,7 +222,7 @@ def _requirements_for_cut(
             segment_memory_bytes(job, spec, range(*span), batch_size, copies) for span in pairwise(bounds[1:])
         )
     collected_values = 0 if job.evaluation.where == "none" else sum(sizes.branches) + sum(sizes.segments[1:])
-    replica_values = state_copies(job) * (sizes.junction + sum(sizes.segments)) + collected_values
+    replica_values = replica_copies(job) * (sizes.junction + sum(sizes.segments)) + collected_values
     link_values = (*sizes.features, *(prod(block_facts[start - 1].output_shape) for start in bounds[1:-1]))
     step_bytes = 2 * batch_size * sum(row_bytes(values, plan.wire, value_bytes(job)) for values in link_values)
     round_bytes = plan.round_steps * step_bytes + value_bytes(job) * collected_values / job.evaluation.every

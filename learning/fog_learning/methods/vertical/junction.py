@@ -755,6 +755,7 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if self.round_log.keeps_models:
             full_model = Handle(f"whole{round_number}")
             keep_model_ops.append(self._full_model_op(("kept", round_number), {"weights": full_model}))
+            refs["model"] = full_model  # otherwise nothing refers to it until the evaluation ends, and it may be freed
         if self.held_out_examples is not None:
             refs |= {
                 name.replace("branch", "held"): parameters.held_out_features
@@ -824,9 +825,8 @@ class JunctionTask(MultiTimerMachine, kw_only=True):
         if rounds_per_replica(state_bytes, round_bytes=0) == 1:
             return  # it is so small that every checkpoint is replicated
         self.anchors = self.anchors or ()
-        # The junction's checkpoint also holds the parameters of the others, and perhaps the best model.
+        # The junction's checkpoint also holds the parameters of the others.
         state_bytes += sum(size_of(parameters.weights) for parameters in self.parameters.values())
-        state_bytes *= 1 + self.round_log.keeps_models
         if rounds_per_replica(state_bytes, self.exchanged_bytes) == 1:
             label = self.schedule.label_after_step(self.completed_steps + self.schedule.checkpoint_every)
             self.anchors, self.exchanged_bytes = (*self.anchors, label)[-KEPT_ANCHORS:], 0

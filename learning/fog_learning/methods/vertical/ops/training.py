@@ -28,7 +28,7 @@ from torch import Tensor, nn
 from fog_common.errors import OpError
 from fog_learning.core.backend import OpResult
 from fog_learning.core.costs.cut_codecs import CutCodec
-from fog_learning.core.costs.segments import state_copies
+from fog_learning.core.costs.segments import replica_copies
 from fog_learning.core.op import Arguments
 from fog_learning.core.torch_weights import Weights
 from fog_learning.data.random_streams import stream
@@ -270,10 +270,10 @@ def branch_held(backend: TensorBackend, task: str, inputs: dict[str, Any], param
 def segment_init(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Return the initial `weights` of the segment with the number `segment`.
 
-    `state_bytes` is their size with the optimiser's state, or 0 if the job asks for a replica of every checkpoint.
+    `state_bytes` is the size of their replica, or 0 if the job asks for a replica of every checkpoint.
     """
     weights = _initial_parameters(backend, segment_of(backend, int(params["segment"])))
-    copies = state_copies(backend.job) if backend.job.checkpoint is UNSET else 0
+    copies = replica_copies(backend.job) if backend.job.checkpoint is UNSET else 0
     return {"weights": weights}, {"state_bytes": copies * sum(tensor.nbytes for tensor in weights.values())}
 
 
