@@ -63,6 +63,12 @@ PARTS: Final = {
     "marl": Part("teams:measure", "multi-agent learning in one process, beside a plain loop"),
     "learner": Part("learner:measure", "a Learner, beside its plain script"),
     "segments": Part("cut.resnet:measure", "a cut ResNet-18, beside plain torch and its pipelining", on_request=True),
+    "throughput": Part(
+        "cut.throughput:measure",
+        "a chain on two cores and over a thin link, beside pipelining",
+        on_request=True,
+        needs_data=True,
+    ),
     "frozen_front": Part(
         "cut.dinov2:measure", "DINOv2 with a frozen front (needs CIFAR-10)", on_request=True, needs_data=True
     ),
