@@ -28,14 +28,17 @@ def job(
     )
 
 
-def symbolic_ops(the_job: JobFile, tied: bool = False) -> dict[str, Op]:
-    """Return the ops by name. With `tied`, the last stage borrows weights of the trunk."""
+def symbolic_ops(the_job: JobFile, tied: bool = False, sole: bool = False) -> dict[str, Op]:
+    """Return the ops by name. With `tied`, the last stage borrows weights of the trunk.
+
+    With `sole`, a front that is alone keeps its weights for a round.
+    """
     plan = resolve_method(the_job)[1]
     local_fronts, frozen, last_part = plan.takes_local_steps, plan.is_front_frozen, len(plan.cuts)
     pieces = 1 if plan.micro_batches == "auto" else plan.micro_batches
 
     def init(task, inputs, params):
-        facts = {"pieces": pieces, f"borrows{last_part}": float(tied)}
+        facts = {"pieces": pieces, f"borrows{last_part}": float(tied), "sole_front": float(sole)}
         return {"local": {"at": 0}, "trunk": {"log": []}}, facts
 
     def forward(task, inputs, params):
@@ -101,6 +104,9 @@ def symbolic_ops(the_job: JobFile, tied: bool = False) -> dict[str, Op]:
 
     def front_step(task, inputs, params):
         slot, step = front_backward(task, inputs, params)[0]["gradient"]
+        if sole:
+            assert inputs.get("opt", 0) == inputs["local"]["at"] == step - 1
+            return {"local": {"at": step}, "opt": step}, {}
         taken = inputs["local"].get("taken", [])
         assert all(earlier < step for earlier in taken), "a step was taken twice"
         assert inputs.get("opt", 0) == len(taken), "the optimiser is not the one of these weights"
@@ -108,23 +114,25 @@ def symbolic_ops(the_job: JobFile, tied: bool = False) -> dict[str, Op]:
         return {"local": local, "opt": len(taken) + 1}, {}
 
     def split_apply(task, inputs, params):
-        assert inputs.get("opt", 0) == inputs["local"]["at"]
+        at = inputs["local"]["at"]
         gradients = sorted(inputs[name] for name in inputs if name.startswith("gradient"))
-        return {"local": {"at": inputs["local"]["at"] + 1}, "opt": [inputs["local"]["at"], gradients]}, {}
+        assert inputs.get("opt", 0) == at
+        assert gradients == [[slot, at + 1] for slot in slots_of(inputs["work"])], "a gradient is missing or outdated"
+        return {"local": {"at": at + 1}, "opt": at + plan.is_chain}, {}
+
+    def slots_of(work):
+        return sorted({piece["slot"] for rows in work["graphs"] for piece in rows})
 
     def trunk_update(task, inputs, params):
         work, log = inputs["work"], inputs["trunk"]["log"]
         step = work["step"]
         seen = sorted((piece["slot"], piece["piece"]) for rows in work["graphs"] for piece in rows)
-        slots = sorted({slot for slot, _ in seen})
+        slots = slots_of(work)
         assert seen == [(slot, piece) for slot in slots for piece in range(min(pieces, 2 + slot))]
         assert work["done"] == len(work["graphs"])
         assert work["repaid"] == (tied and params["part"] == 1)
         assert step == len(log) + 1, f"step {step} was applied after {log}"
-        if local_fronts or frozen or params["part"] > 1:
-            assert inputs.get("opt", 0) == len(log)
-        else:
-            assert inputs["opt"] == [len(log), [[slot, step] for slot in slots]], "a gradient is missing or outdated"
+        assert inputs.get("opt", 0) == len(log)
         return {"trunk": {"log": [*log, [step, slots]]}, "opt": step}, {}
 
     def trunk_evaluate(task, inputs, params):
@@ -142,6 +150,9 @@ def symbolic_ops(the_job: JobFile, tied: bool = False) -> dict[str, Op]:
 
     def split_mean(task: str, inputs: Value, params: Value) -> tuple[Value, dict[str, float]]:
         parts = [inputs[name] for name in sorted(inputs)]
+        if sole:
+            (part,) = parts
+            return {"local": part}, {}
         assert len({part["at"] for part in parts}) == 1, "weights of different intervals were averaged"
         assert len({part["slot"] for part in parts}) == len(parts)
         for part in parts:

@@ -54,6 +54,7 @@ class Front(Machine):
 
     plan: Plan
     slot: int
+    is_sole: bool = False
     asked: StepKey = NO_STEP
     """The newest step that the trunk has asked for."""
     until_step: int = 0
@@ -85,10 +86,11 @@ class Front(Machine):
                 return self.evaluation.step(event) if self.evaluation else []
             case OpCompleted(tag) | OpFailed(tag) if tag[0] == EVALUATION_TAG:
                 return self.evaluation.step(event) if self.evaluation else []
-            case Delivered(_, StepCall(key, until_step, weights, pieces)):
+            case Delivered(_, StepCall(key, until_step, weights, pieces, is_sole, opt)):
                 self._track_trunk(key)
                 if is_newer(key, self.weights_from):
-                    self.weights_from, self.front_weights, self.opt = key, weights, None
+                    self.weights_from, self.front_weights, self.opt = key, weights, opt
+                    self.is_sole = is_sole
                     self.max_pieces, self.examples_since_sync = pieces, 0
                     return self._advance(key, until_step, now)
             case Delivered(_, ContinueSteps(key, until_step)):
@@ -177,7 +179,7 @@ class Front(Machine):
         for kind, piece, refs in pieces.due():
             if kind == "forward":
                 ops.append(pieces.op("front_forward", kind, piece, weights, {**params, "count": self.max_pieces}))
-            elif piece + 1 < pieces.count or not self.plan.takes_local_steps:
+            elif piece + 1 < pieces.count or not self.plan.with_sole_front(self.is_sole).takes_local_steps:
                 ops.append(pieces.op("front_backward", kind, piece, refs, params))
             else:
                 refs.update(weights | ({"opt": self.opt} if self.opt else {}))
@@ -206,10 +208,11 @@ class Front(Machine):
             self._set_waiting("step" if self.plan.is_front_frozen else "gradient of the cut", now)
             rows = FrontActivations(key, self.slot, piece, refs["rows"], self.batch_examples, int(metrics["labels"]))
             return [Send(TRUNK, rows, once=True), *self._due_ops(now), *self._advance(self.asked, self.until_step, now)]
-        if piece + 1 != self.pieces.count or not self.plan.is_sync(key[1]):
+        if piece + 1 != self.pieces.count or not self.plan.with_sole_front(self.is_sole).is_sync(key[1]):
             self._set_waiting("gradient of the cut", now)
             return []
         self._set_waiting("step", now)
         if kind == "step":
-            return [Send(TRUNK, FrontUpdate(key, self.slot, FRONT_WEIGHTS, self.examples_since_sync), once=True)]
+            opt = OPT if self.is_sole else None
+            return [Send(TRUNK, FrontUpdate(key, self.slot, FRONT_WEIGHTS, self.examples_since_sync, opt), once=True)]
         return [Send(TRUNK, FrontUpdate(key, self.slot, refs["gradient"], self.batch_examples), once=True)]

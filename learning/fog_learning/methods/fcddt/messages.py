@@ -40,6 +40,9 @@ class StepCall(Struct, frozen=True, tag="Step"):
     until_step: Round
     front_weights: Ref
     pieces: Index = 1
+    is_sole: bool = False
+    opt: Ref | None = None
+    """For a sole front (see `Trunk.sole_front`), its optimiser state."""
 
 
 class ContinueSteps(Struct, frozen=True, tag="Go"):
@@ -100,6 +103,7 @@ class FrontUpdate(Struct, frozen=True, tag="Local"):
     slot: NonNegativeInt
     gradient_or_weights: Ref
     examples: NonNegativeInt
+    opt: Ref | None = None
 
 
 class FrontStepFailed(Struct, frozen=True, tag="Trouble"):

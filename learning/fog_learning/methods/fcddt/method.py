@@ -23,6 +23,7 @@ sent its gradient, the step is repeated without its rows.
 These settings change the step:
 - With `sync_every` = s > 1, each node takes s - 1 local steps between two syncs, on the mean loss over its own batch.
   The weights are then averaged by examples, and the fronts' optimiser state is reset.
+- The only front of a chain takes local steps for a whole round, and keeps its optimiser state, which is exact.
 - With `frozen_front`, no gradient comes back. StepCall is sent once and ContinueSteps after that, and the fronts run
   one step ahead.
 - With `u_shaped`, the last `tail` blocks, the labels and the loss stay on the node. The last stage's outputs go through

@@ -301,12 +301,11 @@ def trunk_step(backend: TensorBackend, task: str, inputs: dict[str, Any], params
 def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], params: Arguments) -> OpResult:
     """Sum the fronts' `gradient{slot}` and step their weights in place. `trunk_update` ends the same step.
 
-    Their statistics are averaged.
+    Their statistics are averaged. Only in a chain do they have an `opt` of their own, which counts the step.
     """
     parts, slots = parts_of(backend), numbers_after_prefix(inputs, "gradient")
-    tied = [name for name in inputs["local"] if any(name in used for used in parts.used[1:TAIL])]
     sums = Weights({name: torch.zeros_like(tensor) for name, tensor in inputs["local"].items()})
-    for name, gradient in inputs["work"].take_gradients(tied).items():
+    for name, gradient in inputs["work"].take_gradients(parts.tied_to_front).items():
         sums[name].add_(gradient)
     for slot in slots:
         _check_same_tensors(inputs[f"gradient{slot}"], sums, slot)
@@ -314,7 +313,7 @@ def split_apply(backend: TensorBackend, task: str, inputs: dict[str, Any], param
             sums[name].add_(gradient)
     for name in backend.models.statistics & sums.keys():
         sums[name] = _as_dtype(sums[name] / len(slots), sums[name].dtype)
-    front_weights, opt = apply_optimiser_step(backend, inputs["local"], sums, inputs.get("opt"), count_step=False)
+    front_weights, opt = apply_optimiser_step(backend, inputs["local"], sums, inputs.get("opt"), parts.plan.is_chain)
     return {"local": front_weights, "opt": opt}, {}
 
 

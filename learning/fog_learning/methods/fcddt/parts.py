@@ -52,6 +52,7 @@ class Parts:
         local = self.used[0] | self.used[TAIL]
         uses = Counter(name for names in self.used[1:TAIL] for name in names)
         tied = {name for name, count in uses.items() if count > 1}
+        self.tied_to_front = sorted(local & uses.keys())
         self.owned = [local, (self.used[1] | tied) - local, *(names - tied - local for names in self.used[2:TAIL])]
         """The tensors that each part's optimiser steps. The trunk keeps those of the fronts too."""
 
@@ -109,8 +110,10 @@ class Parts:
 
         pieces = plan.micro_batch_count(job.train.batch_size, max(1, self._backend.roster_size), max(cut_values))
         hops = [row_bytes(values, plan.wire, value_bytes) for values in cut_values]
-        front_bytes = 0.0 if plan.is_front_frozen else size_bytes(self.owned[0]) / plan.sync_every
+        is_sole = plan.allows_sole_front(self._backend.roster_size, bool(self.tied_to_front))
+        front_bytes = 0.0 if plan.is_front_frozen or is_sole else size_bytes(self.owned[0]) / plan.sync_every
         return {
+            "sole_front": float(is_sole),
             "pieces": 1.0 if models.mixing_layer else float(pieces),
             "state_bytes": replica_copies(job) * size_bytes(*self.owned),
             "row_bytes": 2 * sum(hops) - plan.is_front_frozen * hops[0],

@@ -9,6 +9,7 @@ import math
 from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
 from fog_common.errors import ConfigError
 from fog_learning.core.costs.cut_codecs import CutCodec
@@ -102,6 +103,17 @@ class Plan(Struct, frozen=True, forbid_unknown_fields=True):
         """
         parts_behind = len(self.cuts) + self.u_shaped - part
         return 1 + parts_behind * (1 if self.wire == "float32" else 2) + (part == 0)
+
+    def allows_sole_front(self, fronts: int, is_front_tied: bool) -> bool:
+        """Whether the only front steps its weights itself, and sends them with the optimiser state once a round.
+
+        That is exact too, but a round is repeated if the front is lost, as it is for a stage.
+        """
+        syncs_every_step = not self.is_front_frozen and self.sync_every == 1 < self.round_steps
+        return self.is_chain and fronts == 1 and syncs_every_step and not is_front_tied
+
+    def with_sole_front(self, is_sole: bool) -> Plan:
+        return replace(self, sync_every=self.round_steps) if is_sole else self
 
     def is_sync(self, step: int) -> bool:
         """Whether the nodes' fronts are averaged after this step."""

@@ -55,7 +55,7 @@ from fog_learning.methods.fcddt.trunk_pass import TrunkPass
 from fog_learning.protocols.rounds.sampling import ClientSampler
 from fog_learning.protocols.rounds.step_sums import StepSums
 
-FRONT_WEIGHTS, TRUNK_WEIGHTS, OPT = Handle("local"), Handle("trunk"), Handle("opt")
+FRONT_WEIGHTS, TRUNK_WEIGHTS, OPT, FRONT_OPT = map(Handle, ("local", "trunk", "opt", "front_opt"))
 """Values that ops update in place, so that a step allocates no lasting memory."""
 _ALWAYS_FATAL_TAGS = ("init", "rated", "joined", "whole", "applied", "lent")
 """The tags of the ops whose failure ends the job even if they do not belong to the current step."""
@@ -103,6 +103,11 @@ class Trunk(Machine):
     front_weights: Ref | None = field(default=None, name="local")
     trunk_weights: Ref | None = field(default=None, name="trunk")
     opt: Ref | None = None
+    front_opt: Ref | None = None
+    """In a chain, the optimiser state of the fronts' weights. Otherwise that is a part of `opt`."""
+    allows_sole_front: bool = False
+    sole_front: str = ""
+    """The task that has newer weights of the front than the trunk, until the round ends (`Plan.allows_sole_front`)."""
     fronts: dict[str, int] = field(default_factory=dict)
     """The slot of each live front, by task."""
     active_fronts: dict[int, str] = field(default_factory=dict, name="active")
@@ -151,6 +156,7 @@ class Trunk(Machine):
             case OpCompleted(("init",), refs, metrics):
                 self.front_weights, self.trunk_weights = refs["local"], refs["trunk"]
                 self.max_pieces = int(metrics.get("pieces", 1))
+                self.allows_sole_front = bool(metrics.get("sole_front"))
                 parts = range(1, len(self.plan.cuts) + 1)
                 self.borrowing_parts = tuple(part for part in parts if metrics.get(f"borrows{part}"))
                 self.chain.state_bytes = metrics.get("state_bytes", 0.0)
@@ -179,6 +185,10 @@ class Trunk(Machine):
                 self.fronts.pop(peer.task, None)
                 if self.sampler is not UNSET and not is_planned:
                     self.sampler.remove(peer.slot)
+                if peer.task == self.sole_front:
+                    self.sole_front = ""
+                    if self.phase not in ("evaluating", "ending"):
+                        return self._roll_back(self.round_log.round)
                 if self.evaluation is not UNSET and self.evaluation.is_central:
                     return self._start_evaluation(now) if peer.task in self.evaluation.awaited_fronts else []
                 if is_planned and self._can_rejoin_step():
@@ -187,6 +197,8 @@ class Trunk(Machine):
                     return []
                 return self._continue_without(peer.slot, now)
             case Delivered(sender, FrontStepFailed(key, slot, reason)) if self._is_current(key, slot, sender):
+                if self.sole_front:
+                    return self.round_log.fail(f"no front can continue in step {key[1]}: slot {slot}: {reason}")
                 self.errors_by_slot[slot] = reason
                 return [ReportMetric("steps", 1, "troubled"), *self._continue_without(slot, now)]
             case Delivered(sender, FrontActivations() as activations):
@@ -232,7 +244,7 @@ class Trunk(Machine):
                 quorum = self.plan.quorum_size(len(self.active_fronts))
                 return self._waiting_for("activations", self.active_fronts, self._first_pieces(), quorum)
             case "locals":
-                subject = "front weights" if self.plan.takes_local_steps else "front gradients"
+                subject = "front weights" if self._pace.takes_local_steps else "front gradients"
                 return self._waiting_for(subject, self.step_slots, self.front_updates, len(self.step_slots))
         return None
 
@@ -300,6 +312,7 @@ class Trunk(Machine):
 
     def _set_roster(self, roster: tuple[Peer, ...], last_attempt: str) -> None:
         """Record the live fronts, and derive an id for this process. `last_attempt` is known after a rollback."""
+        self.sole_front = ""
         self.attempt = max(self.attempt, int(last_attempt or 0))
         self.fronts = {peer.task: peer.slot for peer in roster if peer.role == "front"}
         if self.sampler is not UNSET:
@@ -348,11 +361,11 @@ class Trunk(Machine):
 
         If the fronts take local steps, it can do so only in the first step after a sync.
         """
-        return self.phase == "rows" and not self._is_between_syncs()
+        return self.phase == "rows" and not self._is_between_syncs() and not self.sole_front
 
     def _is_between_syncs(self) -> bool:
         """Whether the fronts have taken local steps since their weights were last averaged."""
-        return self.plan.takes_local_steps and not self.plan.is_sync(self.step_number - 1)
+        return self._pace.takes_local_steps and not self._pace.is_sync(self.step_number - 1)
 
     def _continue_without(self, slot: int, now: float) -> list[Command]:
         """Go on without a front that took part in this step."""
@@ -364,7 +377,7 @@ class Trunk(Machine):
             return self._compute_if_ready(now)
         if slot not in self.step_slots or slot in self.front_updates:
             return []
-        if self.phase == "computing" or (self.phase == "locals" and not self.plan.takes_local_steps):
+        if self.phase == "computing" or (self.phase == "locals" and not self._pace.takes_local_steps):
             return self._repeat_step(now)
         self.step_slots.remove(slot)
         return self._apply_if_ready(now)
@@ -373,7 +386,7 @@ class Trunk(Machine):
         """Repeat the step with the remaining fronts; no weights have changed, so this is exact."""
         if not self.active_fronts:
             return self._begin_step(now)
-        if not self.plan.takes_local_steps:
+        if not self._pace.takes_local_steps:
             return [ReportMetric("repeated_steps", 1), *self._begin_step(now)]
         self._await_rows(now)
         self.attempt += 1
@@ -383,6 +396,10 @@ class Trunk(Machine):
         ]
 
     # -- a step ------------------------------------------------------------------------
+
+    @property
+    def _pace(self) -> Plan:
+        return self.plan.with_sole_front(bool(self.sole_front))
 
     def _step_key(self) -> StepKey:
         return self.trunk_instance, self.step_number, self.attempt
@@ -416,7 +433,14 @@ class Trunk(Machine):
 
     def _step_call(self) -> StepCall:
         assert self.front_weights is not None
-        return StepCall(self._step_key(), self._last_allowed_step(), self.front_weights, self.max_pieces)
+        return StepCall(
+            self._step_key(),
+            self._last_allowed_step(),
+            self.front_weights,
+            self.max_pieces,
+            bool(self.sole_front),
+            self.front_opt if self.sole_front else None,
+        )
 
     def _begin_step(self, now: float) -> list[Command]:
         """Send the weights and this step to the fronts, as a new attempt. Fail the job if all of them have failed."""
@@ -433,6 +457,11 @@ class Trunk(Machine):
         if not self.active_fronts:
             return []
         self.phase = "rows"
+        first, *others = self.active_fronts.values()
+        if first == self.sole_front and not others:
+            return self._send_to_fronts(ContinueSteps(self._step_key(), self.step_number))
+        begins_round = self.step_number % self.plan.round_steps == 1
+        self.sole_front = first if self.allows_sole_front and begins_round and not others else ""
         return self._send_to_fronts(self._step_call())
 
     def _receive_activations(self, sender: str, activations: FrontActivations, now: float) -> list[Command]:
@@ -446,7 +475,7 @@ class Trunk(Machine):
             return self._compute_if_ready(now) if number == self.step_number else []
         if number == self.step_number and slot in self.step_slots:
             return []  # the pass takes it
-        if not self.plan.takes_local_steps or number > self.step_number or activations.piece:
+        if not self._pace.takes_local_steps or number > self.step_number or activations.piece:
             return late
         # This front is a straggler between two syncs. It gets no gradient, but is told with which step to go on.
         next_step = self.step_number if self.phase == "rows" else self._next_local_step()
@@ -478,7 +507,7 @@ class Trunk(Machine):
 
     def _on_pass_done(self, now: float) -> list[Command]:
         self.waiting_since = now
-        if not self.plan.is_front_frozen and not self.plan.takes_local_steps:
+        if not self.plan.is_front_frozen and not self._pace.takes_local_steps:
             self.phase = "locals"
             return []
         self.phase = "applying"
@@ -486,7 +515,7 @@ class Trunk(Machine):
 
     def _next_local_step(self) -> int:
         """Return the step that a front starts by itself after this one, or 0 if it must wait for a sync."""
-        return self.step_number + 1 if self.plan.takes_local_steps and not self.plan.is_sync(self.step_number) else 0
+        return self.step_number + 1 if self._pace.takes_local_steps and not self._pace.is_sync(self.step_number) else 0
 
     def _trunk_update_op(self, opt: Ref | None) -> RunOp:
         assert self.trunk_weights is not None and self.trunk_pass is not None
@@ -504,22 +533,25 @@ class Trunk(Machine):
         self.phase, self.waiting_since = "applying", now
         updates, self.front_updates = {slot: self.front_updates[slot] for slot in self.step_slots}, {}
         self.step_slots = []
-        if self.plan.takes_local_steps:
+        if self._pace.takes_local_steps:
+            self.front_opt = next(iter(updates.values())).opt
             refs = {f"local{slot}": update.gradient_or_weights for slot, update in updates.items()}
             params: OpParams = {f"examples{slot}": update.examples for slot, update in updates.items()}
             return [RunOp("split_mean", refs, ("applied", *self._step_key()), params, {"local": FRONT_WEIGHTS})]
         assert self.front_weights is not None
         refs = {f"gradient{slot}": update.gradient_or_weights for slot, update in updates.items()}
-        refs |= {"local": self.front_weights, "work": WORK} | ({"opt": self.opt} if self.opt else {})
+        opt, into = (self.front_opt, FRONT_OPT) if self.plan.is_chain else (self.opt, OPT)
+        refs |= {"local": self.front_weights, "work": WORK} | ({"opt": opt} if opt else {})
+        self.front_opt = FRONT_OPT if self.plan.is_chain else None
         # The fronts' weights go first, so that their broadcast and next forward pass overlap the trunk's update.
-        apply = RunOp("split_apply", refs, ("synced", *self._step_key()), into={"local": FRONT_WEIGHTS, "opt": OPT})
-        return [*self._commit(), apply, self._trunk_update_op(OPT)]
+        apply = RunOp("split_apply", refs, ("synced", *self._step_key()), into={"local": FRONT_WEIGHTS, "opt": into})
+        return [*self._commit(), apply, self._trunk_update_op(self.opt if self.plan.is_chain else OPT)]
 
     def _on_applied(self, refs: dict[str, Ref], now: float) -> list[Command]:
         self.trunk_weights = refs.get("trunk", self.trunk_weights)
         self.opt = refs.get("opt", self.opt)
         self.front_weights = refs.get("local", self.front_weights)
-        if self.plan.takes_local_steps and "trunk" in refs and self.plan.is_sync(self.step_number):
+        if self._pace.takes_local_steps and "trunk" in refs and self._pace.is_sync(self.step_number):
             self.phase = "locals"
             self.waiting_since = now
             return self._apply_if_ready(now)

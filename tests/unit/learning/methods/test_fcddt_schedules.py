@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import pytest
@@ -63,9 +64,9 @@ SHAPES = {
 }
 
 
-def run_of(method, seed, faults, fronts=4, **sections):
+def run_of(method, seed, faults, fronts=4, sole=False, **sections):
     the_job = replace(job(**{key: value for key, value in method.items() if key != "tied"}), **sections)
-    return RandomSchedule(the_job, fronts, symbolic_ops(the_job, "tied" in method), seed, faults, Watch())
+    return RandomSchedule(the_job, fronts, symbolic_ops(the_job, "tied" in method, sole), seed, faults, Watch())
 
 
 FAULTS = {
@@ -159,6 +160,19 @@ def test_with_sampling_the_steps_of_a_round_are_those_of_the_drawn_fronts(kind: 
         for step, slots in log if faults in ("calm", "noisy") else ():
             drawn = sorted(sorted(range(4), key=lambda slot: random_draw(seed, (step + 3) // 4, slot))[:2])
             assert set(slots) <= set(drawn) if "stragglers" in kind else slots == drawn, f"seed {seed}, step {step}"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("fronts", tiered_cases([1, 2], 2))
+@pytest.mark.parametrize("faults", tiered_cases(["crashing", "shrinking", "noisy"], 1, 2))
+@pytest.mark.parametrize("shape", tiered_cases(["one-stage", "no-stage", "five-stages-tied"], 1, 2))
+def test_a_sole_front_steps_its_own_weights_and_loses_no_step_in_any_schedule(shape, faults, fronts):
+    rates = dataclasses.replace(FAULTS[faults], absent=("front-1",)[: fronts - 1])
+    for seed in range(2 * SEEDS):
+        schedule = run_of(SHAPES[shape] | {"u_shaped": seed % 2 == 1}, seed, rates, fronts, sole=True)
+        finish = schedule.run()
+        result = schedule.contents[finish.refs["weights"].digest]
+        assert ([step for step, _ in result["log"]], result["at"]) == (list(range(1, 13)), 12), f"seed {seed}"
 
 
 @pytest.mark.parametrize("op", ["front_evaluate", "trunk_evaluate"])

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from torch.utils.flop_counter import FlopCounterMode
 
 from fog_common.errors import OpError
+from fog_common.runtime.machine import Left
 from fog_learning.core.costs.traffic import row_bytes
 from fog_learning.core.torch_weights import Weights
 from fog_learning.job.participation import Participation, random_draw
@@ -236,6 +237,7 @@ def test_the_comparison_with_the_uncut_model_detects_injected_bugs(toy: Path, mo
     ("optimizer", "nodes", "method"),
     [
         ("adam", 4, {"micro_batches": 5}),
+        ("adam", 1, {"cut": [2, 3], "micro_batches": 2}),
         ("momentum", 2, {"cut": [1, 2, 3], "micro_batches": 3}),
         ("adam", 4, {"cut": ["c1", "c2"], "micro_batches": 4, "u_shaped": True}),
     ],
@@ -272,6 +274,21 @@ def test_a_chain_evaluates_and_keeps_the_models_that_one_trunk_does(toy, where):
         assert chain.closed_rounds[number].numbers == pytest.approx(record.numbers)
     kept = [run._value("trunk", run.machines["trunk"].kept_models()[2]) for run in (one, chain)]
     assert all(torch.allclose(kept[0][name], kept[1][name], rtol=0, atol=1e-12) for name in kept[0])
+
+
+def test_a_sole_front_sends_its_state_once_a_round_and_resumes_exactly(toy):
+    job = job_for("mlp", "adam", 1, "float64", steps=15, round_steps=5, cut=[1, 2])
+    _, calm = losses_of(job, toy, 1)
+    front_bytes = 8 * calm.backend.models.spec.facts()[0].parameters
+    assert calm.sent_bytes["StepCall"] + calm.sent_bytes["FrontUpdate"] == pytest.approx(10 * front_bytes, rel=0.05)
+    inline = InlineRun(job, calm.backend, 1)
+    while len(inline.measured.get("loss", ())) < 8:
+        inline.step()
+    inline.queue.append(("trunk", Left(inline.peers["front-0"])))
+    inline.rejoin("front-0")
+    inline.run()
+    assert len(inline.measured["loss"]) > 15
+    assert all(torch.equal(tensor, calm.weights()[name]) for name, tensor in inline.weights().items())
 
 
 def test_only_the_trunk_and_the_last_stage_get_labels(toy):
